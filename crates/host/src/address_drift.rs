@@ -1,13 +1,8 @@
 //! Finds two faults that a bridge or tunnel can have although it still has all of its addresses.
 //!
-//! `netpipe check` compares each link with the record that netpipe stored when it set the link up.
-//! Comparing the addresses is not enough. Suppose `br0` has `10.0.0.1/24`, and someone deletes the
-//! route to `10.0.0.0/24` that the kernel added along with the address. The address is still
-//! listed, but the host has lost its route to the containers. A repair can add that route again.
-//!
-//! The other fault is an IPv6 address that the kernel's duplicate address detection (DAD) has found
-//! on another machine. The address stays on the link, but is unusable. netpipe reports it, and the
-//! user has to resolve the conflict.
+//! Someone may delete the subnet route that the kernel added along with an address; a repair adds
+//! it again. And an IPv6 address that has failed duplicate address detection (DAD) stays on the
+//! link, but is unusable; the user has to resolve that conflict.
 
 use ipnetwork::IpNetwork;
 

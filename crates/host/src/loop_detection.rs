@@ -34,7 +34,6 @@ pub(crate) fn trunk_carrier_hint(network: &NetworkName) -> String {
     )
 }
 
-/// A loop that a probe has found.
 pub struct ProbedLoop {
     pub evidence: String,
     /// The remedy, if the fabric is one of the paths.
@@ -83,16 +82,13 @@ pub(crate) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()
     }
 }
 
-/// The maximum number of VLANs to probe on one port.
 const MAX_PROBED_VLANS: usize = 32;
 
-/// The maximum number of ports that the description of a loop names.
 const MAX_NAMED_PORTS: usize = 4;
 
 /// The state of a port that STP blocks (`BR_STATE_BLOCKING` in linux/if_bridge.h).
 const BR_STATE_BLOCKING: u8 = 4;
 
-/// Whether to probe a bridge for a forwarding loop after changing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LoopCheck {
     Probe,
@@ -314,7 +310,6 @@ impl LiveBridge {
         }
     }
 
-    /// Returns the ports that may lead to other hosts.
     pub fn uplinks(&self) -> impl Iterator<Item = &PortWithVlansAndIsolation> + Clone {
         self.ports.iter().filter(|port| !port.is_container)
     }
@@ -458,8 +453,6 @@ impl LiveBridge {
         probes.sort_by_key(|probe| probe.vlan);
         probes.dedup_by_key(|probe| (egress_link_index(probe), probe.vlan));
 
-        // Send all probes together. The result is the position of a probe that came back, or `None`
-        // if there is no loop.
         let egresses = Vec::from_iter(
             probes
                 .iter()

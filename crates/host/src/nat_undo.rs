@@ -1,15 +1,10 @@
 //! Remembers what NAT has changed on links that netpipe does not own, so that the changes can be
 //! undone.
 //!
-//! After `netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --nat`, the bridge needs the
-//! gateway's address, and the host must forward packets. When the last network with NAT is removed,
-//! netpipe should switch off what it switched on, and leave alone what the administrator had
-//! enabled before. The kernel cannot tell the two apart, so the file `nat` in the state directory
-//! lists netpipe's changes.
-//!
-//! The list is not kept in netpipe's database, because it depends on the host's original state and
-//! is valid for one boot only. The file exists as long as this host has NAT, so that other commands
-//! can check for NAT without reading the networks.
+//! After the last network with NAT, netpipe should switch off only what it switched on. The kernel
+//! does not tell, so the file `nat` in the state directory lists netpipe's changes. They are not in
+//! the store, because they depend on the host's original state and are valid for one boot only. The
+//! file exists as long as this host has NAT.
 //!
 //! Routes from `netpipe direct-route add` need forwarding too. A sysctl that both features need is
 //! listed here, whichever of the two enabled it. Removing a route leaves the sysctl unchanged, and
@@ -106,7 +101,6 @@ impl NatUndoState {
         merged
     }
 
-    /// Replaces the state file, or removes it if `state` is `None`.
     pub fn write_or_remove(ctx: &Context, state: Option<&Self>) -> Result<()> {
         if dry_run::is_enabled() {
             return Ok(());

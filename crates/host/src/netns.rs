@@ -1,8 +1,5 @@
-//! Implements `netpipe netns`, which creates, removes and lists named network namespaces.
-//!
-//! These are the same namespaces that `ip netns` keeps in `/run/netns`. netpipe can give one an
-//! interface as if it were a container, as in `netpipe attach netns:blue br0 10.0.0.5/24`. Such an
-//! interface is called an *attachment*, and a namespace that still has one is not removed.
+//! Implements `netpipe netns`, which creates, removes and lists the named network namespaces that
+//! `ip netns` keeps in `/run/netns`.
 
 use std::path::Path;
 
@@ -15,13 +12,11 @@ use netpipe_spec::{NETNS_DIR, Target, join_with_commas};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 
-/// A named network namespace: an entry in /run/netns.
 #[derive(Debug)]
 pub struct NamedNetns {
     pub name: String,
     /// Whether the name refers to a namespace that can be opened.
     pub is_valid: bool,
-    /// The attachments whose target is this namespace.
     pub attachments: Vec<AttachmentRecord>,
 }
 

@@ -1,10 +1,5 @@
 //! Identifies which tool has added a port to an Open vSwitch bridge: netpipe, ovs-docker or
 //! pipework.
-//!
-//! All three connect containers to bridges, and may be in use on the same host. Each leaves its own
-//! trace. netpipe writes an *owner mark* such as `netpipe:port` into the port's `external_ids`.
-//! ovs-docker stores `container_id` and `container_iface` in those of the interface. pipework can
-//! be recognised by its port names, such as `veth1pl4242`.
 
 use std::fmt;
 
@@ -16,7 +11,6 @@ use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 /// or `netpipe bridge port add`.
 pub const PORT_OWNER_MARK: &str = "netpipe:port";
 
-/// The owner mark of a port that is a netpipe tunnel.
 pub const TUNNEL_OWNER_MARK: &str = "netpipe:tunnel";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,7 +106,6 @@ impl fmt::Display for OvsPortOwner {
     }
 }
 
-/// Returns whether the bridge's owner mark shows that netpipe created it.
 pub fn is_netpipe_bridge(bridge: &OvsBridgeRow) -> bool {
     bridge.owner_mark().is_some_and(is_bridge_owner_mark)
 }

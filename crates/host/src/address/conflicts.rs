@@ -1,18 +1,9 @@
 //! Decides whether an entry in netpipe's database keeps someone from getting an IP address.
 //!
-//! Each address in use has an `AddressRecord`, filed under an *address space* such as the name of a
-//! network. The record names a container's interface (an *attachment*, in the field `owner`), or a
-//! bridge, port or tunnel of a host (`host_link`). With neither, it is a reservation by a user, a
-//! container engine or a Compose service. An attachment that has taken a reserved address has
-//! `reserved` set in the record.
-//!
-//! An existing record is not always a conflict; that depends on who asks. Suppose the user wants
-//! `10.0.0.1` for the bridge `br0`. If the user has set that address aside with
-//! `netpipe ip reserve`, the bridge may have it. If a running container has it, the command fails.
-//! If the container has been deleted since, its records are freed and the bridge gets the address.
-//!
-//! Start at `reject_or_reclaim_used_ips`. The rules for bridges, ports and tunnels are in
-//! `judge_for_host_link`.
+//! An `AddressRecord` names an attachment (`owner`) or a host's bridge, port or tunnel
+//! (`host_link`). With neither, it is a reservation by a user, an engine or a Compose service. An
+//! attachment that has taken a reserved address has `reserved` set. Whether a record is a conflict
+//! depends on who asks.
 
 use std::net::IpAddr;
 
@@ -46,13 +37,6 @@ pub(super) fn reject_or_reclaim_used_ips(
 }
 
 /// Fails if the recorded owner of one address keeps `requester` from getting it.
-///
-/// `conflict.existing` is that owner's record. Each kind of requester tolerates different owners:
-/// - A network's gateway: any but a container or Compose service; see `reject_gateway_in_use`.
-/// - A bridge, port or tunnel: see `judge_for_host_link`.
-/// - A container whose engine asks just for an address: that engine's own reservation for it.
-/// - A manual reservation: a bridge, port or tunnel.
-/// - An attachment or a Compose service: none.
 fn reject_or_reclaim_used_ip(
     ctx: &Context,
     requester: AddressRequesterKind<'_>,
@@ -85,7 +69,6 @@ pub(super) fn find_owners_and_prune_stale(
     query: &AddressConflictQuery<'_>,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
-    // Look up each requested address in each of the query's address spaces.
     let address_keys = query
         .ips
         .iter()
@@ -123,7 +106,6 @@ fn find_unregistered_ip_users_on_link(
             .is_some_and(|record_segment| registry.canonical_segment(&record_segment) == segment)
     };
 
-    // First, search this host's attachments that were made with `--no-register`.
     // With `--no-register`, an attachment's record names no network.
     let is_unregistered =
         |record: &AttachmentRecord| record.network.is_none() && is_on_segment(record);
@@ -144,7 +126,6 @@ fn find_unregistered_ip_users_on_link(
         }
     }
 
-    // Then search the attachments on this segment whose address is recorded in another network.
     for conflict in registry.find_address_owners(list_ips_in_other_networks(query).into_iter())? {
         let Some(owner) = &conflict.existing.owner else {
             continue;
@@ -157,8 +138,6 @@ fn find_unregistered_ip_users_on_link(
     Ok(conflicts)
 }
 
-/// Pairs each requested address with the networks that contain it, other than the query's address
-/// spaces.
 fn list_ips_in_other_networks<'a>(
     query: &AddressConflictQuery<'a>,
 ) -> Vec<(&'a NetworkName, IpAddr)> {
@@ -215,17 +194,14 @@ fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
         return Ok(false);
     }
 
-    // `Here` means that the recorded container or namespace is still there. One whose state cannot
-    // be read (`None`) counts as running too.
+    // A target whose state cannot be read (`None`) counts as running.
     let state = try_read_target_state(ctx, &record)?;
     Ok(matches!(state, None | Some(TargetState::Here(_))))
 }
 
 /// What the recorded owner of an address means for a host link that wants the address.
 enum Verdict<'a> {
-    /// The link may have the address.
     Usable,
-    /// Someone else has the address, so the request fails.
     InUse,
     /// The address belongs to this attachment, which no longer exists.
     Abandoned(&'a AttachmentId),
@@ -313,7 +289,6 @@ fn reclaim_abandoned_address(
     Ok(())
 }
 
-/// Builds the error for a host link whose address is taken, naming the container if one has it.
 fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
     let Some(AttachmentId {
         host,

@@ -1,22 +1,10 @@
 //! Finds IP addresses that a bridge, port or tunnel (a *host link*) shares with another owner on
 //! the same layer 2 segment.
 //!
-//! netpipe refuses to hand out an address twice, but duplicates can still arise later. Someone may
-//! run `ip address add 10.0.0.5/24 dev br0` while a container on `br0` has that address. Or two
-//! hosts that each have `10.0.0.1` on their bridge may be joined by a tunnel.
-//!
-//! `find` works in three steps:
-//! - It collects the *local* owners, those on this host, from the records of containers' interfaces
-//!   (*attachments*) and of host links, and from the kernel.
-//! - It looks each of their addresses up in the database, which other hosts may share. That gives
-//!   the *recorded* owners, which may be on any host.
-//! - It pairs each local owner with the other owners of its address, and reports the pairs that
-//!   really collide. `are_conflicting_owners` has the rules.
-//!
-//! For conflicts between two containers, see `registry::address_conflict`.
-//!
-//! An owner is represented by an `AddressRecord`, which names an attachment (its field `owner`) or
-//! a host link (`host_link`), or else is a reservation.
+//! Duplicates can arise although netpipe hands out no address twice: someone may add one by hand,
+//! or a tunnel may join two hosts whose bridges have the same one. The *local* owners come from
+//! this host's records and its kernel, and the *recorded* ones from the store, which other hosts
+//! may share. For conflicts between two containers, see `registry::address_conflict`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -110,7 +98,6 @@ fn list_conflicting_pairs(
     Ok(pairs)
 }
 
-/// Collects who has which address on this host: the `attachments`, and the host's own links.
 fn collect_local_ip_owners_by_segment(
     ctx: &Context,
     attachments: &[&AttachmentRecord],
@@ -141,7 +128,6 @@ fn collect_local_ip_owners_by_segment(
         }
     }
 
-    // Add the host's links to the attachments, which are in the map already.
     for host_address in host_addresses {
         let segment = registry.canonical_segment(&host_address.owner.segment());
         let owners_by_ip = owners_by_segment.entry(segment).or_default();
@@ -151,7 +137,6 @@ fn collect_local_ip_owners_by_segment(
     Ok(owners_by_segment)
 }
 
-/// Looks up the links that the attachments and the host's recorded addresses refer to.
 fn find_mentioned_links(
     netlink: &mut NetlinkSocket,
     attachments: &[&AttachmentRecord],
@@ -168,7 +153,6 @@ fn find_mentioned_links(
     Ok(host_links)
 }
 
-/// The addresses of this host's attachments.
 #[derive(Default)]
 struct AttachmentAddresses {
     owners_by_segment: OwnersBySegment,
@@ -211,7 +195,6 @@ fn collect_attachment_addresses(
     addresses
 }
 
-/// Lists the addresses that the kernel has on `host_links`.
 fn list_kernel_addresses(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -260,7 +243,6 @@ fn are_conflicting_owners(
         (None, Some(_)) => true,
         // A local host link and a container. Other reservations do not use the address.
         (Some(_), None) => other.owner.is_some() || other.is_engine_reservation(),
-        // For conflicts between two containers, see `registry::address_conflict`.
         (None, None) => false,
     };
     if !can_collide {

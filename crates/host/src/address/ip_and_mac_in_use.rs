@@ -1,16 +1,8 @@
 //! Keeps a container from getting an IP address of the host or its router, or a MAC that is in use.
 //!
-//! In `netpipe attach web eth0 192.0.2.1/24`, the user may have typed the address of the LAN's
-//! router by mistake. netpipe's database would not show that, so `reject_host_or_gateway_ip` asks
-//! the kernel whether the address is the host's own or that of its default gateway.
-//!
-//! A MAC from `--mac` must likewise be unique on its layer 2 segment. Unless the user passes
-//! `--no-probe`, `reject_duplicate_macs` looks for it in these places:
-//! - The other interfaces that netpipe gives to containers (*attachments*), whether new in this
-//!   command or recorded earlier (`find_attachment_with_same_mac`).
-//! - The host's bridge or NIC itself (`reject_mac_used_on_link`).
-//! - The bridge's forwarding database (FDB), which has the MACs of the machines that the bridge has
-//!   recently seen, such as a VM (`reject_mac_in_fdb`).
+//! The store does not show the host's own addresses and routers, so the kernel is asked. A MAC from
+//! `--mac` is looked for among the other attachments, on the bridge or NIC itself, and in the
+//! bridge's forwarding database, unless the user passes `--no-probe`.
 
 use std::net::IpAddr;
 
@@ -84,8 +76,6 @@ fn describe_host_or_router_owner(
     Ok(None)
 }
 
-/// Adds advice to the error about an address of the host or its router. Fails if the store cannot be
-/// read.
 fn add_host_ip_hints(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
@@ -109,7 +99,6 @@ fn add_host_ip_hints(
     Ok(error.with_hint("to use it anyway, pass --no-probe"))
 }
 
-/// Returns whether `ip` is the gateway of one of the host's default routes over `segment_link`.
 fn is_default_gateway(
     netlink: &mut NetlinkSocket,
     segment_link: &Link,
@@ -178,7 +167,6 @@ pub fn reject_duplicate_macs(
         return Ok(());
     }
 
-    // Fetch the stored attachments that have one of these MACs.
     let mac_filters = Vec::from_iter(
         records_with_explicit_mac
             .iter()
@@ -189,7 +177,6 @@ pub fn reject_duplicate_macs(
         .iter()
         .map(|(_request, record)| *record)
         .collect();
-    // Compare each explicit MAC with the other attachments, and then with what the kernel knows.
     for record in records_with_explicit_mac {
         if let Some(other) =
             find_attachment_with_same_mac(ctx, record, &new_records, &stored_records)
@@ -267,7 +254,6 @@ fn reject_mac_used_on_link(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    // The parent is the host's bridge or NIC on which the attachment sits.
     let parent_name: &IfName = record.parent_link();
     let parent = match record.kind {
         LinkKind::Bridge | LinkKind::Macvlan => links::find(netlink, parent_name)?,

@@ -1,16 +1,9 @@
 //! Checks that an IP address is free before netpipe gives it to a container or to a link of the
 //! host.
 //!
-//! Take `netpipe attach web br0 10.0.0.5/24`. The address could belong to another container, which
-//! netpipe's database (the *registry*) would show. It could be the host's own address, its
-//! router's, or the gateway of a network. Or it could belong to a printer that netpipe has never
-//! heard of, which only an ARP or neighbour discovery request (a *probe*) can reveal.
-//! `reclaim_check_and_queue_probes` goes through these cases. On the way it can reclaim entries
-//! whose owner no longer has the address.
-//!
-//! An address must be unique on its layer 2 *segment*, here `br0`. The registry, however, files
-//! addresses under names called *address spaces*, and one segment can have several. If the networks
-//! `lan` and `lab` are both on `br0`, then `10.0.0.5` is looked up under `lan`, `lab` and `br0`.
+//! An address must be unique on its segment. The store, however, files addresses under names called
+//! *address spaces*, and one segment can have several. If the networks `lan` and `lab` are both on
+//! `br0`, then an address is looked up under `lan`, `lab` and `br0`.
 //!
 //! The check reserves nothing: writing the new owner's record does. A container's record is written
 //! on the condition that the address is still free. A *host link* (a bridge, port or tunnel of the
@@ -40,11 +33,10 @@ use netpipe_spec::NetworkName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The kind of object that requests an IP address.
 #[derive(Debug, Clone, Copy)]
 pub enum AddressRequesterKind<'a> {
-    /// An interface that netpipe gives to a container. Holds the addresses that the user has
-    /// allowed it with `--reserved`, even if they are reserved or a gateway.
+    /// An attachment. Holds the addresses that the user has allowed it with `--reserved`, even if
+    /// they are reserved or a gateway.
     Attachment(&'a [IpAddr]),
     /// A container whose engine requests only an IP address from netpipe. Holds the annotation that
     /// identifies the engine's reservation.
@@ -61,7 +53,6 @@ pub enum AddressRequesterKind<'a> {
     Link(&'a HostLinkId, HostLinkIpAssignmentStage),
 }
 
-/// The stage that a host link has reached in getting its IP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostLinkIpAssignmentStage {
     /// The addresses are only planned: they are not recorded yet, and no probe for duplicates is
@@ -73,7 +64,6 @@ pub enum HostLinkIpAssignmentStage {
     Restoring,
 }
 
-/// The IP addresses to check for conflicts, who requests them, and where to look.
 pub struct AddressConflictQuery<'a> {
     pub requester: AddressRequesterKind<'a>,
     pub ips: &'a [IpAddr],
@@ -105,7 +95,6 @@ impl<'a> AddressConflictQuery<'a> {
         }
     }
 
-    /// Returns the gateways of the segment's networks, each with its network's name.
     pub fn segment_gateways(&self) -> impl Iterator<Item = (&NetworkName, IpAddr)> {
         self.networks
             .iter()
@@ -117,9 +106,6 @@ impl<'a> AddressConflictQuery<'a> {
 /// Fails if one of the addresses is in use, after freeing stale claims on them. An attachment's
 /// addresses are not looked up in the registry here. Probes are slow, so they are only queued: the
 /// caller sends them, if possible while it holds no lock, and then calls this function again.
-///
-/// # Errors
-/// Returns a conflict that names the address's owner.
 pub fn reclaim_check_and_queue_probes(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

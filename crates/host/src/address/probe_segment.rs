@@ -71,12 +71,6 @@ pub(crate) fn note_bridge_ports(ctx: &Context, bridge: &Link, ports: &[Link]) ->
 }
 
 /// Returns whether the machines behind one bridge port may lack records in this store.
-///
-/// netpipe recognises its own ports by the *owner mark* in the link's alias:
-/// - A port without a mark, such as a NIC or a VM's tap: yes.
-/// - A port that a netpipe with another store has created: yes.
-/// - A tunnel: yes, unless the store has the other hosts' records.
-/// - Any other port of this store, such as a container's veth: no.
 fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: StoreId) -> bool {
     if !links::has_owner_mark(port) {
         return true;

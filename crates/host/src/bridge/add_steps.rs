@@ -23,7 +23,6 @@ pub(super) fn plan_linux_bridge_add(
     desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.open_host_netlink()?;
-    // Create the bridge, give it its addresses and set it up.
     let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
     let current_addresses = existing.map_or(&[][..], |bridge| &bridge.addresses);
     let is_up = existing.is_some_and(|bridge| bridge.link.up);
@@ -73,7 +72,6 @@ pub(super) fn plan_linux_bridge_add(
     Ok(steps)
 }
 
-/// Plans creating the bridge if it is missing, and setting its `accept_ra` sysctl and MTU.
 fn plan_creation_and_settings(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
@@ -127,7 +125,6 @@ fn plan_creation_and_settings(
     Ok(steps)
 }
 
-/// Plans making a link a working port of the bridge.
 fn plan_enslave_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -1,15 +1,10 @@
 //! Checks that a bridge's new IP addresses are free, and removes or replaces addresses without
 //! collateral damage.
 //!
-//! Removing an IPv4 address is less harmless than it looks. If `br0` has `10.0.0.1/24` and
-//! `10.0.0.2/24`, the kernel treats the first as the subnet's *primary* address, and deletes the
-//! second along with it unless the sysctl `promote_secondaries` is on. And a link that loses its
-//! last IPv4 address loses its routes too.
-//!
-//! So when `netpipe bridge add --exact` changes a bridge's addresses, the steps planned here switch
-//! that sysctl on for the moment, add the new addresses first, and delete the old ones last. The
-//! bridge's *record*, which is netpipe's stored copy of its settings, is kept in step with the
-//! kernel.
+//! The kernel deletes a subnet's secondary IPv4 addresses along with its primary one unless
+//! `promote_secondaries` is on, and a link that loses its last IPv4 address loses its routes too.
+//! So the steps switch that sysctl on for the moment, add the new addresses first, and delete the
+//! old ones last.
 
 use std::net::IpAddr;
 
@@ -28,7 +23,6 @@ use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::sysctl;
 
-/// Returns the IP address that a step adds to a link, if it adds one.
 pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
     match step {
         Step::AddAddress { ip, .. } => Some(ip.ip()),
@@ -81,7 +75,6 @@ pub(super) fn check_planned_addresses(
     shadowing::check_new_addresses(ctx, &desired.name, &unrecorded, &desired.ports)
 }
 
-/// Returns the bridge's recorded addresses, or none if the request has none to compare with them.
 fn list_recorded(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<IpNetwork>> {
     if desired.addresses.is_empty() {
         return Ok(Vec::new());
@@ -128,11 +121,8 @@ fn read_non_link_local_addresses(ctx: &Context, name: &IfName) -> Result<Vec<Int
     Ok(addresses)
 }
 
-/// Plans removing the addresses `to_remove` from a bridge that has the addresses `current`.
-///
-/// Deleting the primary IPv4 address of a subnet also deletes its secondary addresses, unless
-/// `promote_secondaries` is set (`__inet_del_ifa` in net/ipv4/devinet.c). So the steps set that
-/// sysctl temporarily where needed.
+/// Plans removing the addresses `to_remove` from a bridge that has the addresses `current`. Sets
+/// `promote_secondaries` temporarily where needed (`__inet_del_ifa` in net/ipv4/devinet.c).
 pub fn plan_removal(name: &IfName, current: &[IpNetwork], to_remove: &[IpNetwork]) -> Vec<Step> {
     let removal = AddressRemoval::plan(name, current, to_remove);
     [removal.preparation, removal.deletions_and_cleanup].concat()
@@ -165,7 +155,6 @@ impl AddressRemoval {
     }
 }
 
-/// Returns whether an IPv4 address that should stay is in the subnet of a removed address.
 fn endangers_secondary_address(current: &[IpNetwork], to_remove: &[IpNetwork]) -> bool {
     let is_in_removed_subnet =
         |ip: &IpNetwork| to_remove.iter().any(|removed| removed.contains(ip.ip()));

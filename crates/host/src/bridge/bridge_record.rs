@@ -1,16 +1,10 @@
-//! Reads and writes the *record* of a bridge: what netpipe's database remembers about it.
+//! Reads and writes the record of a bridge: its options (`config`), from which a repair recreates
+//! it; the topology that owns it; and the VLANs of its ports. An *automatic* bridge, which netpipe
+//! creates for a container and removes with the last one, has a record only for those VLANs.
 //!
-//! The kernel forgets a bridge at a reboot. So `netpipe bridge add br0 --mtu 1400` stores its
-//! options in the record's `config`, from which a repair recreates the bridge. If a file of
-//! `netpipe apply` (a *topology*) has created the bridge, the record names that file as the owner.
-//! `records_bridge_itself` is true if the record has either of these two parts.
-//!
-//! The third part is the VLANs of the bridge's ports. An *automatic* bridge, which netpipe creates
-//! for a container and removes with the last one, has a record only for those.
-//!
-//! Most functions here change the record first and then call a closure that changes the kernel. If
-//! the process is killed in between, the record already says what the user wanted. If the closure
-//! fails, the old record is put back.
+//! Most functions change the record first and then call a closure that changes the kernel, so that
+//! after a kill the record already says what the user wanted. If the closure fails, the old record
+//! is put back.
 
 use ipnetwork::IpNetwork;
 
@@ -23,7 +17,6 @@ use netpipe_registry::keys;
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::{IfName, NetworkSpec};
 
-/// Returns this host's record of the bridge `name`, or `None` if nothing is recorded about it.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
     ctx.registry()?
         .get_record(&keys::bridge_key(&ctx.host, name))
@@ -89,8 +82,6 @@ pub(super) fn clone_or_build_bridge_record(
     record
 }
 
-/// Converts a request into the options to store, stamped with the current boot and network
-/// namespace.
 pub(super) fn desired_to_recorded_config(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -148,7 +139,6 @@ pub(crate) fn write_record_then_apply<T>(
         registry.upsert_record(before, record)?;
     }
 
-    // Tests can inject a fault here, just after the record has been written.
     let result = fault_injection::inject_if_due("the record").and_then(|()| apply());
     if result.is_err() {
         let written = record;

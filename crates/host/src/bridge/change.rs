@@ -1,14 +1,9 @@
 //! Gives an existing bridge exactly the requested options, in place and all or nothing.
 //!
-//! Suppose `br0` has `10.0.0.1/24` and the port `eth1`, and the request names only `10.0.1.1/24`. Recreating the
-//! bridge would cut off its containers, so netpipe releases `eth1`, adds the new address and then
-//! deletes the old one.
-//!
-//! The command could be killed halfway. So it first writes the new options to the bridge's *record*
-//! in netpipe's database, together with a list of what has yet to be removed: here `eth1` and
-//! `10.0.0.1/24`. That list is the field `replaces`, called `pending_removal` in the code. A
-//! repair can finish the change from it. If a step merely fails, the bridge and the record are put
-//! back as they were.
+//! The new options are first written to the record, together with a list of what has yet to be
+//! removed: the field `replaces`, called `pending_removal` in the code. A repair can finish a
+//! killed change from it. If a step merely fails, the bridge and the record are put back as they
+//! were.
 //!
 //! Start at `create_or_reconfigure_bridge`. The change is planned in `change_plan`. In both files,
 //! the bridge's options appear under these names:
@@ -145,7 +140,6 @@ impl PlannedBridgeChange {
         first_steps: &[Step],
     ) -> Result<()> {
         let name = &desired.name;
-        // Tests can make the command fail here, just after the record has been written.
         fault_injection::inject_if_due("the record")?;
         addresses::reclaim_and_check_addresses(
             ctx,
@@ -201,7 +195,6 @@ impl PlannedBridgeChange {
         // Read the MTU that the failed change gives to containers before it is rolled back, so that
         // the containers that already got it can be recognised afterwards.
         let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
-        // Undo the kernel's changes first, and then put the old record back.
         let failed_undo_steps = executor.roll_back();
         let record_result = self.roll_back_record(ctx, written_record);
         drop(lock);
@@ -280,7 +273,6 @@ impl PlannedBridgeChange {
     }
 }
 
-/// Creates the bridge, or adds the settings that it lacks, as `bridge add` does.
 fn create_or_complete_bridge(
     ctx: &Context,
     desired: &DesiredBridgeConfig,

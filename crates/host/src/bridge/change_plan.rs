@@ -19,7 +19,6 @@ use netpipe_plan::Step;
 use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
 use netpipe_spec::{IfName, Mac, comma_list_or_dash};
 
-/// A validated change that gives an existing bridge exactly the requested options.
 #[derive(Debug)]
 pub struct PlannedBridgeChange {
     /// The stored record, or `None` if the bridge has none.
@@ -92,7 +91,6 @@ pub fn merge_if_options_differ(
     Ok(differs.then_some(merged))
 }
 
-/// Compares the bridge with the request, and plans and validates the change.
 fn plan_change(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -131,7 +129,6 @@ fn plan_change(
         replaces: Some(pending_removal),
         ..requested
     };
-    // Plan the steps, and check the new settings and addresses before anything is changed.
     let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
     validate_new_settings(ctx, name, &current, &after)?;
     let steps = super::host_paths::guard_steps(ctx, steps)?;
@@ -376,7 +373,6 @@ fn reject_removal_of_used_gateways(
     .with_hint("to remove it, add --exact, which also resets the omitted options"))
 }
 
-/// Fails if a new port does not exist, or if the bridge cannot have the new STP setting or MTU.
 fn validate_new_settings(
     ctx: &Context,
     name: &IfName,
@@ -455,7 +451,6 @@ fn dry_run_attachment_mtu_changes(
             .extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
     }
 
-    // Check that each container whose MTU would change can have the new one.
     for (record, mtu) in bridge_mtus.list_attachments_to_resize(ctx, old_mtu)? {
         let error_prefix = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
         mtu::check_attachment_accepts_mtu(&record, mtu).map_err(|error| {

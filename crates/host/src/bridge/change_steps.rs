@@ -1,20 +1,9 @@
 //! Works out the kernel steps with which `netpipe bridge add --exact` changes an existing bridge.
 //!
-//! The input is the bridge's new *record*, the options that netpipe stores for it. If the user
-//! swaps the port `eth1` for `eth2`, the code sees that in three forms:
-//! - `config` has all options that the bridge will have, here the port `eth2`.
-//! - `replaced`, stored as `config.replaces`, lists the old settings that have yet to be removed,
-//!   here `eth1`. Its `mac` says whether a recorded MAC is being dropped, and its `mtu` has the
-//!   containers' old MTU if the MTU may change.
-//! - `add_options` is the part of `config` that only adds to the bridge. The planner of a plain
-//!   `bridge add` is reused for it.
-//!
-//! The steps are planned from that record and from what the kernel has now. So if the command is
-//! killed after releasing `eth1`, a repair can plan again and gets just the remaining steps. Linux
-//! and Open vSwitch bridges each have their own planning function; addresses are handled alike for
-//! both.
-//!
-//! Start at `plan_bridge_reconfiguration`. `resume_interrupted_change` is the entry for a repair.
+//! The input is the bridge's new record. Its `replaces` lists the old settings that have yet to be
+//! removed: `mac` says whether a recorded MAC is being dropped, and `mtu` has the containers' old
+//! MTU if the MTU may change. The steps are planned from that record and from what the kernel has
+//! now, so a repair after a kill gets just the remaining steps.
 
 use std::net::IpAddr;
 
@@ -54,8 +43,6 @@ pub(super) fn plan_bridge_reconfiguration(
     };
     let replaced = config.replaces.clone().unwrap_or_default();
 
-    // Plan the changes to the bridge's ports and settings. A MAC change carries the old MAC along
-    // with the new one.
     let add_options = build_add_options(netlink, name, config)?;
     let new_mac = choose_new_mac(ctx, name, config, &replaced, link.mac)?;
     let change = BridgeChange {
@@ -90,7 +77,6 @@ pub(super) fn plan_bridge_reconfiguration(
         }));
     }
 
-    // Remove the old addresses, after all other steps.
     steps = addresses::plan_replacement(
         name,
         &addresses_in_kernel,
@@ -114,7 +100,6 @@ fn releases_port(step: &Step, port: &IfName) -> bool {
     matches!(step, Step::SetMaster { name, master: None, .. } | Step::Ovs(OvsStep::DelPort { name, .. }) if name == port)
 }
 
-/// The inputs for planning the change of a Linux or Open vSwitch bridge.
 struct BridgeChange<'a> {
     /// The options that `bridge add` without `--exact` can apply.
     add_options: &'a DesiredBridgeConfig,
@@ -131,7 +116,6 @@ struct MacChange {
     old: Mac,
 }
 
-/// Collects the options in `config` that only add to the bridge.
 fn build_add_options(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -182,7 +166,6 @@ fn list_addresses_to_announce(
     new_mac: Option<Mac>,
 ) -> Vec<IpAddr> {
     let mut ips_to_announce = Vec::new();
-    // If the MAC changes, announce every address that stays on the bridge.
     if new_mac.is_some() {
         let kept = current_addresses
             .iter()
@@ -190,7 +173,6 @@ fn list_addresses_to_announce(
         ips_to_announce.extend(kept.map(IpNetwork::ip));
     }
 
-    // Announce the new addresses in any case.
     let added = change
         .config
         .addresses
@@ -200,8 +182,6 @@ fn list_addresses_to_announce(
     ips_to_announce
 }
 
-/// Plans the changes to a Linux bridge's ports, STP, MAC, MTU and VLAN filtering, and adds its
-/// missing addresses.
 fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
     let name = &change.add_options.name;
     let BridgeChange {
@@ -247,12 +227,10 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
         change,
         &mut simulated_bridge,
     ));
-    // The request drops VLAN filtering, so turn that off unless it is still in use.
     if replaced.vlan_filtering {
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
 
-    // Finally, add the missing addresses, ports and VLAN filtering.
     steps.extend(plan_linux_bridge_add(
         ctx,
         Some(&simulated_bridge),
@@ -276,7 +254,6 @@ fn plan_and_simulate_port_removals(
             .position(|port| port.name == nic.as_str())
         {
             simulated_bridge.ports.remove(position);
-            // Release the port, by changing its master from this bridge to none.
             let new_master = None;
             steps.push(Step::new_set_master(nic, new_master, Some(name)));
         }
@@ -317,7 +294,6 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
         return Ok(Vec::new());
     };
 
-    // Remove the old ports that the bridge still has.
     let mut steps = Vec::new();
     for nic in &replaced.ports {
         if ovs_state
@@ -360,7 +336,6 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
         }));
     }
 
-    // Finally, add what the bridge lacks, as a plain `bridge add` would.
     steps.extend(ovs_bridge::plan_add(
         ctx,
         Some(&ovs_state),
@@ -369,7 +344,6 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
     Ok(steps)
 }
 
-/// A change of one setting of an Open vSwitch bridge.
 struct OvsSettingUpdate {
     from: OvsBridgeSetting,
     to: OvsBridgeSetting,

@@ -1,13 +1,8 @@
 //! Makes the host the router of a bridge's containers, when a container engine's network requests
 //! that.
 //!
-//! Suppose the engine's network puts containers on `br0` with the gateway `10.0.0.1/24`. For that
-//! gateway to exist, `br0` must have the address, and the host must forward packets. Every
-//! container of the network can trigger this setup, so it has to cope with finding everything in
-//! place already.
-//!
-//! The bridge may also have an address that does not fit, such as `10.9.0.1/24` from an earlier
-//! configuration. The caller decides whether that is an error or gets replaced.
+//! Every container of the network can trigger this setup, so it has to cope with finding everything
+//! in place already.
 
 use ipnetwork::IpNetwork;
 
@@ -76,7 +71,6 @@ fn find_conflicting_addresses(current: &[IpNetwork], gateways: &[IpNetwork]) -> 
     current.iter().filter(is_conflicting).copied().collect()
 }
 
-/// Returns whether `address` conflicts with `gateway`: their subnets overlap, or both are IPv4.
 fn conflicts_with(address: IpNetwork, gateway: IpNetwork) -> bool {
     let overlaps = address.contains(gateway.ip()) || gateway.contains(address.ip());
     let are_both_ipv4 = address.is_ipv4() && gateway.is_ipv4();

@@ -1,8 +1,7 @@
 //! Looks up the host's Linux bridges, and tells which of them netpipe has created.
 //!
-//! A name proves nothing, since an administrator may have made a `br0` of their own. So netpipe
-//! writes an *owner mark* into the alias of each bridge and port that it creates, such as
-//! `netpipe:bridge`, and goes by that.
+//! A name proves nothing, since an administrator may have made a `br0` of their own, so netpipe
+//! goes by the owner mark in the alias.
 
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
@@ -63,7 +62,6 @@ pub fn is_attachment_mark(alias: &str) -> bool {
     alias.starts_with(OWNER_MARK_PREFIX) && !tunnel::is_tunnel_mark(alias)
 }
 
-/// Returns the addresses of the link with index `link_index`, except link-scope ones.
 pub fn global_addresses_of_link(
     addresses: &[InterfaceAddress],
     link_index: u32,
@@ -87,7 +85,6 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     Ok(Some(LinuxBridge { ports, ..bridge }))
 }
 
-/// Looks up a bridge like [`find`], but fails if the bridge does not exist.
 pub(crate) fn require_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
     find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("no such bridge: {name}")).with_hint("see `netpipe bridge list`")
@@ -135,7 +132,6 @@ pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
     Ok(bridges.collect())
 }
 
-/// Builds the error for a link whose kind is not `expected`.
 pub(crate) fn wrong_link_kind_error(name: &IfName, link: &Link, expected: &str) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!("`{name}` is a {kind}, not {expected}"))

@@ -151,7 +151,6 @@ fn update_tunnel_port_mtu(ctx: &Context, limits: &MtuLimits, name: &IfName) -> R
 }
 
 impl BridgeAndPortMtus {
-    /// Returns whether this is a Linux bridge, not an Open vSwitch one, and netpipe created it.
     fn is_own_linux_bridge(&self) -> bool {
         self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
@@ -240,8 +239,6 @@ impl BridgeAndPortMtus {
 
             let mtus = limits.router_link_mtus(network_mtus.get(&name).copied());
 
-            // Set the bridge's end on the host, and then the other end inside the router's
-            // namespace.
             steps.push(Step::new_set_mtu(
                 NetnsSide::Host,
                 &name,
@@ -283,7 +280,6 @@ impl BridgeAndPortMtus {
             }
         }
 
-        // Then come the routers' links, and the bridge itself.
         let defaults = limits.default_mtus();
         let needs_change = |mtu| mtu != defaults.port || defaults.link != old_limit;
         let mut steps = self.plan_router_link_mtus(ctx, needs_change)?;
@@ -378,8 +374,6 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
     )
 }
 
-/// Plans changing the bridge's own MTU from `before` to `mtu`. The plan is empty if the two are
-/// equal.
 pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Step> {
     let mut steps = Vec::new();
     if mtu != before {
@@ -505,7 +499,6 @@ fn plan_veth_pair_mtu(
         needs_change.then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
     };
 
-    // Plan the container's end, and then the host's.
     let dev = &record.owner.ifname;
     let mut steps = Vec::new();
     if let Some(link) = open_target.netns_state.link(dev) {

@@ -333,7 +333,6 @@ pub fn list_rigid_narrow_tunnels(ctx: &Context) -> Result<Vec<(TunnelRecord, IfN
     Ok(tunnels.into_iter().filter_map(with_bridge).collect())
 }
 
-/// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
 pub fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
     if mtu >= IPV6_MIN_MTU {
         return Ok(());

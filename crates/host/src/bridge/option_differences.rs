@@ -88,7 +88,6 @@ pub fn omits_recorded_option(
         || (recorded.vlans.is_some() && desired.vlans.is_none())
 }
 
-/// Iterates over the `items` that are not in `excluded`.
 pub(super) fn difference<'a, T: PartialEq>(
     items: &'a [T],
     excluded: &'a [T],

@@ -1,20 +1,13 @@
 //! The Open vSwitch side of `netpipe bridge add` and `netpipe bridge del`.
 //!
-//! An Open vSwitch bridge lives in two places. Its settings and ports are rows in the Open vSwitch
-//! database, while its addresses are on a kernel link of the same name. `find` reads both,
-//! `plan_add` works out what is missing, and `delete` removes the bridge.
+//! Such a bridge lives in two places: its settings and ports are rows in the database, and its
+//! addresses are on a kernel link of the same name. netpipe changes only bridges with its owner
+//! mark in `external_ids`. The mark also tells whether the bridge is *automatic*, and exists only
+//! while containers or tunnels use it, or *permanent*, as `bridge add` makes it.
 //!
-//! netpipe changes only bridges that it has created, and recognises them by an *owner mark* in the
-//! row's `external_ids`. The mark also tells whether the bridge is *automatic*, and exists only
-//! while containers or tunnels use it, or *permanent*, and stays until it is deleted. Running
-//! `bridge add` on an automatic bridge makes it permanent.
-//!
-//! Open vSwitch has several kinds of ports. The *local* port is the bridge's own kernel link. A
-//! *system* port is an ordinary kernel link, such as a NIC or a veth, which outlives the bridge. A
-//! port of another type, such as a tunnel, is deleted together with the bridge.
-//!
-//! `AttachmentOvsBridgesSnapshot` answers questions about the ports of many containers (their
-//! *attachments*) from a single reading of the database.
+//! The *local* port is the bridge's own kernel link. A *system* port is an ordinary kernel link,
+//! which outlives the bridge. A port of another type, such as a tunnel, is deleted together with
+//! it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -41,10 +34,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsdbClient};
 use netpipe_sys::sysctl;
 
-/// An Open vSwitch bridge, with its kernel link and addresses.
 #[derive(Debug)]
 pub struct OvsBridgeState {
-    /// The bridge's row in the Open vSwitch database, with its ports.
     pub bridge: OvsBridgeRow,
     /// The bridge's internal interface, or `None` if the kernel does not have it.
     pub link: Option<Link>,
@@ -86,7 +77,6 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
         .map(|link| (link.name.as_str(), link))
         .collect();
 
-    // Join each database row with what the kernel has under the same name.
     let states = bridges.into_iter().map(|bridge| {
         let link = links_by_name.get(bridge.name.as_str()).copied();
         let owners = bridge.ports_except_local().map(|port| {
@@ -175,7 +165,6 @@ pub(crate) fn plan_add(
         link.is_some_and(|link| link.up),
     ));
 
-    // Add the requested ports that the bridge lacks.
     let mut netlink = ctx.open_host_netlink()?;
     for port in &desired.ports {
         if let Some(link) = links::find(&mut netlink, port)? {
@@ -272,7 +261,6 @@ fn is_port_of_bridge(
     )))
 }
 
-/// Fails if the existing bridge is not netpipe's, or contradicts a requested setting.
 fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
     let name = &desired.name;
     if !is_netpipe_bridge(&existing.bridge) {
@@ -412,7 +400,6 @@ pub struct AttachmentOvsBridgesSnapshot {
 }
 
 impl AttachmentOvsBridgesSnapshot {
-    /// Reads the bridges from each Open vSwitch database that the records name.
     pub fn read(ctx: &Context, records: &[AttachmentRecord]) -> Result<Self> {
         let mut databases: Vec<_> = records
             .iter()

@@ -1,17 +1,9 @@
 //! Turns a Linux bridge's VLAN filtering on when VLANs need it, and off again afterwards.
 //!
-//! A bridge ignores the VLANs of its ports until filtering is on. So when a container is attached
-//! to `br0` in VLAN 10, filtering has to be enabled. That affects every other port too: a NIC that
-//! is not an untagged member of the default VLAN would suddenly be cut off. The functions here
-//! check for that first, and refuse.
-//!
-//! What netpipe may do depends on whose bridge it is:
-//! - On its own bridge, netpipe enables filtering without asking. `plan_disable_if_unused` turns it
-//!   off again once the bridge's options, ports, tunnels and containers no longer need it.
-//! - On a *foreign* bridge, which someone else has created, the user must pass `--vlan-filtering`.
-//!   The record of the container's interface (its *attachment*) then notes that filtering is
-//!   netpipe's doing. `plan_disable_after_detach` turns it off when the last container that needs
-//!   it is detached.
+//! Filtering affects every port: a NIC that is not an untagged member of the default VLAN would be
+//! cut off, which is refused. On its own bridge, netpipe enables filtering without asking. On a
+//! foreign bridge the user must pass `--vlan-filtering`, and the attachment's record then notes
+//! that filtering is netpipe's doing, so that the last detach turns it off.
 
 use super::host_paths::added_vlans::{self, AddedVlans};
 use super::{bridge_record, host_paths, linux_bridge};
@@ -42,8 +34,6 @@ pub fn plan_enable(
     }
 
     let mut steps = Vec::new();
-    // Set the VLAN protocol (802.1Q or 802.1ad) before filtering starts, if another one is
-    // requested.
     let current_protocol = link.map_or_default(|link| link.vlan_protocol);
     if let Some(protocol) = protocol.filter(|protocol| *protocol != current_protocol) {
         steps.push(Step::Vlan(VlanStep::SetProtocol {
@@ -133,7 +123,6 @@ pub(crate) fn list_vlans_needed_by_host(netlink: &mut NetlinkSocket) -> Result<V
     Ok(ids.chain([VlanId::DEFAULT]).collect())
 }
 
-/// Lists the ports of all bridges on the host, each with the VLANs that it is a member of.
 pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePortWithVlans>> {
     bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
@@ -205,7 +194,6 @@ fn check_can_enable_with(
         .with_hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }
 
-    // Filtering will be turned on, so make sure that no port loses its traffic.
     if bridge.supports_vlan_filtering {
         let ports = link::list_bridge_ports(netlink, bridge.index)
             .or_fail_with(|| format!("cannot look up the ports of `{}`", bridge.name))?;
@@ -216,11 +204,6 @@ fn check_can_enable_with(
 
 /// Returns whether the request has VLANs on a foreign bridge (one that netpipe did not create)
 /// whose VLAN filtering netpipe turns on or has turned on.
-///
-/// For such a request, there are three cases:
-/// - Filtering is still off: true, because the request will turn it on.
-/// - It is on, and an existing attachment has `enabled_vlan_filtering` in its record: true.
-/// - It is on, and no attachment has that note, as when the administrator turned it on: false.
 pub fn is_enabled_only_for_attachments(
     ctx: &Context,
     request: &AttachRequest,
@@ -373,7 +356,6 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
     Ok((!is_needed).then(|| disable_filtering_step(name)))
 }
 
-/// Returns whether any port, tunnel or attachment of the bridge has VLANs, live or recorded.
 fn is_filtering_used(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

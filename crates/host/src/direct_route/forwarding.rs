@@ -76,7 +76,6 @@ impl<'a> RouteUplinkAndSavedSysctls<'a> {
 }
 
 impl ForwardingPlanner<'_> {
-    /// Plans making the host forward between a route's uplink and the host's containers.
     pub fn plan_enable(&self, route: RouteUplinkAndSavedSysctls<'_>) -> Vec<Step> {
         if self.forwards_on_all_links() {
             return Vec::new();
@@ -195,7 +194,6 @@ impl ForwardingPlanner<'_> {
         steps
     }
 
-    /// Returns the links that forwarded for `route`, and that none of the `remaining_routes` needs.
     fn links_no_longer_needed<'s>(
         &'s self,
         route: RouteUplinkAndSavedSysctls<'s>,
@@ -209,7 +207,6 @@ impl ForwardingPlanner<'_> {
             names.extend(netpipe_links.map(|link| link.name.as_str()));
         }
 
-        // Take out the links that a remaining route still needs.
         for other in remaining_routes {
             names = &names - &self.links_that_must_forward(*other);
         }
@@ -232,7 +229,6 @@ impl ForwardingPlanner<'_> {
     /// Plans restoring the saved sysctls. The global sysctl comes first and changes the others, so
     /// if any value differs, all are written.
     fn plan_restore_sysctls(&self, saved: &[Sysctl]) -> Vec<Step> {
-        // A sysctl differs from its saved value if restoring it would take a step.
         let differs = |setting: &Sysctl| {
             self.plan_sysctl_change(&setting.key, &setting.value)
                 .is_some()
@@ -316,7 +312,6 @@ impl ForwardingPlanner<'_> {
             }
         }
 
-        // Keep only the first value that was saved for each key.
         let mut seen_keys = BTreeSet::new();
         saved.retain(|setting| seen_keys.insert(setting.key.clone()));
         saved
@@ -398,7 +393,6 @@ impl ForwardingPlanner<'_> {
             .chain([DEFAULT_CONF_INTERFACE])
     }
 
-    /// Works out from `saved` what the global sysctl was before the first direct route.
     fn saved_global_sysctl(&self, saved: &[Sysctl]) -> SavedGlobalSysctl {
         let key = global_sysctl_key(self.ipv6);
         match saved.iter().find(|setting| setting.key == key) {

@@ -1,19 +1,11 @@
 //! Implements `netpipe direct-route`, which connects the containers of hosts on one LAN without a
 //! tunnel.
 //!
-//! Each host has its own container subnet, and a route to that of every other host. `netpipe
-//! direct-route add 10.2.0.0/24 via 192.0.2.20` adds such a route. A route alone is not enough, so
-//! the command also turns on forwarding and adds firewall rules that accept the traffic. It stores
-//! all this in a *record*, from which the route can be repaired or removed.
-//!
-//! The interface through which the route leaves is its *uplink*. Normally that is whichever
-//! interface is in the subnet of `192.0.2.20`, so it changes if the host's address moves from
-//! `eth0` to a bridge. If the user has named the interface, the route is *pinned* to it. If the
-//! kernel already had the route, it is *adopted*, and netpipe never deletes it.
-//!
-//! A removal turns forwarding off again only where nothing else needs it. For that, the record's
-//! `saved` has the values that the sysctls had before the first direct route. Start at
-//! `add_route_to_host_subnet` or `delete_route_to_host_subnet`.
+//! Each host has its own container subnet, and a route to that of every other host, with forwarding
+//! and firewall rules. The route's *uplink* is whichever interface is in the next hop's subnet, so
+//! it changes if the host's address moves to a bridge. If the user has named the interface, the
+//! route is *pinned* to it. If the kernel already had the route, it is *adopted*, and netpipe never
+//! deletes it.
 
 pub mod forwarding;
 mod preconditions;
@@ -42,7 +34,6 @@ use netpipe_sys::firewall::{self, RouteAcceptRule, RuleSubnet};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The arguments of `netpipe direct-route add`.
 #[derive(Debug, Clone)]
 pub struct DirectRouteRequest {
     /// The subnet of the other host's containers.
@@ -80,7 +71,6 @@ fn cannot_route_error_prefix(request: &DirectRouteRequest) -> String {
 }
 
 struct AddOutcome {
-    /// Whether anything had to be added.
     changed: bool,
     record: DirectRouteRecord,
 }
@@ -130,7 +120,6 @@ fn load_and_recover(
     Ok(recovery.into_remaining_record())
 }
 
-/// Records and adds a new route, or recreates a route from an earlier boot.
 fn record_and_install_route(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -145,8 +134,6 @@ fn record_and_install_route(
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)
 }
 
-/// Fails if the subnet already has a direct route with another gateway, metric or interface than
-/// the requested one.
 fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRecord) -> Result<()> {
     let has_other_dev = request.dev.as_ref().is_some_and(|dev| *dev != existing.dev);
     if existing.via == request.via && existing.metric == request.metric && !has_other_dev {
@@ -214,7 +201,6 @@ pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
     }
 }
 
-/// Does the work of `enable_forwarding_on_new_link`, for each route that is active in this boot.
 fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
     // Without direct routes there is nothing to enable, and the lock need not be taken.
     if list_readable_records(ctx)?.is_empty() {
@@ -276,7 +262,6 @@ fn plan_delete(
     snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    // `adopted` means that the kernel had the route before netpipe recorded it, so the route stays.
     if !record.adopted {
         for dev in snapshot.installed_route_devs(record) {
             let route = record.to_raw_route();
@@ -341,7 +326,6 @@ fn plan_disable_on_uplinks(
     remaining_routes: &[DirectRouteRecord],
     snapshot: &HostRoutingSnapshot,
 ) -> Vec<Step> {
-    // Pair each remaining route with the uplink that it has now, which has to keep forwarding.
     let remaining_uplinks: Vec<_> = remaining_routes
         .iter()
         .map(|route| current_uplink(route, snapshot))
@@ -361,7 +345,6 @@ fn plan_disable_on_uplinks(
             &remaining_with_uplinks,
         )
     };
-    // Plan for both uplinks of the removed route, and merge the plans without repeating a step.
     let mut current_uplink_steps = plan_disable_on(&current_uplink(removed, snapshot));
     let mut steps = plan_disable_on(&removed.dev);
     current_uplink_steps.retain(|step| !steps.contains(step));
@@ -369,7 +352,6 @@ fn plan_disable_on_uplinks(
     steps
 }
 
-/// Returns the interface that the route should use now, or else its recorded interface.
 fn current_uplink(route: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> IfName {
     snapshot
         .egress_dev(route)
@@ -470,12 +452,10 @@ pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> 
     Ok(sysctls)
 }
 
-/// Lists this host's direct routes, and skips records that cannot be read.
 pub fn list_readable_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
     Ok(list_record_results(ctx)?.into_iter().flatten().collect())
 }
 
-/// Lists this host's direct routes. Fails if a record cannot be read.
 pub fn list_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
     list_record_results(ctx)?.into_iter().collect()
 }

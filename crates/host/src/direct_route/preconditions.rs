@@ -1,15 +1,8 @@
 //! Checks a request of `netpipe direct-route add` against the host's links and routes, and turns it
 //! into a record to store.
 //!
-//! Take a route to `10.2.0.0/24` via `192.0.2.20`. The other host's address, the *next hop*, must
-//! be in the subnet of a running link. No other route may overlap the subnet, except a
-//! catch-all. The record then notes two special cases:
-//! - *Pinned*: the user has named the link with `--dev`, and the route must use it. Otherwise the
-//!   route follows the host's addresses when they move to a bridge.
-//! - *Adopted*: the kernel already has exactly this route. That is no conflict.
-//!
-//! The record's `saved` has the forwarding sysctls from before the first such route, so that
-//! removing the last one can restore them. Start at `build_route_record`.
+//! The other host's address, the *next hop*, must be in the subnet of a running link. No other
+//! route may overlap the subnet, except a catch-all or the very same route.
 
 use std::net::IpAddr;
 
@@ -36,7 +29,6 @@ use netpipe_sys::sysctl;
 
 const RT_TABLE_MAIN: u32 = 254;
 
-/// Validates the request against the host's links and routes, and builds a pending record.
 pub fn build_route_record(
     ctx: &Context,
     request: &DirectRouteRequest,
@@ -102,7 +94,6 @@ fn read_sysctls_to_save(
     Ok(planner.saved_sysctls_with_uplink(earlier_saved.collect(), dev.as_str()))
 }
 
-/// The host's links, addresses, routes and recorded bridges at one moment.
 pub struct HostRoutingSnapshot {
     links: Vec<Link>,
     addresses: Vec<InterfaceAddress>,
@@ -288,14 +279,12 @@ impl HostRoutingSnapshot {
         Ok(())
     }
 
-    /// Returns whether the kernel already has the recorded route.
     fn has_identical_route(&self, record: &DirectRouteRecord) -> bool {
         self.routes.iter().any(|(link_index, route)| {
             overlaps(route, record.subnet) && self.is_recorded_route(record, *link_index, route)
         })
     }
 
-    /// Returns whether `route`, which leaves through the link `link_index`, equals the recorded route.
     fn is_recorded_route(
         &self,
         record: &DirectRouteRecord,

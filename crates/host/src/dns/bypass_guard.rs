@@ -1,24 +1,13 @@
 //! Keeps a restricted container from getting around netpipe's DNS server.
 //!
-//! Suppose a container has the label `netpipe.out=api.example.com:443`, an *outbound list* (ACL)
-//! that limits where it may connect. The firewall knows only addresses, so netpipe's DNS server
-//! allows each address as it resolves the name. If the container could ask Docker's embedded server
-//! instead, its lookups would escape the list, and the addresses that it got would not be allowed.
-//! The same goes for a *tenant* (an isolated group of networks) with an *exit*, a fixed address or
-//! interface for outbound traffic: queries through Docker would leave the host by another way.
+//! The firewall knows only addresses, so netpipe's DNS server allows each address of an outbound
+//! list's domains as it resolves the name. Lookups through Docker's embedded server would escape
+//! the list, and with a tenant's exit they would leave the host by another way.
 //!
-//! For such containers, this module blocks Docker's server with an nftables table inside the
-//! container, and hides the other servers in its `resolv.conf`. That works even while netpipe's
-//! server is not running. A container can have several interfaces from netpipe (*attachments*), and
-//! the block lasts while any of them needs it. Each is identified by its *port*, the other end of
-//! its link, at the tenant's router or on a bridge.
-//!
-//! `must_block_docker_dns` has the rule for the block. These events apply it:
-//! - An attachment is created: `block_docker_dns_for_new_link`.
-//! - An attachment is removed: `release_docker_dns_block_of_link`.
-//! - A container's own list changes: `apply_attachment_acl_and_dns_block`.
-//! - A network's default list changes: `apply_network_acl_and_dns_block`.
-//! - A tenant's exit changes: `sync_dns_block_after_exit_change`.
+//! So this module blocks Docker's server with an nftables table inside the container, and hides the
+//! other servers in its `resolv.conf`. That works even while netpipe's server is not running. The
+//! block lasts while any of the container's attachments needs it. Each is identified by its *port*,
+//! the other end of its link, at the tenant's router or on a bridge.
 
 use std::io::ErrorKind;
 
@@ -38,10 +27,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, OutboundList, TenantName};
 use netpipe_sys::netns::Netns;
 
-/// Returns whether a container must not reach Docker's DNS server: its outbound list restricts
-/// which names it may look up, or its tenant has an exit.
 fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
-    // The list in effect is the attachment's own, or else its network's default.
     let outbound_list = network.and_then(|network| record.effective_outbound_list(network));
     outbound_list.is_some_and(|outbound_list| outbound_list.restricts_dns_lookups())
         || network.is_some_and(NetworkSpec::uses_exit)
@@ -82,8 +68,7 @@ pub fn block_docker_dns_for_new_link(
     Ok(())
 }
 
-/// Blocks or unblocks Docker's DNS server for an existing attachment, as `must_block_docker_dns`
-/// decides. Returns whether anything changed.
+/// Returns whether anything changed.
 pub fn sync_docker_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -131,8 +116,7 @@ pub fn find_docker_dns_block_drift(
     let Some(port) = record.tenant_port_name() else {
         return Ok(None);
     };
-    // A cookie is the kernel's ID of a network namespace. Equal cookies mean that the attachment
-    // connects the host itself to the network, so there is no container to restrict.
+    // An attachment that connects the host itself has no container to restrict.
     let is_in_host_netns = record.netns_cookie == record.host_cookie;
     if is_in_host_netns {
         return Ok(None);
@@ -162,8 +146,6 @@ pub fn apply_attachment_acl_and_dns_block(
         .iter()
         .map(|address| address.ip().into())
         .collect();
-    // Allow the addresses already resolved for the list's domains before the router enforces the
-    // list, so that open connections to those domains survive.
     preallow_resolved_ips_of_acl_domains(
         ctx,
         record.tenant.as_ref(),
@@ -172,7 +154,6 @@ pub fn apply_attachment_acl_and_dns_block(
     );
 
     update_router()?;
-    // `Here` means that the recorded container is running.
     if let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, record)? {
         sync_docker_dns_block(ctx, record, &resolved_target.netns)?;
         hide_or_show_resolv_conf_servers(ctx, record);
@@ -239,8 +220,6 @@ fn preallow_resolved_ips_of_acl_domains(
     agent::call_dns_server(&ctx.state_dir, &request);
 }
 
-/// Updates the block on Docker's server and the `resolv.conf` of each running container in
-/// `records`.
 fn sync_docker_dns_block_and_resolv_conf(
     ctx: &Context,
     records: &[AttachmentRecord],
@@ -269,14 +248,11 @@ fn sync_docker_dns_block_and_resolv_conf(
 }
 
 /// Hides or restores the other nameservers in a resolv.conf that lists netpipe's server. They are
-/// hidden if the container's outbound access list, or its tenant's fixed outbound address or
-/// interface (`exit`), needs netpipe's DNS.
+/// hidden if the container's outbound list or its tenant's exit needs netpipe's DNS.
 ///
 /// Listing netpipe's server first is not enough, because musl queries all servers at once. If
 /// another server answered, netpipe would not learn which addresses to allow.
 pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord) {
-    // Find the container's `resolv.conf`: through its engine's state directory (`described_in`) if
-    // that is known, and otherwise by the recorded path.
     let file = match (&record.described_in, &record.container) {
         (Some(engine_dir), Some(id)) => starting::find_resolv_conf(engine_dir, id),
         _ => record.resolv_conf.clone(),

@@ -1,15 +1,11 @@
 //! Keeps containers from getting wrong DNS answers while netpipe's DNS server is down.
 //!
-//! Suppose `web` looks up its neighbour `db` just as netpipe's server restarts. The query would
-//! fall back to Docker's embedded server, or to another server in the container's `resolv.conf`,
-//! which may not know `db`. A client retries after a timeout, but gives up after "no such name". So
-//! netpipe drops the queries to Docker's server and hides the other servers, and these blocks stay
-//! in place while its own server is down.
+//! A query that fell back to Docker's or another server could get "no such name" for a neighbour,
+//! after which a client gives up, whereas it retries after a timeout. So the queries to Docker's
+//! server are dropped and the other servers hidden, also while netpipe's server is down.
 //!
 //! The blocks must be lifted when netpipe's DNS is switched off, perhaps by another process and
-//! without netpipe's database. Each block is therefore noted as a symbolic link in a directory. The
-//! links are named after the container's *cookie*, the kernel's unique number for its network
-//! namespace.
+//! without the store. Each block is therefore noted as a symbolic link in a directory.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -21,10 +17,8 @@ use netpipe_exec::dns::docker;
 use netpipe_exec::dns::resolv_conf::ResolvConf;
 use netpipe_sys::netns::{self, Netns};
 
-/// The extension of the symbolic link that points to a network namespace.
 const NETNS_EXTENSION: &str = "net";
 
-/// The extension of the symbolic link that points to a resolv.conf.
 const RESOLV_CONF_EXTENSION: &str = "conf";
 
 /// Blocks and unblocks the DNS servers that a container could use instead of netpipe's, and tracks
@@ -48,7 +42,6 @@ impl FallbackDnsBlockSymlinkDir {
         create_private_dir(&self.dir).or_file_error("create", &self.dir)
     }
 
-    /// Returns whether this host is marked as using netpipe's DNS server.
     pub fn is_active(&self) -> bool {
         self.dir.exists()
     }

@@ -1,19 +1,9 @@
 //! Finds out whether a container can use netpipe's DNS server, and at which address.
 //!
-//! netpipe runs a DNS server that resolves the names of containers. It has no single address. A
-//! container with `10.0.0.5/24` on `br0` reaches it at the bridge's address in that subnet, say
-//! `10.0.0.1`. A container of a *tenant* (an isolated group of networks with its own router)
-//! reaches it at its gateway. `list_listen_addresses` lists the bridge addresses, and
-//! `find_usable_netpipe_nameserver` picks the address for one container interface, or *attachment*.
-//!
-//! Pointing a container at a server that does not answer would break all of its lookups. The server
-//! may be switched off, another server may have port 53, or a firewall may be in the way. So
-//! netpipe first sends a test query for the name `netpipe` (a *probe*) from inside the container.
-//! The probing functions build on each other:
-//! - `probe_server` sends one query from the current namespace, and tells who has answered.
-//! - `is_netpipe_dns_at` reduces that to whether netpipe has.
-//! - `answers_inside` asks the same from inside a container.
-//! - `probe_from_container` adds retries, and gives a server that is just starting a few seconds.
+//! A container reaches the server at its bridge's address in its subnet or, in a tenant, at its
+//! gateway. Pointing it at a server that does not answer would break all of its lookups, and the
+//! server may be switched off, another may have port 53, or a firewall may be in the way. So
+//! netpipe first sends a test query (a *probe*) from inside the container.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
@@ -55,7 +45,6 @@ const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often to repeat a container's probe if the server answers only the host.
 const PROBE_RETRIES: usize = 2;
 
-/// Who has answered a probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProbeAnswer {
     Netpipe,
@@ -146,7 +135,6 @@ pub fn find_server_answering_in_netns(
     probe_from_container(ctx, record, server, netns).then_some(server)
 }
 
-/// Returns the address at which netpipe's DNS server would answer an attachment.
 fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     match record.tenant {
         Some(_) => find_attachment_gateway(ctx, record),
@@ -171,7 +159,6 @@ pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Opti
         .iter()
         .filter_map(with_subnet_prefix)
         .collect();
-    // `false` sorts before `true`, so the IPv4 gateways come first.
     gateways.sort_by_key(IpNetwork::is_ipv6);
     find_server_in_same_subnet(record, &gateways)
 }
@@ -195,7 +182,6 @@ fn read_bridge_addresses(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
     read().unwrap_or_default()
 }
 
-/// Returns the first server whose subnet contains an address of the attachment.
 fn find_server_in_same_subnet(record: &AttachmentRecord, servers: &[IpNetwork]) -> Option<IpAddr> {
     let addresses = record.static_and_leased_addresses();
     let shares_subnet = |server: &&IpNetwork| {
@@ -212,8 +198,8 @@ pub fn find_managed_network(ctx: &Context, record: &AttachmentRecord) -> Option<
     network.ok()?.filter(NetworkSpec::is_managed)
 }
 
-/// Returns whether the attachment's outbound list, or its tenant's exit (a fixed way out for its
-/// traffic), works only if netpipe is the container's DNS server.
+/// Returns whether the attachment's outbound list, or its tenant's exit, works only if netpipe is
+/// the container's DNS server.
 pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
     // Outbound lists and exits apply just to attachments in a tenant.
     if record.tenant_port_name().is_none() {
@@ -307,7 +293,6 @@ fn wait_for_listener_on_bridge(ctx: &Context, server: IpAddr) {
     }
 }
 
-/// Reports any firewall rule that explains why the container cannot reach `server`.
 fn warn_of_firewall_blocking_dns(ctx: &Context, record: &AttachmentRecord, server: IpAddr) {
     let addresses = record.static_and_leased_addresses();
     if let Some(client) = addresses
@@ -340,7 +325,6 @@ fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> b
     ctx.warn(format!("netpipe does not serve DNS at {server}"));
 }
 
-/// Builds the probe packet: a query for `PROBE_QUERY_NAME`.
 pub fn build_probe_query() -> Vec<u8> {
     let mut packet = Packet::new_query(PROBE_QUERY_ID);
     let name = Name::new_unchecked(PROBE_QUERY_NAME);
@@ -351,12 +335,10 @@ pub fn build_probe_query() -> Vec<u8> {
     packet.build_bytes_vec().unwrap_or_default()
 }
 
-/// Returns whether netpipe's DNS server answers at an address.
 pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
     probe_server(server) == ProbeAnswer::Netpipe
 }
 
-/// Sends one probe to `server` from the current network namespace, and tells who has answered.
 fn probe_server(server: IpAddr) -> ProbeAnswer {
     let Ok(answer) = exchange_probe_query(server) else {
         return ProbeAnswer::Silence;
@@ -372,9 +354,7 @@ fn probe_server(server: IpAddr) -> ProbeAnswer {
     }
 }
 
-/// Sends the probe query to `server`, and returns the raw answer.
 fn exchange_probe_query(server: IpAddr) -> std::io::Result<Vec<u8>> {
-    // Bind to `0.0.0.0` or `::`, whichever has the server's IP version.
     let unspecified_ip = default_route_prefix(server).ip();
     let socket = UdpSocket::bind((unspecified_ip, 0))?;
     socket.connect((server, DNS_PORT))?;

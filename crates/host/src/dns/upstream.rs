@@ -20,7 +20,6 @@ const DNS_PORT: u16 = 53;
 /// The file that lists the upstream servers of systemd-resolved.
 const SYSTEMD_RESOLV_CONF_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
-/// The maximum number of bytes to read from a resolv.conf file.
 const MAX_RESOLV_CONF_BYTES: u64 = 1 << 20;
 
 /// The maximum number of nameservers that glibc reads from resolv.conf (`MAXNS`).
@@ -30,7 +29,6 @@ const MAX_TIMEOUT_SECS: u32 = 30;
 /// glibc's upper limit for the `attempts` option of resolv.conf (`RES_MAXRETRY`).
 const MAX_QUERY_ATTEMPTS: u32 = 5;
 
-/// The servers and options of a `resolv.conf` file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct UpstreamDnsConfig {
     /// The nameservers, in the order in which they are queried.

@@ -94,7 +94,6 @@ impl FirewallBlockerCollector<'_> {
                 )
             };
             self.check_flow(&flow)?;
-            // The outgoing packet is the host's own, so it passes the `OUTPUT` hook.
             self.check_flow(&build_reverse_flow(
                 flow,
                 describe("to"),
@@ -139,7 +138,6 @@ impl FirewallBlockerCollector<'_> {
         }))
     }
 
-    /// Returns the name of the underlay device (`--dev`) that is recorded for the tunnel `name`.
     fn find_tunnel_underlay_device(&self, name: &str) -> Result<Option<String>> {
         let tunnels = self.ctx.registry()?.tunnels()?;
         let record = tunnels
@@ -150,7 +148,6 @@ impl FirewallBlockerCollector<'_> {
             .map(|dev| dev.to_string()))
     }
 
-    /// Checks the fabric's ports to and from each other host of the fabric.
     pub fn check_fabric(&mut self, hosts: FabricHosts) -> Result<()> {
         let FabricHosts(records_by_host) = hosts;
         for (name, (_node, tunnel_endpoint)) in records_by_host {
@@ -201,7 +198,6 @@ impl FirewallBlockerCollector<'_> {
             has_fixed_address,
         };
 
-        // First check the TCP ports, and then the tunnel traffic, which decides the result.
         for port in fabric.control_port..=last_tcp_port {
             let service_name = format!("TCP port {port}");
             let flow = path.inbound_flow(&service_name, FlowProtocol::Tcp(port));

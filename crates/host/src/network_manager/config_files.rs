@@ -1,9 +1,8 @@
 //! Helpers for reading the files of systemd-networkd, NetworkManager and ifupdown, and for
 //! formatting shell commands that write such files.
 //!
-//! netpipe reads these files to learn who configures a NIC, and to advise the user on making a
-//! bridge permanent. Most hosts have only some of them, so a file or directory that cannot be read
-//! counts as empty.
+//! Most hosts have only some of these files, so a file or directory that cannot be read counts as
+//! empty.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,10 +10,8 @@ use std::path::{Path, PathBuf};
 
 use netpipe_base::{command, file, quote_word};
 
-/// The maximum number of bytes to read from a configuration file.
 const MAX_FILE_BYTES: u64 = 256 * 1024;
 
-/// Returns a file's text, up to `MAX_FILE_BYTES`, or an empty string if the file cannot be read.
 pub fn read_or_empty(path: &Path) -> String {
     if !path.is_file() {
         return String::new();
@@ -102,7 +99,6 @@ impl IniFile {
             .filter(|value| !value.is_empty())
     }
 
-    /// Returns the keys and values of a section.
     pub fn section_entries<'a>(
         &'a self,
         section: &'a str,
@@ -124,7 +120,6 @@ impl IniEntry {
     }
 }
 
-/// Returns a shell command that writes `lines` to the file at `path`.
 pub fn format_write_file_command<T: AsRef<str>>(
     path: &str,
     lines: impl IntoIterator<Item = T>,

@@ -1,15 +1,9 @@
 //! Detects links that ifupdown configures (interfaces(5)), and suggests commands to reconfigure
 //! them.
 //!
-//! When netpipe has moved the addresses of `eth0` to the bridge `br0`, the user should tell
-//! ifupdown, so that the host boots that way. A stanza such as `iface eth0 inet dhcp` then has to
-//! become `iface br0 inet dhcp`. The commands built here do that with `sed`, after backing up the
-//! files. netpipe prints them and does not run them.
-//!
-//! Renaming a stanza is safe only if it says nothing but how to get addresses. An option such as
-//! `mtu 9000`, or an `up` script that names `eth0`, may mean something else on a bridge. So the
-//! parser also notes whether the link has any such setting, in which case no commands are
-//! suggested.
+//! The commands turn the NIC's stanzas into the bridge's with `sed`, after backing up the files.
+//! That is safe only if a stanza says nothing but how to get addresses: `mtu 9000`, or an `up`
+//! script that names the NIC, may mean something else on a bridge. No commands are suggested then.
 
 use std::path::{Path, PathBuf};
 
@@ -89,8 +83,6 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     LinkManagementState::WithAddresses(LinkManagerConfig::Ifupdown(files))
 }
 
-/// Parses the link's configuration from /etc/network/interfaces and the files that it includes.
-/// Reads at most `MAX_INCLUDED_FILES` files.
 fn read_link_config_per_file(name: &str) -> Vec<(PathBuf, ParsedLinkConfig)> {
     let mut files = vec![PathBuf::from(INTERFACES_FILE)];
     let mut configs = Vec::new();
@@ -109,7 +101,6 @@ fn read_link_config_per_file(name: &str) -> Vec<(PathBuf, ParsedLinkConfig)> {
     configs
 }
 
-/// Lists the files that match `pattern`, whose last component may have wildcards.
 fn list_files_matching(pattern: &Path) -> Vec<PathBuf> {
     let name_pattern = config_files::file_name(pattern);
     let mut paths = config_files::list_dir_sorted(pattern.parent().unwrap_or(pattern));
@@ -125,7 +116,6 @@ fn is_movable_option(option: &str) -> bool {
     has_harmless_prefix || ADDRESSING_OPTIONS.split(' ').any(|name| name == option)
 }
 
-/// Collects what one interfaces file says about the link `name`, and which files it includes.
 fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
     let mut parsed = ParsedLinkConfig::default();
     let mut is_in_link_stanza = false;

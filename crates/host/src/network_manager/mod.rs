@@ -1,16 +1,9 @@
 //! Finds the network manager that configures a host link, and suggests commands that make it
 //! coexist with netpipe.
 //!
-//! After `netpipe bridge port add br0 eth0 --take-address`, the host's addresses are on `br0`. But
-//! ifupdown, NetworkManager or systemd-networkd still configures `eth0`, and the host may drop off
-//! the LAN when its lease ends or the manager restarts. The lasting fix is to let the manager set
-//! up `br0` itself.
-//!
-//! netpipe only reads a manager's files, and leaves changing them to the user.
-//! `detect_link_manager` works out who is in charge of a link, and `LinkManagerConfig` turns the
-//! link's present settings into commands that the user can paste. If netplan has generated the
-//! manager's files, the commands are for netplan. Wrong commands could lock the user out for good,
-//! so for anything unusual, such as 802.1X, the advice points to the manual instead.
+//! netpipe only reads a manager's files, and leaves changing them to the user. If netplan has
+//! generated the files, the commands are for netplan. Wrong commands could lock the user out for
+//! good, so for anything unusual, such as 802.1X, the advice points to the manual instead.
 
 mod config_files;
 mod ifupdown;
@@ -30,7 +23,6 @@ pub const VETH_LINK_PATTERN: (&str, &str) = ("np????????????", "veth");
 /// containers.
 pub const SHIM_LINK_PATTERN: (&str, &str) = ("nh????????????", "macvlan");
 
-/// A problem with a network manager, and the shell commands that fix it.
 #[derive(Debug)]
 pub struct NetworkManagerAdvice {
     pub problem: String,
@@ -67,14 +59,12 @@ impl std::fmt::Display for NetworkManagerAdvice {
 /// How the host's network managers treat a link.
 #[derive(Debug, Clone, Default)]
 pub enum LinkManagementState {
-    /// No manager configures the link.
     #[default]
     Unmanaged,
     /// A manager is running and may still configure the link.
     Undecided,
     /// A manager configures the link, but as a bridge port or without addresses.
     WithoutAddresses,
-    /// A manager configures the link's addresses.
     WithAddresses(LinkManagerConfig),
 }
 
@@ -135,7 +125,6 @@ fn is_ethernet(link: &Link) -> bool {
 }
 
 impl LinkManagementState {
-    /// Returns the manager that configures the link's addresses, if any.
     pub fn manager(&self) -> Option<&LinkManagerConfig> {
         match self {
             Self::WithAddresses(manager) => Some(manager),

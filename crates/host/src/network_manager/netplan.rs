@@ -1,10 +1,8 @@
 //! Suggests netplan commands that move a NIC's addresses to a bridge, or take them away.
 //!
 //! netplan generates the files of systemd-networkd or NetworkManager from its own YAML files, so an
-//! edit of a generated file would not last. If `eth0` is configured by
-//! `/run/systemd/network/10-netplan-eth0.network`, the advice that netpipe prints therefore uses
-//! `netplan set` and `netplan apply`. Keys such as `dhcp4` and `addresses` move to a new entry for
-//! the bridge, and the NIC keeps all others.
+//! edit of a generated file would not last. The advice therefore uses `netplan set` and `netplan
+//! apply`.
 
 use std::path::Path;
 
@@ -102,7 +100,6 @@ pub fn format_bridge_setup_commands(
     ]
 }
 
-/// Returns the commands that stop netplan from giving the NIC addresses and routes.
 pub fn format_drop_ips_and_apply_commands(netplan_id: &str) -> Vec<String> {
     vec![
         format_clear_addressing_command(netplan_id),

@@ -1,16 +1,10 @@
 //! Detects links that systemd-networkd configures (systemd.network(5)), and suggests commands to
 //! reconfigure them.
 //!
-//! networkd can get in netpipe's way twice:
-//! - It may go on configuring `eth0` after netpipe has moved that NIC's addresses to `br0`.
-//!   `detect_management` finds such a NIC, and `format_bridge_commands` suggests the fix.
-//! - A catch-all `.network` file, say with `Name=*`, may match the links that netpipe creates, and
-//!   networkd then takes them out of their bridges. `advice_for_catch_all_network_file` finds such
-//!   a file, and `format_unmanage_commands` suggests the fix.
-//!
-//! Both fixes rely on networkd using the first file, by name, that matches a link. The suggested
-//! commands add files such as `00-netpipe-eth0.network`, which sort before the user's own, so that
-//! no existing file has to be edited. netpipe prints the commands and does not run them.
+//! networkd may go on configuring a NIC whose addresses have moved, and a catch-all `.network` file
+//! may make it take netpipe's links out of their bridges. It uses the first file, by name, that
+//! matches a link, so both fixes add files such as `00-netpipe-eth0.network`, and no existing file
+//! has to be edited.
 //!
 //! The state of an existing link comes from `/run/systemd/netif/links`, which sd-network reads too.
 //! For links that do not exist yet, this module evaluates the `[Match]` sections itself.
@@ -238,7 +232,6 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
         return None;
     }
 
-    // Find the links that a catch-all file would match, and those files.
     let files = read_network_files();
     let mut catching_files = Vec::new();
     let mut caught_patterns = Vec::new();

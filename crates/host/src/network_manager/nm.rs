@@ -1,11 +1,8 @@
 //! Detects links that NetworkManager configures, and suggests commands to reconfigure them.
 //!
-//! When netpipe has moved the addresses of `eth0` to the bridge `br0`, NetworkManager should
-//! configure `br0` from then on. This module finds the profile of `eth0` by reading
-//! NetworkManager's per-device state and its keyfiles (nm-settings-keyfile(5)). It then translates
-//! the profile's IP settings into `nmcli` commands, which create a profile `netpipe-br0` with those
-//! settings and a profile `netpipe-eth0` for the port. The old profile stays, and is outranked.
-//! netpipe prints the commands and does not run them.
+//! A link's profile is found through NetworkManager's per-device state and its keyfiles
+//! (nm-settings-keyfile(5)). The `nmcli` commands create a profile for the bridge with the same IP
+//! settings, and one for the port. The old profile stays, and is outranked.
 
 use std::path::PathBuf;
 
@@ -88,7 +85,6 @@ impl NmProfile {
         self.settings.get("connection", key)
     }
 
-    /// Returns whether NetworkManager activates this profile by itself on the link `name`.
     fn autoconnects(&self, name: &str) -> bool {
         self.connection_setting("interface-name") == Some(name)
             && self.connection_setting("autoconnect") != Some("false")
@@ -234,7 +230,6 @@ fn format_device_conf_command(bridge: &str, nic: &str) -> String {
     format_write_file_command(&file, lines)
 }
 
-/// Returns the commands that make NetworkManager ignore the NIC.
 pub fn format_unmanage_commands(nic: &IfName) -> Vec<String> {
     let lines = [
         "[keyfile]",

@@ -1,15 +1,9 @@
-//! Copies a host's records into another database (*store*), and takes them out again if the move
-//! fails.
+//! Copies a host's records into another store, and takes them out again if the move fails.
 //!
-//! A host that runs `netpipe fabric join` or `netpipe setup --kv` already has networks and
-//! containers, whose records must reach the store that it is moving to, the *destination*.
-//! `merge::plan_merge` decides what to write. This file does the writing, in `import_records`.
-//!
-//! Two things make that harder than a copy. The records may not fit into one transaction, so a
-//! failure can leave half of them behind; each write is therefore noted in an `ImportUndoLog`. And
-//! other hosts keep using the destination meanwhile. So each batch is written on the condition that
-//! nothing relevant has changed since it was read, and the undo spares a network that another host
-//! has begun to use.
+//! `merge::plan_merge` decides what to write to the *destination*. The records may not fit into one
+//! transaction, so each write is noted in an `ImportUndoLog`. Other hosts keep using the
+//! destination meanwhile, so each batch is written on the condition that nothing relevant has
+//! changed since it was read, and the undo spares a network that another host has begun to use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +22,6 @@ const MISSING_KEY_REVISION: Revision = 0;
 /// The maximum number of records in one transaction. A record may need a comparison as well as a write.
 const MAX_BATCH_RECORDS: usize = MAX_TXN_OPS / 2;
 
-/// What the merge has read from the destination.
 struct DestinationSnapshot {
     values: KeyValueMap,
     /// The revision at which each key was last modified.
@@ -37,17 +30,14 @@ struct DestinationSnapshot {
     networks_revision: Revision,
 }
 
-/// A key that an import has changed.
 struct UndoEntry {
     key: Vec<u8>,
     /// `None` for a new key.
     previous_value: Option<Vec<u8>>,
 }
 
-/// The keys that an import has changed, with their previous values.
 #[derive(Default)]
 pub struct ImportUndoLog {
-    /// The changed keys, in the order of the changes.
     entries: Vec<UndoEntry>,
     /// For each overwritten record that other hosts also write, the revision of the import's write.
     shared_write_revisions: BTreeMap<Vec<u8>, Revision>,
@@ -102,7 +92,6 @@ impl ImportUndoLog {
         Ok(())
     }
 
-    /// Logs that the import has replaced `before` under `key`, at `revision`.
     fn log_write(&mut self, key: &[u8], before: Option<Vec<u8>>, revision: Revision) {
         // Networks and the list of ports that all hosts publish are written by other hosts too, so
         // the undo must be able to tell whether they have changed since.
@@ -238,7 +227,6 @@ fn build_batch_txn(
     Txn::when(guards).then(puts)
 }
 
-/// Reads the records of the destination store that [`plan_merge`] needs.
 pub fn read_destination_records(kv: &dyn Kv, host_records: &KeyValueMap) -> Result<KeyValueMap> {
     Ok(read_destination(kv, host_records)?.values)
 }

@@ -142,7 +142,6 @@ pub(super) fn find_network_of_address(key: &[u8], value: &[u8]) -> Option<Vec<u8
     Some(keys::network_key(&actual_network.unwrap_or(space)))
 }
 
-/// Describes a network, a service or a reservation for a message.
 pub(super) fn describe_record(key: &[u8], value: &[u8]) -> Option<String> {
     if let Some(name) = keys::parse_network_name(key) {
         return Some(format!("network {name}"));

@@ -404,7 +404,6 @@ pub fn put_departure_marker(ctx: &Context, kv: &dyn Kv) -> Result<Revision> {
     Ok(kv.put(&key, ctx.store_id()?.to_string().as_bytes())?)
 }
 
-/// Reads the records below the prefixes of `host`.
 pub fn read_host_records(kv: &dyn Kv, host: &str) -> Result<Vec<KeyValue>> {
     let mut pairs = Vec::new();
     for prefix in keys::host_record_prefixes(host) {

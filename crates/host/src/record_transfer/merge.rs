@@ -1,20 +1,12 @@
-//! Works out how a host's records fit into the database (*store*) that the host is moving to, the
-//! *destination*. Does no I/O.
+//! Works out how a host's records fit into the store that it is moving to, the *destination*. Does
+//! no I/O. `host_records` and `record` come from the host, `stored` and `existing` from the
+//! destination. Equal networks become one; all conflicts are reported together, and nothing is
+//! written.
 //!
-//! Suppose `h2` runs `netpipe fabric join`, and both sides have a network `shop`. If the two
-//! definitions are equal, they become one network. If they differ, or if a container on each side
-//! has `10.1.0.5`, only the user can sort it out. All such conflicts are collected and reported
-//! together, and nothing is written.
-//!
-//! One kind of clash is resolved silently. Each *tenant*, an isolated group of networks, has a
-//! number (`router` in its networks' records) from which the name of its router's link is derived.
-//! Each store has handed out these numbers by itself, so `acme` may be number 1 in the destination
-//! while `emca` is number 1 on `h2`. `emca` then gets a free number, and the records that mention
-//! its link are rewritten. Tenants of the same name become one, provided that they have the same
-//! *exit*, a fixed address or interface for outbound traffic.
-//!
-//! Start at `plan_merge`. Throughout this file, `host_records` and `record` come from the moving
-//! host, while `stored` and `existing` come from the destination.
+//! Each store has numbered its tenants by itself (`router` in a network's record), and the name of
+//! a router's link derives from that number. A tenant whose number clashes silently gets a free
+//! one, and the records that mention its link are rewritten. Tenants of the same name become one,
+//! provided that they have the same exit.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +20,6 @@ use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::vlan_user::VlanUser;
 use netpipe_spec::{NetworkName, escape_and_truncate};
 
-/// The maximum number of conflicts that an error lists.
 const MAX_LISTED_CONFLICTS: usize = 20;
 
 type NamedNetworkRecords = Vec<(NetworkName, NetworkRecord)>;
@@ -71,7 +62,6 @@ pub fn plan_merge(
     Ok(merge.writes)
 }
 
-/// The inputs of [`plan_merge`], and its results so far.
 struct Merge<'a> {
     host: &'a str,
     stored: &'a KeyValueMap,
@@ -80,7 +70,6 @@ struct Merge<'a> {
     new_tenant_numbers: BTreeMap<u16, u16>,
     /// The keys and values to write to the destination, if no conflict is found.
     writes: KeyValueMap,
-    /// One description for each conflict found so far.
     conflicts: Vec<String>,
 }
 
@@ -136,7 +125,6 @@ impl Merge<'_> {
         }
     }
 
-    /// Merges the host's networks with the destination's, and notes the tenants' new numbers.
     fn merge_networks(&mut self, host_networks: NamedNetworkRecords) -> Result<()> {
         // Start with the destination's networks, and add the host's to that list one by one.
         let mut merged_networks = decode_networks(self.stored);
@@ -209,7 +197,6 @@ impl Merge<'_> {
         Ok(())
     }
 
-    /// Merges a service, or the list of the services' ports, that both stores have.
     fn merge_service_record(&mut self, key: &[u8], value: &[u8], existing: &[u8]) -> Result<()> {
         let merged = services::merge_service_or_ports_record(
             key,
@@ -246,14 +233,12 @@ pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
     !is_bookkeeping
 }
 
-/// Decodes the networks among `pairs`, and skips all other entries.
 fn decode_networks(pairs: &KeyValueMap) -> NamedNetworkRecords {
     let decode_pair =
         |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
     pairs.iter().filter_map(decode_pair).collect()
 }
 
-/// Returns the encoded records of the merged `networks` that differ from those in `stored`.
 fn plan_network_writes(
     mut networks: NamedNetworkRecords,
     stored: &KeyValueMap,
@@ -341,7 +326,6 @@ fn merge_network_into_list(
     tenant_numbers: &UsedOrRetiredTenantNumbers,
     destination: &str,
 ) -> Result<Option<u16>> {
-    // The destination has a network of this name, which must have the same definition (`spec`).
     if let Some((_, existing)) = networks.iter_mut().find(|(other, _)| other == name) {
         if existing.spec != record.spec {
             return Err(Error::conflict(format!(
@@ -396,7 +380,6 @@ fn describe_address_conflict(
     if local_value == existing {
         return None;
     }
-    // A key that names no IP address cannot have this kind of conflict.
     let (network, ip) = keys::parse_network_and_ip(key)?;
 
     let describe_owner = |value| {

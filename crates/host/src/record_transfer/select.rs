@@ -1,10 +1,4 @@
-//! Selects the records that a host takes along when it leaves a database that it shared with other
-//! hosts. Does no I/O.
-//!
-//! After `netpipe fabric leave`, the host's containers keep running, so the host needs their
-//! records, their addresses and the networks that they are in. If its only container is in the
-//! network `shop`, it keeps `shop` and the addresses reserved there. It drops the addresses that
-//! other hosts' containers have in `shop`, and a network `blog` that only other hosts have used.
+//! Selects the records that a host takes along when it leaves a shared store. Does no I/O.
 
 use std::collections::BTreeSet;
 

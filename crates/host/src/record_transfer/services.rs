@@ -1,17 +1,8 @@
-//! Decides what happens to services when a host joins or leaves a shared database (*store*). Does
-//! no I/O.
+//! Decides what happens to services when a host joins or leaves a shared store. Does no I/O.
 //!
-//! A *service* is a load-balanced name and address, say `api` at `10.1.0.254`, within a *tenant*
-//! (an isolated group of networks). The containers that answer for it are its *backends*, and may
-//! be on any host. So unlike a container's record, a service does not belong to one host.
-//!
-//! When a host runs `netpipe fabric join`, both sides may have an `api`. That is fine if the two
-//! records are equal, and a conflict otherwise. The store also has one list of the service ports
-//! that every host publishes. The two lists are joined, unless two different services want the same
-//! port.
-//!
-//! When a host leaves, it keeps the services for which it has a backend, with their addresses and
-//! ports. It drops the *drain markers*, which take a host's backends out of use.
+//! A service belongs to no host, so both sides may have it, which is a conflict unless the records
+//! are equal. A leaving host keeps the services for which it has a backend, with their addresses
+//! and ports. It drops the *drain markers*, which take a host's backends out of use.
 
 use std::collections::BTreeSet;
 
@@ -57,7 +48,6 @@ pub(super) fn merge_service_or_ports_record(
     Ok(stored.to_vec())
 }
 
-/// Describes the conflict if the two stores define a service differently.
 fn describe_service_conflict(
     (tenant, name): &ServiceId,
     local: &ServiceRecord,
@@ -158,7 +148,6 @@ pub(super) fn retain_services_of_leaving_host(
     Ok(network_keys.collect())
 }
 
-/// Returns the services of which an attachment in `pairs` is a backend.
 fn list_services_with_backends(pairs: &KeyValueMap) -> BTreeSet<ServiceId> {
     let mut ids = BTreeSet::new();
     for (key, value) in pairs {
@@ -169,7 +158,6 @@ fn list_services_with_backends(pairs: &KeyValueMap) -> BTreeSet<ServiceId> {
     ids
 }
 
-/// Returns the readable services in `pairs`.
 fn decode_services(pairs: &KeyValueMap) -> Vec<(ServiceId, ServiceRecord)> {
     let mut services = Vec::new();
     for (key, value) in pairs {

@@ -15,7 +15,6 @@ use netpipe_base::{Result, command};
 use netpipe_context::agent;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 
-/// What a failed setup needs in order to restore the host.
 struct StateBeforeSetup {
     /// The old contents of each file that changes, in the order of the steps. `None` if the file
     /// was missing or unreadable.
@@ -33,13 +32,6 @@ struct StateBeforeSetup {
 impl SetupPlan {
     /// Runs all steps. With `use_systemd`, also starts or stops the units, and returns their names.
     /// After a failure, restores the files and units as far as possible.
-    ///
-    /// The work is done in layers:
-    /// - `run` moves the host's records if it changes stores, and looks after the DNS server.
-    /// - `run_steps` saves the files' old contents, and puts them back if, say, the agent fails to
-    ///   start.
-    /// - `apply_changes` writes the files, and starts or stops the systemd units, such as that of
-    ///   netpipe's daemon, the *agent*.
     pub fn run(&self, use_systemd: bool) -> Result<Vec<&'static str>> {
         let state_dir = &self.ctx.state_dir;
         // Note whether the host uses netpipe's DNS server, before the steps can change that.
@@ -69,7 +61,6 @@ impl SetupPlan {
         Ok(units)
     }
 
-    /// Stops netpipe's DNS server, unless the plan is for another system's root.
     fn stop_dns_server(&self) {
         if self.paths.is_host {
             fallback::stop_dns_and_unblock_fallbacks(&self.ctx.state_dir);
@@ -84,7 +75,6 @@ impl SetupPlan {
         }
     }
 
-    /// Applies the plan, and rolls back if that fails. Returns the names of the affected units.
     fn run_steps(&self, use_systemd: bool, had_dns: bool) -> Result<Vec<&'static str>> {
         let units = if use_systemd {
             self.query_units()?
@@ -192,8 +182,8 @@ impl SetupPlan {
 
     /// Restores the services and files after a failure. Warns about what cannot be restored.
     fn roll_back(&self, before: &StateBeforeSetup, units: &[UnitStatus], use_systemd: bool) {
-        // First stop what this setup has started, then put the files back, and finally return the
-        // units to their old states.
+        // The order matters: stop what this setup has started, put the files back, and then return
+        // the units to their old states.
         systemd::undo_start_and_enable(units);
         if !before.had_dns {
             self.stop_dns_server();
@@ -217,8 +207,6 @@ impl SetupPlan {
         }
     }
 
-    /// Puts back the old contents of the files that the steps have changed, and deletes the new
-    /// ones.
     fn restore_files(&self, before: &StateBeforeSetup) {
         for (step, old_contents) in self.changing_steps().zip(&before.file_contents) {
             if fs::read(&step.path).ok() == *old_contents {

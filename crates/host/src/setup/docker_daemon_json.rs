@@ -1,10 +1,7 @@
 //! Adds netpipe's runtime to Docker's `daemon.json`, and removes it again.
 //!
-//! Docker versions without CDI devices have no way to run netpipe's hook when a container starts.
-//! For them, `netpipe setup --docker-runtime` registers `netpipe-runc`, a wrapper around runc that
-//! adds the hook, so that the user can write `docker run --runtime netpipe`. The file belongs to
-//! the administrator, so all other settings are kept, and its text is left as it is unless the
-//! entry really changes.
+//! The runtime is `netpipe-runc`; see `runc_wrapper`. The file belongs to the administrator, so all
+//! other settings are kept, and its text is left as it is unless the entry really changes.
 
 use std::path::{Path, PathBuf};
 
@@ -13,12 +10,10 @@ use serde_json::{Map, Value, json};
 use super::runc_wrapper::HOOK_OPTION_PREFIX;
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// The name of netpipe's runtime in Docker's daemon.json.
 pub const RUNTIME_NAME: &str = "netpipe";
 
 const RUNTIMES_KEY: &str = "runtimes";
 
-/// The daemon.json key that names Docker's default runtime.
 const DEFAULT_RUNTIME_KEY: &str = "default-runtime";
 
 /// netpipe's runtime entry in daemon.json: the path of `netpipe-runc`, and the options for its
@@ -82,7 +77,6 @@ pub(super) fn has_netpipe_runtime(text: &str) -> bool {
     })
 }
 
-/// Returns the text of daemon.json without netpipe's runtime.
 pub(super) fn render_without_runtime(text: &str) -> Result<String> {
     // Do not parse a file that does not mention netpipe: it need not be valid JSON.
     if !text.contains(RUNTIME_NAME) {

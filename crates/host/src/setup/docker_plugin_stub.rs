@@ -28,7 +28,6 @@ pub(super) fn stub_file_path(paths: &SetupPaths) -> PathBuf {
     paths.root.join("etc/docker/plugins/netpipe.json")
 }
 
-/// Plans removing the stub, if it exists.
 pub(super) fn plan_removal(paths: &SetupPaths) -> Option<SetupFileStep> {
     let is_stub =
         read_if_exists(&stub_file_path(paths)).is_ok_and(|text| text.as_deref() == Some(STUB_JSON));

@@ -170,7 +170,6 @@ fn write_own_file(
     Ok(SetupFileChangeKind::Written)
 }
 
-/// Removes a file if it is netpipe's. Returns `None` if there is nothing to remove.
 fn remove_own_file(path: &Path, mark: &str, dry_run: bool) -> Result<Option<SetupFileChangeKind>> {
     if !matches!(ExistingFile::read(path, mark), ExistingFile::Own(_)) {
         return Ok(None);

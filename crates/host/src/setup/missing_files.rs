@@ -1,5 +1,5 @@
-//! Lets netpipe's daemon, the *agent*, create the files that an earlier setup has not left: the
-//! settings file, and the symbolic link to the CDI file.
+//! Lets the agent create the files that an earlier setup has not left: the settings file, and the
+//! symbolic link to the CDI file.
 
 use super::files::write_atomically;
 use super::{SetupPaths, cdi_devices, settings};
@@ -22,7 +22,6 @@ pub fn ensure_settings_file_and_cdi_symlink(
     }
 }
 
-/// Links the state directory to the CDI file, if that file exists and the link does not.
 fn ensure_cdi_symlink(ctx: &Context, cli_options: &HostGlobalOptions) -> Result<()> {
     let root = settings_file::resolve_setup_root(cli_options.custom_state_dir());
     let paths = SetupPaths::under_root(&root);
@@ -35,7 +34,6 @@ fn ensure_cdi_symlink(ctx: &Context, cli_options: &HostGlobalOptions) -> Result<
     cdi_devices::update_spec_symlink_and_copy(ctx, &paths)
 }
 
-/// Saves the options of a host that has no settings file.
 fn write_missing_settings_file(ctx: &Context, file: &SettingsFile) -> Result<()> {
     // If there is no option to save other than the state directory, the file may only be missing
     // because an editor is replacing it.

@@ -1,13 +1,8 @@
 //! Implements `netpipe setup`, which connects netpipe to Docker, Podman and systemd.
 //!
-//! These programs learn of netpipe through files: a CDI file with devices for
-//! `docker run --device`, a hook for Podman, systemd units, and so on. `setup` writes them, along
-//! with the host's settings, and `setup --undo` removes them.
-//!
 //! The command is meant to be repeated, and can be previewed with `--dry-run`. So it first builds a
-//! `SetupPlan` with one `SetupFileStep` per file, which says whether the file is to be written,
-//! removed or left alone, and only then changes anything. This file defines those steps; start
-//! reading at `plan`, and then at `apply`.
+//! `SetupPlan` with one `SetupFileStep` per file, and only then changes anything. Start at `plan`,
+//! and then at `apply`.
 
 mod apply;
 pub mod cdi_devices;
@@ -45,7 +40,6 @@ use netpipe_containers::engine_info::{CdiSupport, EngineInfo};
 
 const OCI_HOOK_FILE: &str = "netpipe.json";
 
-/// What `netpipe setup` does with one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SetupFileChangeKind {
@@ -57,7 +51,6 @@ pub enum SetupFileChangeKind {
     Kept,
 }
 
-/// A planned change to one file.
 #[derive(Debug, Clone, Serialize)]
 pub struct SetupFileStep {
     pub path: PathBuf,

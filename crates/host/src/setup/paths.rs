@@ -22,7 +22,6 @@ pub struct SetupPaths {
 }
 
 impl SetupPaths {
-    /// Returns the paths under `root`, which may be another system's root directory.
     pub fn under_root(root: &Path) -> Self {
         let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
         let is_host = root == Path::new("/");
@@ -65,7 +64,6 @@ impl SetupPaths {
         self.root.join("etc/docker/daemon.json")
     }
 
-    /// Returns the path of a unit in /etc/systemd/system.
     pub(super) fn unit_file(&self, name: &str) -> PathBuf {
         self.root.join("etc/systemd/system").join(name)
     }

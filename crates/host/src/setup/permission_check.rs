@@ -1,10 +1,8 @@
-//! Finds files whose permissions let other users become root, or read the keys to netpipe's
-//! database.
+//! Finds files whose permissions let other users become root, or read the keys to the store.
 //!
-//! `netpipe setup` makes Docker and systemd run netpipe as root. If the program lies in a directory
-//! that anyone can write, anyone can replace it and have their own code run instead. The same goes
-//! for the directories of the hook, unit and settings files. These files belong to the
-//! administrator, so netpipe only reports them, each with a `chmod` command that fixes it.
+//! Docker and systemd run netpipe as root, so whoever can replace the program, or a hook, unit or
+//! settings file, becomes root. These files belong to the administrator, so netpipe only reports
+//! them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -1,14 +1,9 @@
 //! Works out what `netpipe setup` and `netpipe setup --undo` have to change. The module `apply`
 //! carries the plan out.
 //!
-//! `SetupPlan::new` merges the command line with the saved settings, and compares each file that
-//! netpipe needs with what is on disk. `plan_undo` does the reverse.
-//!
-//! A setup can also change where the host keeps its records. By default that is a local file, the
-//! *embedded store*. With `netpipe setup --kv http://192.0.2.9:2379`, the host switches to a shared
-//! store, and its records have to move there first. The host may also run a *member*, a
-//! `netpipe kv serve` server that takes over the embedded store and shares it with other hosts. A
-//! rollback then has to take the store back from that server.
+//! A setup can also move the host's records from the *embedded* store, a local file, to a shared
+//! one. The host may run a member, which takes over the embedded store and shares it with other
+//! hosts. A rollback then has to take the store back from that member.
 
 use std::path::Path;
 
@@ -75,10 +70,10 @@ impl SetupPlan {
             ));
         }
 
-        // Find out which networks the store will have, including those that move there with the host.
+        // The networks include those that move to the store with the host.
         let has_member = member.is_some() || saved_file.member.is_some();
         // An unreachable store is no error if the host has used it before, or if the host runs a
-        // member (a `kv serve` server), which this setup may have yet to start.
+        // member, which this setup may have yet to start.
         let is_known_store = has_member || options.remote.is_same_store(&saved_file.options.remote);
         let mut networks = list_networks_for_cdi(&ctx, &paths, is_known_store)?;
         let store_move = match former {
@@ -90,8 +85,6 @@ impl SetupPlan {
         }
         let has_networks = !networks.is_empty() && !ctx.records.is_offline();
 
-        // Plan the files: first the settings, and then those through which other programs run
-        // netpipe.
         let program = runc_wrapper::current_exe_path()?;
         let new_text = settings::render_settings_file(&saved_file, &options, member)?;
         let new_file = SettingsFile::parse(saved_file.path.clone(), new_text.clone())?;
@@ -141,9 +134,8 @@ impl SetupPlan {
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
 
-        // Plan removing each file that a setup may have written. If Docker networks still use
-        // netpipe, also write a stub plugin file, so that Docker does not wait for the plugin at
-        // boot.
+        // If Docker networks still use netpipe, a stub plugin file keeps Docker from waiting for
+        // the plugin at boot.
         let mut steps = vec![
             plan_settings_file_removal(&paths),
             SetupFileStep::plan_remove(paths.cdi_spec_file()),
@@ -229,7 +221,6 @@ fn merge_options(
     Ok(options)
 }
 
-/// Plans writing the settings file, unless it has `new_text` already.
 fn plan_settings_file(file: &SettingsFile, new_text: String) -> Result<SetupFileStep> {
     let path = file.path.clone();
     if file.text.as_ref() == Some(&new_text) {
@@ -415,7 +406,6 @@ fn list_dropped_store_settings(
     }
 }
 
-/// The stores that a setup deals with.
 struct OpenedStores {
     /// A context for the store that the host will use.
     ctx: Context,
@@ -462,7 +452,6 @@ fn build_context(options: &HostGlobalOptions, interrupt: Interrupt) -> Result<Co
         .build_context(StoreAccessMode::Report, interrupt)
 }
 
-/// Returns whether the store of `ctx` can be read, and lists the host of `ctx`.
 fn store_knows_host(ctx: &Context) -> bool {
     let host_names = ctx.records.kv().and_then(host::list_host_names);
     host_names.is_ok_and(|names| names.contains(&ctx.host))

@@ -15,7 +15,6 @@ use netpipe_base::{Result, ResultExt as _, command};
 use netpipe_context::Context;
 use netpipe_spec::{HexBytes32, NetworkName, NetworkSpec};
 
-/// The label on the Podman networks that netpipe generates.
 const NETWORK_LABEL: &str = "netpipe.network";
 
 /// The name of netpipe's netavark plugin, which is also the networks' driver name.
@@ -43,7 +42,6 @@ const RESERVED_NETWORK_NAMES: &str =
 pub struct PodmanNetworkDirs {
     networks: PathBuf,
     plugins: Vec<PathBuf>,
-    /// Whether Podman's program exists under the root.
     is_installed: bool,
     /// Whether the directories are under this host's own root, `/`. Under another root, the plugin
     /// needs the state directory to find the settings.

@@ -55,7 +55,6 @@ pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
         .with_hint("install runc, or name the runtime in NETPIPE_RUNTIME")
 }
 
-/// The wrapper's arguments, divided between the hook and runc.
 #[derive(Default)]
 struct WrapperArguments {
     hook_options: Vec<String>,
@@ -148,7 +147,6 @@ fn add_hook_to_bundle(
     file::write_atomically(config, &text, mode, Durability::Unsynced)
 }
 
-/// Returns the canonical path of this program.
 pub fn current_exe_path() -> Result<PathBuf> {
     std::env::current_exe().or_fail_with(|| "cannot find this program".into())
 }

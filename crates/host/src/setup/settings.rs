@@ -1,10 +1,7 @@
 //! Produces the new text of `/etc/netpipe/netpipe.toml` when `netpipe setup` saves its options.
 //!
-//! Administrators edit this file too, so it is changed in place and not generated afresh.
-//! `netpipe setup --kv http://192.0.2.9:2379` replaces the value of `kv`, while comments, unchanged
-//! lines and even DOS line endings stay as they were. The exception is the table `[member]`, with
-//! the options of the host's `netpipe kv serve` database server: if it changes, it is rewritten as
-//! a whole.
+//! Administrators edit this file too, so comments, unchanged lines and even DOS line endings stay
+//! as they were. Only the table `[member]` is rewritten as a whole if it changes.
 
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
@@ -90,7 +87,6 @@ fn with_unix_line_endings(text: &str) -> String {
     text.replace("\r\n", "\n") + missing_newline
 }
 
-/// Gives `unix_text` DOS line endings if `model` has them.
 fn with_line_endings_of(model: &str, unix_text: String) -> String {
     if model.contains("\r\n") {
         unix_text.replace('\n', "\r\n")
@@ -99,7 +95,6 @@ fn with_line_endings_of(model: &str, unix_text: String) -> String {
     }
 }
 
-/// Splits `text` after its leading comment lines and blank lines.
 fn split_leading_comment(text: &str) -> (&str, &str) {
     let comment_length = text
         .split_inclusive('\n')

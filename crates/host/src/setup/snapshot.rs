@@ -18,7 +18,6 @@ use super::{SetupPaths, cdi_devices, compose_sidecar, docker_plugin_stub};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::settings_file;
 
-/// A file as it was before the setup.
 struct SavedFile {
     path: PathBuf,
     /// `None` if the file did not exist.

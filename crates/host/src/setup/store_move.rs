@@ -30,7 +30,6 @@ const NEW_STORE_LABEL: &str = "the new store";
 
 /// A checked plan for moving the host's records from its former store to the new one.
 pub(super) struct StoreMove {
-    /// A context for the store that the host is leaving.
     former: Context,
     /// The records that the host takes from the former store.
     taken_records: KeyValueMap,
@@ -119,7 +118,6 @@ impl StoreMove {
         Ok(Some(store_move))
     }
 
-    /// Adds what was deleted on either side since the host's `departure` from `kv`.
     fn plan_return(&mut self, kv: &dyn Kv, departure: EarlierDeparture) -> Result<()> {
         let mut updated = departure.clone();
         updated.update_absences(|key, earlier| self.find_absence(key, earlier));
@@ -175,8 +173,6 @@ impl StoreMove {
             former_names.retain(|name| *name == self.former.host);
         }
 
-        // The host has records in the former store, and none of them is under the name that it is
-        // about to use.
         if !former_names.contains(&ctx.host)
             && let Some(name) = former_names.first()
         {
@@ -207,8 +203,6 @@ impl StoreMove {
         let mut unmoved_networks = Vec::new();
         for (name, _) in self.former.registry()?.network_record_results()? {
             let key = keys::network_key(&name);
-            // A network stays behind if it neither moves with the host nor is in the new store
-            // already.
             if !self.taken_records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
                 unmoved_networks.push(name);
             }
@@ -428,9 +422,8 @@ pub(super) fn open_former_store(
     options: &HostGlobalOptions,
     file: &SettingsFile,
 ) -> Result<Option<Context>> {
-    // Move no records if the state directory changes, because another state directory counts as a
-    // separate installation. A host in a fabric (a cluster of hosts) moves its records when it
-    // joins or leaves.
+    // Another state directory counts as a separate installation, and a host in a fabric moves its
+    // records when it joins or leaves.
     let changes_state_dir = file.text.is_some()
         && options.state_dir_or_default() != file.options.state_dir_or_default();
     if ctx.membership.is_some() || changes_state_dir {
@@ -460,10 +453,8 @@ fn name_store(ctx: &Context) -> HostInStore {
     HostInStore::new(&ctx.host, ctx.records.shared_store_config())
 }
 
-/// Returns whether the old and the new settings refer to the same store.
 fn uses_same_store(former: &Context, ctx: &Context) -> bool {
     let Some(new_store_config) = ctx.records.shared_store_config() else {
-        // The new store is the embedded one.
         return former.records.shared_store_config().is_none();
     };
     if let Some(former_store_config) = former.records.shared_store_config() {
@@ -485,7 +476,6 @@ fn unreadable_store_error(error: Error) -> Error {
         )
 }
 
-/// Builds the error for a new store that does not answer although records have to move there.
 fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Error {
     let error = error
         .with_prefix("cannot move this host's records into the new store")
@@ -498,7 +488,6 @@ fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Er
     error
 }
 
-/// The store to which the host moves.
 struct NewStore<'a> {
     kv: &'a dyn Kv,
     /// The key that marks the host's last write there, if it has ever written there.
@@ -594,7 +583,6 @@ fn open_store_bypassing_journal(ctx: &Context) -> Result<Box<dyn Kv>> {
     }
 }
 
-/// Reads the records that the host takes along from its former store.
 fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     let kv = former.records.kv()?;
     // `None` asks for all address records, so that the host's reservations are included.

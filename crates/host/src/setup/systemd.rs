@@ -2,12 +2,8 @@
 //! `systemctl`, which needs no D-Bus daemon and waits for jobs.
 //!
 //! A setup is often repeated on a host whose containers are running, so it restarts only the units
-//! whose program, file or settings have changed. It takes particular care of the socket unit of
-//! netpipe's daemon, the *agent*. While that socket stays up, Docker's calls wait in it during the
-//! agent's restart instead of failing.
-//!
-//! The caller reads each unit's `UnitStatus` before changing anything. The same list later tells a
-//! rollback which units to stop, and which to start again.
+//! whose program, file or settings have changed. The caller reads each unit's `UnitStatus` before
+//! changing anything; the same list later tells a rollback what to stop and start.
 
 use std::fs;
 use std::path::Path;
@@ -190,7 +186,6 @@ fn start_failed_error(unit: &str) -> Error {
     ))
 }
 
-/// Stops the loaded units, disables the enabled ones, and resets the failed ones.
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     let loaded = filter_unit_names(units, |unit| unit.load_state == "loaded");
     let enabled = filter_unit_names(units, UnitStatus::is_enabled);
@@ -202,7 +197,6 @@ pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     Ok(())
 }
 
-/// Disables a unit that is enabled and has been stopped.
 pub(super) fn disable_if_stopped(name: &'static str) -> Result<()> {
     let unit = UnitStatus::query(name)?;
     if unit.is_enabled() && unit.active_state == "inactive" {

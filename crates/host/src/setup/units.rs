@@ -59,7 +59,6 @@ const CHECKSUM_LINE_PREFIX: &str = "# `netpipe setup` leaves this file alone onc
 /// The program's path in the packaged units.
 const PACKAGED_PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
-/// Plans writing the units that run `program` with `options`, and the drop-ins.
 pub(super) fn plan_unit_file_writes(
     paths: &SetupPaths,
     program: &Path,

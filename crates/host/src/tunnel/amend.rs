@@ -1,23 +1,11 @@
 //! Adds or removes the peers and VLANs of an existing tunnel, or lowers its MTU, while the tunnel
 //! keeps running.
 //!
-//! This is what happens in `netpipe tunnel peer add vx10 192.0.2.30`, or in
-//! `netpipe vlan add br0 wan 30` if `wan` is a tunnel. A *peer* is a remote host of the tunnel. For
-//! a kernel VXLAN tunnel, another peer is one more entry in the link's forwarding table. A *mesh*
-//! has a link for each peer, so links come and go.
-//!
-//! The order of the work guards against a crash: no link may exist that the tunnel's stored
-//! *record* does not mention. So removed peers go first, then the record is updated, and only then
-//! are new links created. Just before that, `write_guards` derives from the records the firewall
-//! rules that must exist before a new link carries a packet. If a bridged tunnel gains a peer or
-//! VLAN, a test broadcast finally checks for a loop. If anything fails, the old state is restored.
-//!
-//! Start at `lock_and_change_peers_or_vlans`. A `PeerAndVlanChange` holds three versions of the
-//! record:
-//! - `stored` is in the store now, and is put back after a failure.
-//! - `after` is what the change will store.
-//! - `outdated` is compared with `after` to find what to remove. It equals `stored`, unless the
-//!   caller has added a peer or VLAN that only the kernel has.
+//! No link may exist that the tunnel's record does not mention. So removed peers go first, then the
+//! record is updated, and only then are new links created. Just before that, `write_guards` writes
+//! the firewall rules that must exist before a new link carries a packet. If a bridged tunnel gains
+//! a peer or VLAN, a test broadcast finally checks for a loop. If anything fails, the old state is
+//! restored.
 
 use super::{
     TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
@@ -36,7 +24,6 @@ use netpipe_plan::{Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
 
-/// Locks a tunnel and applies the change that `plan_change` derives from the tunnel's record.
 pub fn lock_and_change_peers_or_vlans(
     ctx: &Context,
     name: &IfName,
@@ -78,7 +65,6 @@ pub fn lock_and_change_peers_or_vlans(
     Ok(outcome)
 }
 
-/// Returns a copy of the record with the request's additional peers and VLANs.
 pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut after = record.clone();
     for host in spec.remotes() {
@@ -115,7 +101,6 @@ impl PhasedSteps {
         self.peer_removals.is_empty() && self.remaining.is_empty()
     }
 
-    /// Returns whether a step deletes a peer or a link.
     fn has_deletions(&self) -> bool {
         let deletes_link = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
         !self.peer_removals.is_empty() || self.remaining.iter().any(deletes_link)
@@ -160,7 +145,6 @@ impl PeerAndVlanChange {
         Ok([steps.peer_removals, steps.remaining].concat())
     }
 
-    /// Plans the change, and keeps the steps that remove peers apart from the others.
     fn plan_phases(&self, ctx: &Context) -> Result<PhasedSteps> {
         let remaining = reconcile::plan_converge_to_record(
             ctx,
@@ -182,7 +166,6 @@ impl PeerAndVlanChange {
             outdated, after, ..
         } = self;
 
-        // A mesh has a link for each peer, so delete the links that the new record lacks.
         if outdated.is_mesh() {
             let removed_links = outdated
                 .per_link_records()
@@ -198,8 +181,6 @@ impl PeerAndVlanChange {
             return removed_links.map(plan_deletion).collect();
         }
 
-        // A kernel VXLAN tunnel has a single link, so delete the entries that flood frames to the
-        // removed peers.
         outdated
             .peers
             .iter()
@@ -244,9 +225,7 @@ impl PeerAndVlanChange {
         }
         let is_record_updated = result.is_ok() && changes_record;
 
-        // Second phase: everything that needs the new record.
         if is_record_updated {
-            // Tests can make the command fail here, just after the record has been written.
             result = fault_injection::inject_if_due("the record");
         }
         if result.is_ok() {
@@ -294,7 +273,6 @@ impl PeerAndVlanChange {
         self.reject_new_loop(ctx)
     }
 
-    /// Fails if an added peer or VLAN has created a loop through the tunnel's bridge.
     fn reject_new_loop(&self, ctx: &Context) -> Result<()> {
         let Self { stored, after, .. } = self;
         let adds_peer = after.remotes().any(|host| !stored.has_remote(host));

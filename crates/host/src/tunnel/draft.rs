@@ -1,17 +1,12 @@
 //! Turns a request of `netpipe tunnel add` into the record that netpipe stores and the steps that
 //! create the tunnel.
 //!
-//! The code calls such a request a `spec`. It may name little more than a VNI and a remote host.
-//! `reclaim_ips_and_plan_tunnel` looks up the route to the remote host, to find the interface that
-//! will carry the encapsulated packets (the *underlay*). From that it chooses the local address and
-//! the MTU. It also checks that the name and the VNI are free.
+//! The request (`spec`) may name little more than a VNI and a remote host. The route to that host
+//! gives the underlay interface, and with it the local address and the MTU.
 //!
-//! The command may be repeated, and must then tell "the same tunnel again" from "another tunnel of
-//! this name". That is the job of `check_matches_request`. These do not count as differences:
-//! - An omitted `--local`, `--dev`, `--mtu` or `--trunk`, whatever the record has there.
-//! - An `--mtu` that repeats the original value, which netpipe has lowered since.
-//! - Further remote hosts, as long as the request also names a recorded one.
-//! - Further VLANs on a trunk.
+//! In a repeated command, these do not count as differences: an omitted `--local`, `--dev`, `--mtu`
+//! or `--trunk`; an `--mtu` that repeats the value which netpipe has lowered since; further remote
+//! hosts beside a recorded one; and further VLANs on a trunk.
 
 use std::net::IpAddr;
 
@@ -68,7 +63,6 @@ pub fn reclaim_ips_and_plan_tunnel(
         reject_name_in_use(ctx, netlink, spec)?;
     }
 
-    // Look up the bridge, and the interface through which the tunnel will send.
     let linux_bridge_name = if ovs { None } else { spec.bridge.as_ref() };
     let bridge = match planned_bridge {
         Some(link) => Some(link),
@@ -79,7 +73,6 @@ pub fn reclaim_ips_and_plan_tunnel(
     let mut record = build_pending_record(ctx, spec, ovs, underlay_interface.local)?;
     record.paths = find_current_paths(netlink, &record)?.paths;
 
-    // Validate the record and complete its MTU settings.
     crate::bridge::host_paths::check_tunnel_routes(netlink, &spec.name, &spec.routes)?;
     let previous_record = None;
     let mut warnings = validate::check_peers_and_vlans(ctx, netlink, previous_record, &record)?;
@@ -131,8 +124,6 @@ fn is_name_reserved(spec: &TunnelSpec, existing_link: Option<&Link>) -> bool {
     }
 }
 
-/// Fails if a link has the requested name, or if the kernel reserves the name for a fallback
-/// device.
 fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
     let existing_link = links::find(netlink, &spec.name)?;
 
@@ -214,7 +205,6 @@ fn build_pending_record(
         topology: ctx.origin.topology_name().cloned(),
         ..build_minimal_record(ctx, &spec.name, spec.encap(local))?
     };
-    // Finally, add the further remote hosts and the VLANs.
     Ok(amend::with_requested_peers_and_vlans(&base_record, spec))
 }
 
@@ -257,7 +247,6 @@ fn find_requested_bridge(
     }
 }
 
-/// Returns a warning if the tunnel has routes but the host does not forward packets.
 fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
     let mut enable_commands = Vec::new();
     for family in IpFamily::ALL {
@@ -395,7 +384,6 @@ pub(super) fn describe_differing_tunnel_options(
     differences
 }
 
-/// Returns one sentence for each encapsulation parameter that differs.
 fn describe_encap_differences(
     recorded: &TunnelEncapParams,
     requested: &TunnelEncapParams,
@@ -424,7 +412,6 @@ fn describe_encap_differences(
     differences.into_iter().flatten().collect()
 }
 
-/// Returns one sentence for each setting of the tunnel's link that differs.
 fn describe_link_differences(recorded: &TunnelRecord, requested: &TunnelRecord) -> Vec<String> {
     let format_list = |networks: &[IpNetwork]| {
         let mut texts: Vec<String> = networks.iter().map(ToString::to_string).collect();
@@ -460,8 +447,6 @@ fn describe_link_differences(recorded: &TunnelRecord, requested: &TunnelRecord) 
     differences.into_iter().flatten().collect()
 }
 
-/// Returns a sentence about `setting` if its current and requested values are displayed
-/// differently.
 fn describe_difference<T: ToString>(
     setting: &str,
     current: Option<T>,

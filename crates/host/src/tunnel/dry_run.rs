@@ -84,7 +84,6 @@ pub fn dry_run_add(
     })
 }
 
-/// Returns whether a step of a tunnel's removal deletes the tunnel's bridge or restores its MTU.
 fn changes_bridge(step: &Step) -> bool {
     matches!(
         step,

@@ -1,21 +1,11 @@
 //! Implements `netpipe tunnel add --exact`, which makes an existing tunnel match the request and
 //! removes whatever the request omits.
 //!
-//! The approach is to draft the record that a brand-new tunnel would get, and to compare it with
-//! the stored one. But a fresh draft would differ in ways that the user never asked for. Suppose
-//! `vx10` was added without `--local`, and netpipe chose `192.0.2.10` (`chosen_local`). Today it
-//! might choose another address, while the other hosts still send to the old one. Or netpipe has
-//! lowered the MTU for a VLAN tag, and noted the original in `asked_mtu`. The `keep_*` functions
-//! carry such choices over where they still apply, so that repeating a command changes nothing.
-//!
-//! The order of the remote hosts (*peers*) needs care too. A *mesh* has one link for each peer, and
-//! the first peer's link has the tunnel's name. Another first peer can thus mean renaming links,
-//! which Open vSwitch cannot do, and older kernels cannot do while a link is up.
-//!
-//! Start at `create_or_reconfigure_tunnel`; `transition` carries out the change. These names recur:
-//! - `request` is what the user asked for, and `spec` is its validated form.
-//! - `before` is the stored record, and `after` the one that the tunnel will have.
-//! - A *topology* is a file of `netpipe apply`, which owns the objects that it has created.
+//! The record that a new tunnel would get is compared with the stored one. The `keep_*` functions
+//! carry netpipe's earlier choices over, such as the local address or a lowered MTU, so that
+//! repeating a command changes nothing. The peers' order is kept too: in a mesh, another first peer
+//! can mean renaming links, which Open vSwitch cannot do, and older kernels cannot do while a link
+//! is up. `transition` carries out the change.
 
 use std::net::IpAddr;
 
@@ -32,7 +22,6 @@ use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, escape_and_truncate};
 
-/// A validated change that gives an existing tunnel exactly the requested options.
 #[derive(Debug)]
 pub struct CheckedTunnelUpdate {
     /// The record that the tunnel will have.
@@ -134,7 +123,6 @@ pub fn create_or_reconfigure_tunnel(
     })
 }
 
-/// A change that has been made to a tunnel.
 struct AppliedUpdate {
     record: TunnelRecord,
     warnings: Vec<String>,
@@ -336,7 +324,6 @@ fn keep_lowered_mtu(before: &TunnelRecord, after: &mut TunnelRecord) {
     }
 }
 
-/// Returns whether the records have the same peers, in any order.
 fn has_same_peers(before: &TunnelRecord, after: &TunnelRecord) -> bool {
     let kept_count = before
         .remotes()
@@ -375,7 +362,6 @@ fn choose_first_peer_avoiding_renames(
     kept_first_peer.or(new_peer).copied()
 }
 
-/// Returns one sentence for each way in which `before` differs from `after`.
 fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> {
     let mut reasons = Vec::new();
     for host in before.remotes().filter(|host| !after.has_remote(*host)) {

@@ -1,21 +1,9 @@
 //! The Open vSwitch side of `netpipe tunnel`.
 //!
-//! If the bridge in `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10 --bridge ovs0`
-//! belongs to Open vSwitch, the tunnel is not a kernel link. It is a port in the Open vSwitch
-//! database, with options such as `remote_ip=192.0.2.20` and `key=10`. With several remote hosts,
-//! it has one port for each, and is called a *mesh*.
-//!
-//! `plan_create_or_update_ports` compares those ports with the tunnel's record. An administrator
-//! may have added options or VLANs with `ovs-vsctl`, so an update keeps what netpipe does not
-//! manage. A port is changed or deleted only if it has netpipe's *owner mark*. One port appears in
-//! these forms:
-//! - `link` is a `TunnelRecord` for just that port, split off from the tunnel's record.
-//! - `OvsPortConfig` is the configuration to write.
-//! - `OvsPortRow` is what the database has now.
-//! - `OvsTunnelPort` is such a row, translated into netpipe's terms for listing.
-//!
-//! The second half of the file lists tunnel ports. It can also *adopt* a port that has lost its
-//! record, by building one from its options.
+//! Such a tunnel is no kernel link, but a port in the database, or one for each peer of a mesh. An
+//! administrator may have added options or VLANs with `ovs-vsctl`, so an update keeps what netpipe
+//! does not manage. A port is changed or deleted only if it has netpipe's owner mark. Here, `link`
+//! is a `TunnelRecord` for just one port, split off from the tunnel's record.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -55,7 +43,6 @@ const INHERIT_TOS: u8 = 1;
 const MANAGED_INTERFACE_OPTIONS: [&str; 6] =
     ["remote_ip", "local_ip", "key", "dst_port", "ttl", "tos"];
 
-/// A tunnel port as it exists in the Open vSwitch database.
 #[derive(Debug)]
 pub struct OvsTunnelPort {
     pub name: String,
@@ -86,8 +73,6 @@ pub(super) fn plan_create_or_update_ports(
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     let bridge = resolve_ovs_bridge_by_name(ctx, bridge_name)?;
 
-    // First create the bridge if it is missing, or finish setting it up if a killed command left it
-    // down.
     let mut steps = plan_missing_bridge(ctx, &bridge)?;
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
 
@@ -119,7 +104,6 @@ pub(super) fn plan_create_or_update_ports(
         bridge_name,
         bridge: &bridge,
     };
-    // Update the ports that exist, and add the others.
     for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
         if let Some(existing_port) = existing_port {
             steps.extend(planner.plan_update(link, &existing_port)?);
@@ -171,8 +155,6 @@ impl PortPlanner<'_> {
         }
         keep_existing_options(&mut desired, row, link.encap.kind);
 
-        // The port needs a step only if the desired configuration differs from the one in the
-        // database.
         let current = with_current_settings(&desired, row);
         if desired == current {
             return Ok(None);
@@ -218,7 +200,6 @@ fn reject_link_with_port_name(
     Ok(())
 }
 
-/// Plans creating the bridge if the database does not have it.
 fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     ownership::admit_ovs_bridge(ctx, bridge)?;
     if bridge.row.is_some() {
@@ -357,7 +338,6 @@ pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result
     })
 }
 
-/// Builds the Open vSwitch port configuration for one link of a tunnel, without VLANs.
 fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
     let encap = &link.encap;
     let kind = match encap.kind {
@@ -483,7 +463,6 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
     Ok(steps)
 }
 
-/// Fails if `name` is an Open vSwitch port without netpipe's tunnel owner mark.
 pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
     if ctx.has_ovs()
         && let Some((_, port)) =
@@ -502,7 +481,6 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the request has options that only kernel tunnels support, or has no remote.
 pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
     let (problem, hint) = match spec {
         _ if spec.first_destination().is_none() => {
@@ -625,7 +603,6 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     Ok(synthesised_records)
 }
 
-/// Builds the record that describes the existing port `name`.
 fn build_record_from_port(
     ctx: &Context,
     name: &IfName,

@@ -1,15 +1,11 @@
 //! Implements `netpipe tunnel peer`, which adds, removes and lists the remote hosts (*peers*) of a
 //! tunnel. Each peer gets a copy of flooded frames.
 //!
-//! After `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10` and `netpipe tunnel peer add
-//! vx10 192.0.2.30`, the two peers look alike to the user. In the tunnel's stored record they are
-//! not: the first is part of the link's own settings (`encap.remote`), and the others are a list
-//! (`peers`). So removing `192.0.2.30` just shortens the list, while removing `192.0.2.20` is a
-//! change of the tunnel itself, in which the next peer takes its place. The last `--remote` cannot
-//! be removed.
+//! In the record, the first peer is part of the link's own settings (`encap.remote`), and the
+//! others are a list (`peers`). So removing the first is a change of the tunnel itself, in which
+//! the next peer takes its place. The last `--remote` cannot be removed.
 //!
-//! The caller supplies `write_guards`, which writes the firewall rules that must exist before a new
-//! link can carry a packet.
+//! `write_guards` writes the firewall rules that must exist before a new link can carry a packet.
 
 use std::net::IpAddr;
 

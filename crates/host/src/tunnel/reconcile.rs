@@ -75,7 +75,6 @@ pub(super) fn admit_linux_bridge(
     }
 }
 
-/// Plans creating whatever the host lacks of `record`.
 fn plan_missing_parts(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -86,7 +85,6 @@ fn plan_missing_parts(
     plan_converge_to_record(ctx, netlink, old_record, record)
 }
 
-/// Returns whether a command is changing the tunnel, or was killed while changing it.
 fn has_pending_change(record: &TunnelRecord) -> bool {
     record.replaces.is_some()
 }
@@ -162,7 +160,6 @@ fn describe_drift_of_links(ctx: &Context, record: &TunnelRecord) -> Result<Vec<S
         )?);
     }
 
-    // Report the IPv6 addresses for which duplicate address detection (DAD) has failed.
     problems.extend(address_drift::describe_dad_failures(
         &mut netlink,
         name,
@@ -356,7 +353,6 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
             return Ok(());
         }
 
-        // Recreate the links, and then the subnet routes of their addresses.
         let mut steps = plan_missing_parts(ctx, netlink, &updated_record)?;
         let route_refusal =
             host_paths::skip_routes_that_cut_host_off(netlink, &self.name, &mut steps)?;

@@ -1,15 +1,7 @@
 //! Carries out a change to an existing tunnel, all or nothing.
 //!
-//! `netpipe tunnel add --exact` can give a running tunnel another remote host, bridge or MTU. That
-//! takes many steps, including some inside the containers on the bridge, and the command may fail
-//! or be killed after any of them.
-//!
-//! So `change_tunnel` goes through these stages:
-//! - `write_record` stores the tunnel's new *record*, with the old one embedded in its field
-//!   `replaces`. The change is now *pending*.
-//! - `change_links` changes the links or ports.
-//! - `update_mtus_and_commit` adjusts the containers' MTUs, and finally clears `replaces`.
-//!
+//! The new record is stored first, with the old one in its field `replaces`; the change is then
+//! *pending*. Then the links change, then the containers' MTUs, and finally `replaces` is cleared.
 //! A repair that finds `replaces` set knows both ends of the change, and can finish it. If a step
 //! fails, the change is undone by the same code, with the two records swapped.
 //!
@@ -37,7 +29,6 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 
-/// A change of a tunnel from the record `before` to the record `after`.
 #[derive(Clone, Copy)]
 struct TunnelTransition<'a> {
     ctx: &'a Context,
@@ -47,7 +38,6 @@ struct TunnelTransition<'a> {
     mode: TransitionMode,
 }
 
-/// Why a change is being carried out.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TransitionMode {
     /// The first attempt, by the command that requested the change.
@@ -212,9 +202,7 @@ impl TunnelTransition<'_> {
         })
     }
 
-    /// Changes the links under the tunnel's `lock`, and then updates the MTUs and commits the record.
     fn finish(self, lock: FileLock) -> Result<()> {
-        // Tests can inject a fault here, just after the pending record has been written.
         fault_injection::inject_if_due("the record")?;
         self.change_links()?;
         drop(lock);
@@ -241,7 +229,6 @@ impl TunnelTransition<'_> {
         reverse.update_mtus_and_commit()
     }
 
-    /// Locks the tunnel's old and new bridge.
     fn lock_bridges(self) -> Result<Vec<FileLock>> {
         let names = self
             .before
@@ -311,7 +298,6 @@ impl TunnelTransition<'_> {
         )
     }
 
-    /// Plans the steps that change the links.
     fn plan_link_steps(self) -> Result<Vec<Step>> {
         let Self {
             ctx, before, after, ..

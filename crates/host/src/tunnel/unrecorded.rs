@@ -44,7 +44,6 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Returns whether a kernel link is one of the per-peer links of the tunnel named `mesh`.
 fn is_mesh_peer_link(kernel_tunnel: &KernelTunnel, mesh: &str) -> bool {
     kernel_tunnel
         .encap
@@ -146,7 +145,6 @@ fn insert_record_from_kernel_state(
         link.name.parse().ok()
     };
 
-    // Record the link's own addresses, except the link-local and temporary ones.
     let mut addresses = links::list_addresses(netlink)?;
     addresses.retain(|address| {
         address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary

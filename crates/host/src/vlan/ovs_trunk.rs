@@ -2,9 +2,8 @@
 //! NIC.
 //!
 //! On Open vSwitch, netpipe sets VLANs only for containers and for tunnels that are trunks. For any
-//! other port, it just checks whether the request is already fulfilled.
-//! `netpipe vlan add ovs0 eth1 10` succeeds if `eth1` carries VLAN 10, as a trunk without a list
-//! does. Otherwise it fails, and shows the `ovs-vsctl` command that would make the change.
+//! other port, it succeeds if the request is already fulfilled, and otherwise shows the `ovs-vsctl`
+//! command that would make the change.
 
 use crate::bridge::ovs_bridge;
 use netpipe_base::{Error, Result, ShellCommand, command};
@@ -12,7 +11,6 @@ use netpipe_context::Context;
 use netpipe_spec::{IfName, VlanId, VlanSet};
 use netpipe_sys::ovsdb::OvsPortRow;
 
-/// How a port should carry a set of VLANs.
 #[derive(Clone, Copy)]
 pub(super) enum DesiredVlanTagging {
     Tagged,

@@ -343,7 +343,6 @@ impl HostNetwork {
     }
 }
 
-/// Returns the VLANs with which a port joins a bridge that has the kernel's default PVID.
 fn default_vlans() -> PortVlans {
     PortVlans::for_access_port(VlanId::DEFAULT)
 }

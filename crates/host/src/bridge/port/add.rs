@@ -26,7 +26,6 @@ use netpipe_sys::process;
 /// How long to wait for gateways to answer a probe before a NIC's addresses are moved.
 const GATEWAY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Who is adding a NIC to its bridge.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AddMode {
     /// A `bridge port add` command, or a topology.
@@ -51,7 +50,6 @@ impl GatewayCheck {
     }
 }
 
-/// The result of `add`.
 #[derive(Debug, Default)]
 pub struct PortAddOutcome {
     /// Whether the NIC was added, or its addresses were moved. False if it already was a port, and
@@ -74,7 +72,6 @@ pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome>
     .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
 }
 
-/// Does the work of `add`, under the locks for the bridge, the port and the routes.
 fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
     crate::ownership::note_bridge(ctx, &request.bridge)?;
@@ -117,7 +114,6 @@ pub(super) fn enslave_nic_and_write_record(
     mode: AddMode,
 ) -> Result<PortAddOutcome> {
     let is_repair = mode == AddMode::Repair;
-    // Read both links from the kernel, and work out from them what has to move.
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
     let mut record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
     // After a reboot, the host's network manager may still be giving the NIC the addresses that are
@@ -138,7 +134,6 @@ pub(super) fn enslave_nic_and_write_record(
         return Ok(PortAddOutcome::default());
     }
 
-    // Before changing anything, check the firewall, and find out which gateways answer.
     firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, previous)?;
     let gateway_check = probe_gateways_before_move(ctx, request, &record, &snapshot)?;
     let confirmed_gateways = match &gateway_check {
@@ -151,7 +146,6 @@ pub(super) fn enslave_nic_and_write_record(
         &record,
         plan_enslave_nic(&record, &snapshot, gateway_check),
     )?;
-    // Write the record and run the steps, and roll both back on failure.
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
         created: true,
@@ -209,7 +203,6 @@ fn recover_and_reuse_existing(
     }))
 }
 
-/// Fails if a port's record differs from the request or from the kernel.
 fn check_existing_port_matches_request(
     record: &NicPortRecord,
     request: &NicPortAddRequest,
@@ -362,7 +355,6 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             }
         }
 
-        // Run the checks of `add`.
         let is_repair = false;
         let record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
         firewall_check::require_same_verdicts_on_bridge_and_nic(

@@ -73,8 +73,6 @@ fn delete_unrecorded_port(
 ) -> Result<bool> {
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
-    // A listed port of an Open vSwitch bridge is removed through that switch's database. The code
-    // below handles Linux bridges.
     if let Some(steps) = plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
         run_steps_or_roll_back(ctx, netlink, &steps)?;
         remove_from_bridge_record(ctx, bridge, nic)?;
@@ -120,7 +118,6 @@ fn list_ports_in_bridge_record(ctx: &Context, bridge: &IfName) -> Result<Vec<IfN
     Ok(config.map_or_default(|config| config.ports))
 }
 
-/// Deletes a port and its VLANs from its bridge's record.
 fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<()> {
     super::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, nic)?;
     bridge_record::update_recorded_options(ctx, bridge, |config| {

@@ -1,15 +1,10 @@
 //! Keeps `netpipe bridge port add --take-address` from locking the user out, or from exposing the
 //! host.
 //!
-//! Suppose the firewall accepts SSH on `eth0` and drops everything else. Once the addresses of
-//! `eth0` have moved to `br0`, the host's packets arrive on `br0`, the rule no longer matches, and
-//! the user's session dies. A rule that drops packets on `eth0` fails the other way round, and
-//! leaves the host open.
-//!
-//! So before the move, this module makes up typical packets (*flows*) for the ports on which the
-//! host listens. It runs each through a simulation of the firewall twice, once for the NIC and once
-//! for the bridge. If one is blocked and the other is not, the command is refused, unless the user
-//! passes `--no-firewall`.
+//! After the move the host's packets arrive on the bridge, so a rule that names the NIC no longer
+//! matches. Typical packets (*flows*) for the host's listening ports are therefore run through a
+//! simulation of the firewall, for the NIC and for the bridge. If only one is blocked, the command
+//! is refused, unless the user passes `--no-firewall`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -16,9 +16,6 @@
 //! - Any other port is simply released, unless it is one of netpipe's own links, such as a tunnel.
 //!
 //! *Unrecorded* covers the last two kinds.
-//!
-//! A *topology* is a file of `netpipe apply`. A port that such a file has added names it as its
-//! owner.
 
 mod add;
 mod bridge_mac;
@@ -46,7 +43,6 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-/// A request to make a host NIC a port of a bridge.
 #[derive(Debug, Clone)]
 pub struct NicPortAddRequest {
     pub bridge: IfName,
@@ -140,7 +136,6 @@ pub fn build_unmanage_advice_by_nic_name(
     network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
-/// Lists all ports of a Linux bridge, each with its record if it has one.
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
     let bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_nic_port_records_of_bridge(ctx, name)?;

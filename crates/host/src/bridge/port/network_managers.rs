@@ -1,16 +1,11 @@
 //! Keeps a NIC in a bridge on good terms with the host's network manager, such as systemd-networkd
 //! or NetworkManager.
 //!
-//! After `netpipe bridge port add br0 eth0 --take-address`, the addresses of `eth0` are on `br0`,
-//! but the manager still believes that it configures `eth0`. Its DHCP client keeps running there,
-//! and gets no replies, because the bridge receives a port's frames. This has two consequences.
-//! After a reboot, netpipe must wait until the manager has configured `eth0` before it moves the
-//! addresses again. And when the lease expires, `eth0` has to leave the bridge until it has a new
-//! one. netpipe's daemon, the *agent*, does both as repairs.
-//!
-//! The lasting solution is to let the manager configure the bridge instead, so the second half of
-//! this file builds advice on how to do that. `is_bridge_managed` in a snapshot says whether a
-//! manager configures the bridge.
+//! After `--take-address`, the manager still believes that it configures the NIC. Its DHCP client
+//! keeps running there and gets no replies, because the bridge receives a port's frames. So after a
+//! reboot netpipe waits for the manager before it moves the addresses again, and when the lease
+//! expires, the NIC leaves the bridge until it has a new one. The agent does both as repairs. The
+//! lasting solution, which the advice describes, is to let the manager configure the bridge.
 
 use crate::network_manager::{
     self, LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
@@ -21,7 +16,6 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-/// Finds out whether a network manager configures `link`. A missing link gets the default state.
 pub(super) fn detect_link_manager(link: Option<&Link>) -> LinkManagementState {
     link.map_or_default(network_manager::detect_link_manager)
 }
@@ -38,7 +32,6 @@ pub(super) fn require_manager_done_with_nic(
     }
 }
 
-/// Returns the name of the network manager that has yet to finish configuring the NIC, if any.
 fn find_manager_to_wait_for(snapshot: &BridgeAndNicSnapshot) -> Option<&'static str> {
     let management = detect_link_manager(snapshot.nic.as_ref());
     let has_addresses = !snapshot.nic_addresses_to_move().is_empty();

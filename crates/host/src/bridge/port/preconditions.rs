@@ -1,18 +1,12 @@
 //! Decides whether `netpipe bridge port add` can go ahead, and writes down what it will move.
 //!
-//! With `--take-address`, the command moves the addresses, routes and sysctls of a NIC such
-//! as `eth0` to the bridge. A mistake can take the host off the network, so the checks come first.
-//! `read_bridge_and_nic` takes a snapshot of both links. `build_port_record` refuses what cannot
-//! work, such as a route with several next hops. Otherwise it returns a record of everything that
-//! moves and of the bridge's original settings, so that the move can be reversed.
+//! With `--take-address`, a mistake can take the host off the network, so the checks come first.
+//! The record lists everything that moves and the bridge's original settings, so that the move can
+//! be reversed.
 //!
-//! Routes from `netpipe direct-route add`, which lead to another host's containers, need special
-//! care because they have records of their own:
-//! - A *pinned* route is one whose interface the user has named. It keeps the addresses from
-//!   moving.
-//! - An *adopted* route is one that the kernel already had. It moves like any other route.
-//! - Any other direct route follows the addresses through its own record, and is left out of the
-//!   port's.
+//! A *pinned* direct route keeps the addresses from moving, and an *adopted* one moves like any
+//! other route. Any other follows the addresses through its own record, and is left out of the
+//! port's.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +29,6 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::raw_ip_config::{self, RawAddress, RawRoute};
 use netpipe_sys::sysctl;
 
-/// Runs [`read_bridge_and_nic`] for a recorded port.
 pub(super) fn read_links_of_record(
     ctx: &Context,
     record: &NicPortRecord,
@@ -106,8 +99,6 @@ pub fn build_port_record(
 ) -> Result<NicPortRecord> {
     let bridge = require_bridge(ctx, request, snapshot)?;
     let nic = require_usable_nic(request, snapshot)?;
-    // The NIC may be a port of this bridge already (`was_port`), but not of any other bridge or
-    // bond.
     let was_port = nic.master == Some(bridge.index);
     if let Some(master) = nic.master
         && !was_port
@@ -182,8 +173,6 @@ fn require_bridge<'a>(
     )
 }
 
-/// Returns the NIC's link. Fails if it is missing, or is a link that cannot or must not become a
-/// port.
 pub(super) fn require_usable_nic<'a>(
     request: &NicPortAddRequest,
     snapshot: &'a BridgeAndNicSnapshot,
@@ -227,7 +216,6 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
     let records = ctx
         .registry()?
         .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
-    // `flatten` skips the records that cannot be read.
     for other in records.into_iter().flatten() {
         let NicPortRecord { bridge, nic, .. } = &other;
         if *nic == request.nic
@@ -269,9 +257,6 @@ fn reject_nic_with_addresses(
     .with_hint("move it to the bridge with --take-address, or remove it"))
 }
 
-/// Fails if the bridge cannot take over the NIC's addresses.
-///
-/// `check_can_move_addresses` checks the bridge, and this function the NIC's addresses.
 fn check_take_address_request(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -353,7 +338,6 @@ fn collect_nic_ip_config_to_move(
     bridge: &Link,
     nic: &Link,
 ) -> Result<MovedNicConfig> {
-    // Link-local IPv6 addresses are copied to the bridge; all others are moved.
     let nic_addresses = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
     let (mut copied_addresses, moved_addresses): (Vec<_>, Vec<_>) =
         nic_addresses.partition(|address| address.is_ipv6_link_local());
@@ -390,8 +374,6 @@ fn collect_nic_ip_config_to_move(
     })
 }
 
-/// Fails if the bridge is unfit to take over a NIC's MAC and addresses: it is not netpipe's, runs
-/// STP, or has the addresses of another NIC.
 fn check_can_move_addresses(
     ctx: &Context,
     request: &NicPortAddRequest,

@@ -1,14 +1,9 @@
 //! Tells `netpipe check`, `netpipe check --repair` and `netpipe gc` how to handle a NIC that
 //! `netpipe bridge port add` has put into a bridge.
 //!
-//! The general procedure is in `lifecycle`; this file supplies the parts that are particular to
-//! ports. The hard case is a port whose addresses have moved to the bridge, since the host's
-//! network manager may go on configuring the NIC.
-//!
-//! If the manager gives `eth0` a new address, a repair moves that address to the bridge too. If the
-//! DHCP lease has expired, a repair takes `eth0` out of the bridge, so that the DHCP client can get
-//! replies again. A later repair puts it back. After a reboot, the recorded addresses may be out of
-//! date, so the port is added afresh with whatever the NIC has then.
+//! The general procedure is in `lifecycle`. The host's network manager may go on configuring a NIC
+//! whose addresses have moved; see `network_managers`. A repair moves any new address of the NIC to
+//! the bridge too.
 
 use super::add::{
     AddMode, enslave_nic_and_write_record, is_installed_as_recorded, plan_enslave_nic,

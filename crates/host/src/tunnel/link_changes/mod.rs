@@ -1,9 +1,8 @@
 //! Plans how a tunnel's links get from an old record (`before`) to a new one (`after`), while
 //! losing as few packets as possible.
 //!
-//! Deleting all links and creating them anew would be simple, but would interrupt every remote host
-//! (*peer*), even those that the change does not concern. So existing links are reused wherever
-//! their settings allow it.
+//! Existing links are reused wherever their settings allow it, so that the peers which the change
+//! does not concern are not interrupted.
 //!
 //! The hard case is a *mesh*, a tunnel with one link or Open vSwitch port per peer, whose first
 //! link has the tunnel's name. Suppose `wan` has the peers `192.0.2.2` and `192.0.2.3`, and the
@@ -31,7 +30,6 @@ use netpipe_spec::{IfName, TunnelEncapParams, TunnelKind};
 use netpipe_sys::boot;
 use netpipe_sys::tunnel::KernelTunnel;
 
-/// A link of the old or the new tunnel record, with its state in the kernel.
 struct TunnelLinkState {
     record: TunnelRecord,
     kernel_state: TunnelKernelState,
@@ -62,7 +60,6 @@ struct PlannedDeletions {
     has_promoted_peer: bool,
 }
 
-/// Plans all steps that turn the links or ports of `before` into those of `after`.
 pub(super) fn plan_links_from_old_to_new_record(
     ctx: &Context,
     before: &TunnelRecord,
@@ -76,7 +73,6 @@ pub(super) fn plan_links_from_old_to_new_record(
         has_promoted_peer,
     } = plan_ovs_related_deletions(ctx, before, after)?;
 
-    // Create or update the new ports or links.
     if after.ovs {
         // Ports that replace deleted ones are planned as if their names were free.
         let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
@@ -98,7 +94,6 @@ pub(super) fn plan_links_from_old_to_new_record(
     Ok(steps)
 }
 
-/// Plans deleting the ports or links that cannot stay, if either record uses Open vSwitch.
 fn plan_ovs_related_deletions(
     ctx: &Context,
     before: &TunnelRecord,
@@ -113,7 +108,6 @@ fn plan_ovs_related_deletions(
     }
 }
 
-/// Reads the tunnel's kernel links, and plans making them match `after`.
 fn plan_kernel_links(
     ctx: &Context,
     before: &TunnelRecord,
@@ -152,7 +146,6 @@ fn find_local_ip_for_takeover(
     Ok(path.ok().and_then(|path| path.local))
 }
 
-/// Plans deleting the old Open vSwitch ports that `after` lacks, or has in another bridge.
 fn plan_old_port_deletions(
     ctx: &Context,
     before: &TunnelRecord,
@@ -188,7 +181,6 @@ fn plan_old_port_deletions(
     Ok(deletions)
 }
 
-/// Plans deleting all links of a kernel tunnel that moves to Open vSwitch.
 fn plan_old_kernel_link_deletions(
     ctx: &Context,
     before: &TunnelRecord,
@@ -341,7 +333,6 @@ fn is_port_of_desired_bridge(kernel_state: &TunnelKernelState) -> bool {
     kernel_state.vlans.is_some()
 }
 
-/// Returns whether the tunnel's links can be renamed while they are up.
 pub(super) fn can_rename_links_while_up(record: &TunnelRecord) -> bool {
     !record.ovs && boot::can_rename_up_links(&boot::kernel_release())
 }
@@ -507,7 +498,6 @@ fn plan_link_configuration(
     steps
 }
 
-/// Plans removing, from the tunnel's first link, the peers and routes that only `before` has.
 fn plan_peer_and_route_removals(
     before: &TunnelRecord,
     after: &TunnelRecord,
