@@ -1,13 +1,9 @@
 //! Creates and deletes the Linux bridge behind a Docker or Podman network.
 //!
-//! A user who creates a network with the driver `netpipe` does not have to name a link for its
-//! containers. If the network needs a bridge, netpipe makes one up from the network's ID: the
-//! network `3f2a9c81d4e7…` gets the bridge `npb3f2a9c81d4e7`.
-//!
-//! As with Docker's built-in driver, a Docker network's bridge is created with the network, so that
-//! no container waits for it. A Podman network has its bridge only while it has containers. In the
-//! meantime the user may have put the bridge to other uses, so `is_in_use` looks for signs of that
-//! before the bridge is deleted.
+//! A network that names no link gets a bridge named after its ID, such as `npb3f2a9c81d4e7`. A
+//! Docker network's bridge is created with the network, so that no container waits for it. A Podman
+//! network has its bridge only while it has containers. The user may put the bridge to other uses
+//! meanwhile, and it then stays.
 
 use ipnetwork::IpNetwork;
 
@@ -58,10 +54,8 @@ pub fn delete_if_unused(
     Ok(())
 }
 
-/// Returns whether the bridge has ports, attachments, or addresses other than `initial_addresses`.
 pub fn is_in_use(ctx: &Context, name: &IfName, initial_addresses: &[IpNetwork]) -> Result<bool> {
     let bridge_info = bridge::find(ctx, name)?;
-    // The user may have added an address to the bridge since it was created.
     let has_ports_or_addresses = bridge_info.is_some_and(|bridge_info| {
         !bridge_info.ports.is_empty()
             || bridge_info

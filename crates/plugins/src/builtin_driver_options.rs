@@ -1,19 +1,9 @@
 //! Translates the options of Docker's and Podman's built-in bridge, macvlan and ipvlan drivers, so
 //! that a network can switch to netpipe by changing only its driver name.
 //!
-//! Suppose a user has a network that was created with `-d macvlan -o parent=eth0.10 -o
-//! macvlan_mode=bridge`, and now passes `-d netpipe` with the same options. netpipe has other names
-//! for these settings, so the functions here edit the map of options before it is parsed.
-//! `rewrite_as_netpipe_options` turns `macvlan_mode=bridge` into `mode=bridge`, and
-//! `split_vlan_from_parent_option` turns `parent=eth0.10` into `parent=eth0` and `vlan=10`.
-//!
-//! A function whose name starts with `take_` removes its option from the map, so that the later
-//! parser does not see it.
-//!
-//! The second half of the file is about the subnets that the engine (Docker or Podman) has chosen
-//! for a network. The engine knows nothing of netpipe's own networks, so two things can go wrong:
-//! - A subnet does not fit the network that the user wants to join: `require_subnets_in_network`.
-//! - A subnet clashes with an address of the host: `find_host_subnet_overlap`.
+//! The functions edit the map of options before it is parsed: `macvlan_mode=bridge` becomes
+//! `mode=bridge`. The file also checks the subnets that the engine has chosen, because the engine
+//! knows nothing of netpipe's networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -71,14 +61,12 @@ pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Resul
     Ok(Some(name))
 }
 
-/// Removes the options whose value means "use the default".
 fn drop_unset_options(options: &mut DriverOptionMap) {
     options.retain(|key, value| {
         !VALUES_MEANING_UNSET.contains(&(key.as_str(), json_to_string(value).as_str()))
     });
 }
 
-/// Replaces `macvlan_mode`, `ipvlan_mode` and `ipvlan_flag` with netpipe's single option `mode`.
 fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
     for kind in [LinkKind::Macvlan, LinkKind::Ipvlan] {
         rename_macvlan_or_ipvlan_mode_key(options, kind)?;
@@ -101,7 +89,6 @@ fn take_ipvlan_flag(options: &mut DriverOptionMap) -> Result<()> {
     Ok(())
 }
 
-/// Turns `macvlan_mode` or `ipvlan_mode` into `mode`.
 fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
     let key = format!("{kind}_mode");
     let Some(mode_text) = take_text_option(options, &key) else {
@@ -111,14 +98,12 @@ fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKi
     let mode = mode_text
         .parse::<NicSubinterfaceMode>()
         .map_err(|error| error.with_prefix(&format!("option `{key}`")))?;
-    // The user has mixed up the two drivers, as in `macvlan_mode=l2`.
     if mode.link_kind() != kind {
         let mode_kind = mode.link_kind();
         let message = format!("option `{key}`: `{mode}` is a mode of {mode_kind}");
         return Err(Error::usage(message).with_hint(format!("write `{mode_kind}_mode={mode}`")));
     }
 
-    // The user may have set `mode` as well, which is accepted as long as both options agree.
     match options.insert("mode".into(), mode_text.as_str().into()) {
         Some(previous_mode) if json_to_string(&previous_mode) != mode_text => {
             let message = format!(
@@ -131,7 +116,6 @@ fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKi
     }
 }
 
-/// Returns a JSON string's text without quotes, or any other value in JSON notation.
 fn json_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), Into::into)
 }
@@ -141,8 +125,6 @@ pub(super) fn take_text_option(options: &mut DriverOptionMap, key: &str) -> Opti
     options.remove(key).as_ref().map(json_to_string)
 }
 
-/// Returns the macvlan or ipvlan mode in the option `mode`, or `None` if that option is missing or
-/// invalid.
 pub(super) fn get_nic_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
     options.get("mode")?.as_str()?.parse().ok()
 }
@@ -156,7 +138,6 @@ fn parse_go_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Removes an option and parses it as a boolean. Returns `None` if the option is absent.
 pub(super) fn take_bool_option(options: &mut DriverOptionMap, key: &str) -> Result<Option<bool>> {
     let Some(text) = take_text_option(options, key) else {
         return Ok(None);
@@ -250,13 +231,10 @@ impl VlanParent {
         })
     }
 
-    /// Returns whether the lower link exists, and the VLAN link is either absent or netpipe's.
     fn can_be_managed_by_netpipe(&self, ctx: &Context) -> Result<bool> {
         let mut netlink = ctx.open_host_netlink()?;
 
-        // Leave an existing link of that name alone, unless it is a VLAN link with an owner mark,
-        // the text by which netpipe recognises its own links. A name that is too long for the
-        // kernel fails to parse, and then no link has it.
+        // A name that is too long for the kernel fails to parse, and then no link has it.
         if let Ok(name) = self.full_name.parse::<IfName>()
             && let Some(link) = links::find(&mut netlink, &name)?
             && (link.vlan.is_none() || !links::has_owner_mark(&link))
@@ -272,8 +250,6 @@ pub(super) fn first_usable_ip_of_subnet(subnet: IpNetwork) -> Option<IpAddr> {
     subnet.iter().nth(1)
 }
 
-/// Returns the first of `subnets` that overlaps an address of the host, with the link that has the
-/// address.
 pub(super) fn find_host_subnet_overlap(
     ctx: &Context,
     subnets: &[IpNetwork],
@@ -291,14 +267,12 @@ pub(super) fn find_host_subnet_overlap(
         return Ok(None);
     };
 
-    // An address knows only the index of its link, so look up the link itself.
     let link = links::list(&mut netlink)?
         .into_iter()
         .find(|link| link.index == link_index);
     Ok(link.map(|link| (subnet, link)))
 }
 
-/// Builds the error for a new bridge whose subnet is already in use on another host link.
 pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> Error {
     let name = escape_and_truncate(&link.name);
     Error::conflict(format!(

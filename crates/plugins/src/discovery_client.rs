@@ -1,14 +1,9 @@
 //! Makes the discovery API available in a container before the container's process starts.
 //!
-//! A container such as a reverse proxy may want to ask Docker which other containers exist. If the
-//! user gives it the label `netpipe.discovery`, netpipe's daemon (the *agent*) serves a read-only
-//! Docker API at `127.0.0.11:2375` inside it. That API lists the containers of the same networks.
-//!
-//! The port should be open by the time the program starts. However, the agent cannot inspect a
-//! starting container to see its labels, because the engine keeps the container locked. The OCI
-//! hook and the Podman plugin do run at that moment. So they write the request into the attachment
-//! record, which is netpipe's stored entry for the container's interface, and wait briefly for the
-//! agent to act on it.
+//! With the label `netpipe.discovery`, the agent serves a read-only Docker API at `127.0.0.11:2375`
+//! inside the container. It cannot read the labels of a starting container, which the engine keeps
+//! locked. So the OCI hook and the Podman plugin write the request into the attachment record, and
+//! wait briefly for the agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +53,6 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
     wait_for_open_port(ctx, record)
 }
 
-/// Notes in the stored attachment record that container `id` wants the discovery API.
 fn mark_as_discovery_user(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
     let container = ContainerDescription {
         id: id.to_owned(),
@@ -76,7 +70,6 @@ fn mark_as_discovery_user(ctx: &Context, id: &str, record: &AttachmentRecord) ->
     Ok(())
 }
 
-/// Waits until the API's port is bound in the container, or `PORT_OPEN_TIMEOUT` has passed.
 fn wait_for_open_port(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let container_start_timeout = None;
     let container = ctx.resolve_target(&record.owner.target, container_start_timeout)?;

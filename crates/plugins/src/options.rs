@@ -1,15 +1,7 @@
 //! Parses the options that a user gives to a container engine's network with the driver `netpipe`.
-//! Start at `PluginNetworkOptions::parse`.
 //!
-//! Take `podman network create -d netpipe -o bridge=br0 -o vlan=10
-//! lan`. Each container that joins `lan` should be connected as if the user had run `netpipe
-//! attach` for it, with the link `bridge:br0` and `--vlan 10`. The options therefore have the same
-//! names as those of that command, and are parsed into the same types.
-//!
-//! Only the *link*, which is what the containers are plugged into, needs translating. On the
-//! command line it is one argument with an optional kind, such as `eth0`, `bridge:br0` or
-//! `net:lan`. In a network's options it comes from one of the keys `bridge`, `link`, `ovs`,
-//! `parent` and `network`.
+//! The options have the names and types of those of `netpipe attach`. Only the link needs
+//! translating: it comes from one of the keys `bridge`, `link`, `ovs`, `parent` and `network`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -35,10 +27,8 @@ const LINK_KEY_PREFIXES: [(&str, &str); 4] = [
 /// The options of `netpipe attach` that are valid only on the command line.
 pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 
-/// The options of a network that is served through CNI or netavark, Podman's network backend.
-///
-/// These plugins run without netpipe's daemon, so the network's options also carry the settings
-/// that the daemon would know, such as the state directory.
+/// The options of a network that is served through CNI or netavark. These plugins run without the
+/// agent, so the options also carry its settings, such as the state directory.
 #[derive(Debug)]
 pub(super) struct PluginNetworkOptions {
     /// The link to attach containers to, or `None` if no option names one.
@@ -73,8 +63,6 @@ impl PluginNetworkOptions {
         Ok(options)
     }
 
-    /// Builds the attach arguments for a container with `addresses`. If the network names no link,
-    /// fails with `hint`.
     pub fn build_attach_args(
         &self,
         addresses: Vec<AddressSpec>,
@@ -91,7 +79,6 @@ impl PluginNetworkOptions {
     }
 }
 
-/// Returns whether an option names the link or the netpipe network to attach containers to.
 pub(super) fn has_attach_point_option(options: &BTreeMap<String, Value>) -> bool {
     LINK_KEY_PREFIXES
         .iter()
@@ -133,7 +120,6 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
     Ok(network.map(|name| format!("net:{name}")))
 }
 
-/// Turns the option `key=name` into a `LINK` argument, by putting the link's kind before `name`.
 fn to_link_arg(key: &str, prefix: &str, name: &str, mode: Option<NicSubinterfaceMode>) -> String {
     // The kind of a `parent` follows from `mode`, unless the user wrote one, as in `ipvlan:eth0`.
     let has_explicit_kind = name.contains(':');
@@ -146,8 +132,6 @@ fn to_link_arg(key: &str, prefix: &str, name: &str, mode: Option<NicSubinterface
     format!("{prefix}{name}")
 }
 
-/// Removes the options of `netpipe attach`, and parses them. Fails on an option that is valid only
-/// on the command line.
 pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {
     // A network may say `dry-run=false`, which is harmless. Taking the flag out of `options` keeps
     // the check below from rejecting it.

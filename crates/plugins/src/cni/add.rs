@@ -1,28 +1,10 @@
-//! The CNI ADD command, with which a container runtime asks netpipe to give a new container an
-//! interface. `AddOperation::run` and `AddOperation::connect` list the steps.
+//! The CNI ADD command. It turns the configuration into the arguments of `netpipe attach`.
 //!
-//! The idea is to turn the configuration into `AttachLinkArgs`, the arguments of a `netpipe attach`
-//! command. The steps fill in the addresses, routes and ports, and then build the `AttachRequest`
-//! that creates the container's link.
+//! netpipe is the gateway of a tenant's network, and of one with `ipMasq`, which it registers as a
+//! managed network. On any other network, `isGateway` gives the gateway's address to the host.
 //!
-//! Take a configuration with `"bridge": "br0"`, `"ipMasq": true` and a `host-local` IPAM plugin for
-//! `10.0.0.0/24`. netpipe first runs that plugin, and gets an address such as `10.0.0.2`. `ipMasq`
-//! is a key of CNI's own `bridge` plugin, and asks for NAT. So netpipe registers the subnet as a
-//! *managed* network, one whose gateway netpipe provides, and then attaches the container.
-//!
-//! Who acts as the container's gateway depends on the network:
-//! - With `ipMasq` (`keys.masquerades`), the network is managed, and netpipe provides the gateway
-//!   and NAT.
-//! - A network of a *tenant*, an isolated group of networks with its own router, is managed too.
-//! - On another network, `isGateway` (`keys.gateway`) gives the gateway's address to the host.
-//! - Otherwise netpipe sets up no gateway.
-//!
-//! The link is normally created last, with its addresses. But an IPAM plugin such as `dhcp` needs a
-//! link to ask on. Then the link is created first, `is_connected` is set, and the addresses are
-//! added afterwards.
-//!
-//! Any of these steps can fail, so `AddOperation` notes what it has done. A failed ADD is rolled
-//! back, including the addresses that the IPAM plugin has reserved.
+//! The link is created last, with its addresses, unless an IPAM plugin such as `dhcp` needs a link to
+//! ask on. A failed ADD is rolled back, including the IPAM plugin's reservations.
 
 use serde_json::{Value, json};
 
@@ -52,7 +34,6 @@ use netpipe_spec::{
 };
 use netpipe_sys::link::Link;
 
-/// Handles ADD: connects the container and returns the CNI result, or rolls back on failure.
 pub fn connect_container(
     ctx: &Context,
     cni_env: &CniEnvParameters,
@@ -87,21 +68,18 @@ struct AddOperation<'a> {
     is_managed: bool,
 }
 
-/// The outcome of attaching the container.
 struct Connection {
     record: AttachmentRecord,
     /// The gateways, routes and DNS settings that came with the addresses.
     ipam_result: CniResult,
 }
 
-/// The addresses chosen for the container.
 struct Addressing {
     plan: CniAddressPlan,
     /// The container's links and routes, if they had to be read for the IPAM plugin.
     netns_state: Option<NetnsSnapshot>,
 }
 
-/// The netpipe network that contains the container's addresses.
 struct ResolvedNetwork {
     name: NetworkName,
     spec: NetworkSpec,
@@ -110,11 +88,9 @@ struct ResolvedNetwork {
 }
 
 impl AddOperation<'_> {
-    /// Connects the container, and returns the CNI result.
     fn run(&mut self) -> Result<Value, CniError> {
         let ctx = self.ctx;
         let config = self.config;
-        // `prevResult` is the result of the plugins that ran earlier in the chain.
         let prev_result = CniResult::parse_prev_result(config)?;
         for key in &self.network_options.keys.ineffective_keys {
             ctx.warn(format!(
@@ -126,7 +102,6 @@ impl AddOperation<'_> {
             record,
             ipam_result,
         } = self.connect()?;
-        // The result describes the bridge too, if the container is on a Linux bridge.
         let bridge = match record.kind {
             LinkKind::Bridge => links::find(&mut ctx.open_host_netlink()?, &record.link)?,
             _ => None,
@@ -135,9 +110,7 @@ impl AddOperation<'_> {
         let bridge_mac = bridge.as_ref().and_then(|link| link.mac);
         let mut result = CniResult::from_attachment(&record, &self.cni_env.netns, bridge_mac);
         result.copy_gateways_from(&ipam_result);
-        // The configuration asks for the host to be the gateway, with `isGateway` or
-        // `isDefaultGateway`. A managed network needs nothing more, because netpipe already
-        // provides its gateway.
+        // netpipe already provides a managed network's gateway.
         if !self.is_managed
             && let Some(gateway_options) = self.network_options.keys.gateway
         {
@@ -149,9 +122,8 @@ impl AddOperation<'_> {
             }
         }
 
-        // The DNS settings come from the configuration, or else from the IPAM plugin, or else from
-        // netpipe's own DNS server, or else from the network. The iterator is lazy, so netpipe's
-        // server is looked up only if no earlier source has DNS settings.
+        // The iterator is lazy, so netpipe's server is looked up only if no earlier source has DNS
+        // settings.
         let netpipe_dns_settings =
             std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
                 .flatten()
@@ -168,7 +140,6 @@ impl AddOperation<'_> {
         Ok(result.into_json(config.require_supported_version()?))
     }
 
-    /// Chooses the addresses, sets up NAT, and attaches the container.
     fn connect(&mut self) -> Result<Connection, CniError> {
         let ctx = self.ctx;
         let target = self.cni_env.container_target()?;
@@ -195,8 +166,7 @@ impl AddOperation<'_> {
         };
         let network = self.prepare_network(&attach_args, &mut ipam_result)?;
         self.is_managed = network.spec.is_managed();
-        // Add the published ports and the aliases to the arguments. `_ports_lock` is held until the
-        // end of the function.
+        // `_ports_lock` is held until the end of the function.
         let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.cni_env,
@@ -214,7 +184,6 @@ impl AddOperation<'_> {
             netns_state,
         )?;
         request.stateful = identity.stateful;
-        // The configuration may limit the addresses from which netpipe itself allocates.
         if let Some(pool) = address_plan.pool {
             restrict_request_to_pool(&mut request, pool);
         }
@@ -229,13 +198,11 @@ impl AddOperation<'_> {
         })
     }
 
-    /// Fills in `args.addresses`, through the IPAM plugin if there is one.
     fn choose_addresses(
         &mut self,
         target: &Target,
         args: &mut AttachLinkArgs,
     ) -> Result<Addressing, CniError> {
-        // Without a separate IPAM plugin, the addresses follow from the configuration.
         if self.delegate.is_none() {
             let plan = self.network_options.fill_address_args(self.ctx, args)?;
             return Ok(Addressing {
@@ -314,7 +281,6 @@ impl AddOperation<'_> {
             || cni_ipmasq::is_ipmasq_network(self.ctx, network)?)
     }
 
-    /// Returns whether the gateways of the IPAM result become the container's default routes.
     fn wants_default_routes_via_ipam_gateways(&self, args: &AttachLinkArgs) -> bool {
         // If the link had to be created before the IPAM plugin was called, the option
         // `default-route` does not discover the link's router. The IPAM plugin's gateway is used
@@ -355,7 +321,6 @@ impl AddOperation<'_> {
         Ok(record)
     }
 
-    /// Returns whether `ipMasq` is set and the container gets addresses to masquerade.
     fn needs_nat(&self, args: &AttachLinkArgs) -> bool {
         self.network_options.keys.masquerades && !has_no_addresses(args)
     }
@@ -397,7 +362,6 @@ impl AddOperation<'_> {
         Ok(network)
     }
 
-    /// Looks up the link and the network that `args` refer to.
     fn resolve_network(&self, args: &AttachLinkArgs) -> Result<ResolvedNetwork, CniError> {
         let (link_request, name, spec) = self
             .network_options
@@ -487,8 +451,6 @@ impl AddOperation<'_> {
             return Ok(gateway::enable_forwarding(self.ctx, &gateways)?);
         }
 
-        // `replaces_addresses` is the key `forceAddress`, which lets the gateway replace the
-        // bridge's own address.
         let replaces_addresses = gateway_options.replaces_addresses;
         gateway::configure_host_as_gateway(self.ctx, &record.link, &gateways, replaces_addresses)
             .map_err(|error| explain_gateway_error(error, replaces_addresses))
@@ -529,7 +491,6 @@ impl AddOperation<'_> {
         None
     }
 
-    /// Fails with `hint` unless the host already has all of `gateways`.
     fn require_host_gateways(&self, gateways: &[IpNetwork], hint: &str) -> Result<(), CniError> {
         let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
         for wanted in gateways {
@@ -625,7 +586,6 @@ fn restrict_request_to_pool(request: &mut AttachRequest, pool: NetworkSpec) {
 /// Names `isGateway` in an error, and suggests `forceAddress` if that key could resolve a conflict.
 fn explain_gateway_error(error: Error, replaces_addresses: bool) -> CniError {
     let error = error.with_prefix("`isGateway`");
-    // Suggest `forceAddress` only for a conflict without a remedy, and if that key is not set already.
     if error.kind() != ErrorKind::Conflict || !error.hints().is_empty() || replaces_addresses {
         return error.into();
     }

@@ -1,10 +1,7 @@
 //! The environment variables with which a container runtime calls a CNI plugin, and the format in
 //! which the plugin reports an error.
 //!
-//! A CNI plugin has no command line. The runtime sets variables such as `CNI_COMMAND=ADD`,
-//! `CNI_NETNS=/run/netns/web` and `CNI_IFNAME=eth0`, which `CniEnvParameters` reads. A failure goes
-//! back as JSON with a numeric code, from which the runtime can tell, for example, whether to try
-//! again later. netpipe's own errors have no such code, so `CniError` pairs them with one.
+//! From an error's numeric code, the runtime tells, for example, whether to try again later.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -18,7 +15,6 @@ use netpipe_spec::{IfName, Target};
 /// The supported versions of the CNI specification, oldest first.
 pub const SUPPORTED_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// An error with its numeric CNI error code.
 #[derive(Debug)]
 pub struct CniError {
     code: u32,
@@ -82,7 +78,6 @@ impl CniError {
         }
     }
 
-    /// Adds a hint that names what the rollback failed to undo, and why.
     pub fn with_failed_undo_hint(self, leftover: &str, undo_error: &Self) -> Self {
         let error = self
             .error
@@ -131,14 +126,13 @@ impl From<Error> for CniError {
 
 /// Runs `work` as the plugin's main operation, and preserves the CNI code of its error.
 ///
-/// `work` may be run again after an outage of netpipe's database, the store.
+/// `work` may be run again after an outage of the store.
 pub fn run_keeping_error_code<T>(
     ctx: Context,
     warn: WarningPrinter<'_>,
     work: impl Fn(&Context) -> Result<T, CniError>,
 ) -> Result<T, CniError> {
-    // Save the CNI error code in a variable, because `run_final_operation` returns only a plain
-    // `Error`, which has no code.
+    // `run_final_operation` returns a plain `Error`, which has no code.
     let mut code = 0;
     let work = |ctx: &Context| {
         work(ctx).map_err(|cni_error| {
@@ -194,7 +188,6 @@ impl CniEnvParameters {
             .map_err(|_| CniError::invalid_environment("CNI_IFNAME is not a valid interface name"))
     }
 
-    /// Returns a value from `CNI_ARGS`, or `None` if the key is missing or its value is empty.
     pub fn get_cni_arg(&self, name: &str) -> Option<&str> {
         self.args
             .get(name)
@@ -224,7 +217,6 @@ impl CniEnvParameters {
         }
     }
 
-    /// Returns the container's network namespace, from the absolute path in `CNI_NETNS`.
     pub fn netns_target(&self) -> Result<Target, CniError> {
         if self.netns.starts_with('/')
             && let Ok(sandbox) = self.netns.parse()

@@ -1,21 +1,8 @@
-//! The CNI network configuration that a container runtime passes on standard input. Start at
-//! `CniConfig::read_from_stdin`.
+//! The CNI network configuration that a container runtime passes on standard input.
 //!
-//! A user should be able to take a configuration for one of the CNI project's *reference plugins*,
-//! such as `bridge`, `macvlan` or `host-local`, and change only its `type` to `netpipe`. Those
-//! plugins are written in Go, whose JSON parser is lenient. It reads `"ipmasq"` as `"ipMasq"`, for
-//! example, and does not mind a `null`. The JSON is therefore normalised in the same way before
-//! serde sees it.
-//!
-//! The configuration also carries settings that the runtime adds for one container, such as a fixed
-//! address or published ports. Runtimes put those in three places, which `requested_ips` and
-//! `requested_mac` search in this order:
-//! - `runtimeConfig`, a section of the JSON.
-//! - `args.cni`, another section, read into the same `CniRuntimeConfig` type.
-//! - `CNI_ARGS`, an environment variable with pairs such as `IP=10.0.0.5`.
-//!
-//! ADD, CHECK, DEL and GC (garbage collection) are the CNI commands with which a runtime calls
-//! netpipe. An IPAM plugin is one that allocates addresses.
+//! A configuration for one of the CNI project's *reference plugins*, such as `bridge` or
+//! `host-local`, must work with only its `type` changed. Their Go JSON parser ignores case and
+//! `null`, so the JSON is normalised in the same way before serde sees it.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +16,6 @@ use netpipe_spec::escape_and_truncate;
 
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
-/// One plugin's network configuration, after normalisation.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CniConfig {
@@ -39,7 +25,6 @@ pub struct CniConfig {
     /// The name of the main plugin, which creates the link.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// The `ipam` section, which says how addresses are allocated.
     pub ipam: Option<CniConfigMap>,
     /// The result of the previous plugin in the chain, or for CHECK and DEL the result of ADD.
     pub prev_result: Option<Value>,
@@ -91,7 +76,6 @@ impl CniConfig {
         }
     }
 
-    /// Returns the configuration's `cniVersion`. Fails if netpipe does not support that version.
     pub fn require_supported_version(&self) -> Result<&'static str, CniError> {
         // A configuration without a version counts as CNI 0.1.0, which netpipe does not support.
         let version = self.cni_version.as_deref().unwrap_or("0.1.0");
@@ -109,7 +93,6 @@ impl CniConfig {
         })
     }
 
-    /// Returns the name of the IPAM plugin, from `ipam.type`.
     pub fn ipam_type(&self) -> Option<&str> {
         self.ipam.as_ref()?.get("type")?.as_str()
     }
@@ -133,19 +116,16 @@ impl CniConfig {
             .collect()
     }
 
-    /// Returns the container's labels from `args.cni`.
     pub fn labels(&self) -> Option<Value> {
         self.args.cni.labels.clone()
     }
 
-    /// Returns the keys of the `ipam` section, except `name`, `type` and ignored keys.
     pub fn ipam_options(&self) -> CniConfigMap {
         let mut options = self.ipam.as_ref().map_or_default(without_ignored_keys);
         options.retain(|key, _| !["name", "type"].contains(&key.as_str()));
         options
     }
 
-    /// Returns whether `ipam.type` names the same plugin that creates the link.
     pub fn uses_same_plugin_for_ipam(&self) -> bool {
         self.ipam_type() == Some(self.kind.as_str())
     }
@@ -170,8 +150,6 @@ impl CniConfig {
         requested_ips
     }
 
-    /// Returns the MAC address requested for this container, from the first of `runtimeConfig`,
-    /// `args.cni` and `CNI_ARGS` that has one.
     pub fn requested_mac<'c>(&'c self, cni_env: &'c CniEnvParameters) -> Option<&'c str> {
         [&self.runtime_config.mac, &self.args.cni.mac]
             .into_iter()
@@ -179,7 +157,6 @@ impl CniConfig {
             .or_else(|| cni_env.get_cni_arg("MAC"))
     }
 
-    /// Returns whether a GC call lists this container interface as still attached to the network.
     pub fn is_in_valid_attachments(&self, container: &str, ifname: &str) -> bool {
         self.valid
             .iter()
@@ -227,7 +204,6 @@ pub(crate) struct CniRuntimeConfig {
     pub annotations: Option<Value>,
 }
 
-/// The `args` section, of which netpipe reads only `cni`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct ArgsSection {
@@ -268,12 +244,10 @@ fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)
         return None;
     }
 
-    // A known key gets its standard spelling, and any other key stays as written.
     let key = known_key.map_or(key, str::to_owned);
     Some((key, normalize_like_go_json(value)))
 }
 
-/// Deserializes the JSON `value` of the configuration key `key`. An error message names the key.
 pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
     serde_json::from_value(value).map_err(|error| {
         Error::usage(format!(
@@ -283,7 +257,6 @@ pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Valu
     })
 }
 
-/// Removes `key` from a configuration section, and deserializes its value.
 pub fn take_typed_key<T: DeserializeOwned>(
     section: &mut CniConfigMap,
     key: &str,
@@ -294,7 +267,6 @@ pub fn take_typed_key<T: DeserializeOwned>(
         .transpose()
 }
 
-/// Returns a copy of `section` with only the keys that are meant for netpipe.
 fn without_ignored_keys(section: &CniConfigMap) -> CniConfigMap {
     let mut section = section.clone();
     section.retain(|key, _| !is_ignored_key(key));
@@ -330,7 +302,6 @@ impl Family {
     }
 }
 
-/// Splits comma-separated `lists` of addresses, and returns the addresses of one family.
 fn split_ips_of_family(lists: &[String], family: Family) -> Vec<String> {
     lists
         .iter()

@@ -1,11 +1,8 @@
 //! Calls another CNI plugin, such as `host-local` or `dhcp`, to allocate addresses for netpipe's
 //! links.
 //!
-//! With `"type": "netpipe", "ipam": {"type": "dhcp"}`, netpipe creates the container's interface,
-//! but the user wants the addresses to come from the `dhcp` plugin. In CNI it is then netpipe, and
-//! not the runtime, that has to run that plugin. netpipe finds the program in `CNI_PATH`, hands it
-//! the same environment and configuration that it received itself, and reads the addresses or the
-//! error from its output.
+//! In CNI the main plugin, not the runtime, runs the IPAM plugin. netpipe finds it in `CNI_PATH`,
+//! and passes on its own environment and configuration.
 
 use std::env;
 use std::io::Write;
@@ -23,7 +20,6 @@ use netpipe_spec::escape_and_truncate;
 /// IPAM plugins that are known to work before the container's interface exists.
 const IPAM_PLUGINS_NEEDING_NO_LINK: [&str; 3] = ["host-local", "static", "whereabouts"];
 
-/// Another CNI plugin that netpipe runs to allocate and release addresses.
 pub(crate) struct IpamDelegate<'a> {
     /// The plugin's name, from `ipam.type`.
     kind: &'a str,
@@ -67,7 +63,6 @@ impl<'a> IpamDelegate<'a> {
         self.kind == "dhcp"
     }
 
-    /// Runs the plugin's ADD, and returns its result. Fails if the result has no address.
     pub fn call_add(&self) -> Result<CniResult, CniError> {
         let kind = escape_and_truncate(self.kind);
         match serde_json::from_slice::<CniResult>(&self.call("ADD")?) {
@@ -83,8 +78,6 @@ impl<'a> IpamDelegate<'a> {
         }
     }
 
-    /// Runs the IPAM plugin with `command` and the current CNI environment, and returns its
-    /// standard output.
     pub fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
         let kind = escape_and_truncate(self.kind);
         // Only the last component of `ipam.type` is used, so that a configuration cannot name a

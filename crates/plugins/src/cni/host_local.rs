@@ -1,16 +1,9 @@
 //! Interprets the keys of CNI's `host-local` IPAM plugin, for configurations in which netpipe
-//! replaces that plugin. Start at `HostLocalConfig`.
+//! replaces that plugin.
 //!
-//! Suppose the user changes `"ipam": {"type": "host-local", "subnet": "10.0.0.0/24", "rangeStart":
-//! "10.0.0.100"}` to the type `netpipe`. The next container should still get an address from
-//! `10.0.0.100` upwards, and must not get one that `host-local` has already given to a running
-//! container.
-//!
-//! `host-local` describes its addresses as *range sets*. Each is a list of ranges from which a
-//! container gets one address, so a dual-stack network has two sets. netpipe's allocator works with
-//! a *pool* instead: a `NetworkSpec` that holds only subnets, ranges, gateways and exclusions.
-//! `build_address_pool` picks one subnet from each set, and excludes the addresses that
-//! `host-local` has recorded on disk.
+//! A container gets one address from each *range set*, so a dual-stack network has two sets.
+//! netpipe allocates from a *pool* instead: a `NetworkSpec` with only subnets, ranges, gateways and
+//! exclusions. The pool excludes the addresses that `host-local` has recorded on disk.
 
 use std::fs;
 use std::net::IpAddr;
@@ -34,10 +27,8 @@ const DEFAULT_DATA_DIR: &str = "/var/lib/cni/networks";
 /// Each range may cost a search of the store for a free address.
 const MAX_RANGES: usize = 256;
 
-/// The maximum number of bytes read from the `resolvConf` file.
 const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 
-/// The `host-local` settings of an `ipam` section.
 #[derive(Debug, Default)]
 pub(crate) struct HostLocalConfig {
     /// The range sets, none of them empty. A container gets one address per set.
@@ -50,7 +41,6 @@ pub(crate) struct HostLocalConfig {
 }
 
 impl HostLocalConfig {
-    /// Removes the `host-local` keys from `ipam`, and parses them.
     pub fn take_from_ipam_section(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Self> {
         let sets = Self::take_range_sets(ipam, config)?;
 
@@ -99,8 +89,6 @@ impl HostLocalConfig {
         self.sets.is_empty()
     }
 
-    /// Returns the gateway of the range that contains `ip`, or else of the first range whose subnet
-    /// contains it.
     pub fn gateway_for(&self, ip: IpAddr) -> Option<IpAddr> {
         let ranges = || self.sets.iter().flatten();
         ranges()
@@ -163,7 +151,6 @@ impl HostLocalConfig {
         }
     }
 
-    /// Builds a CNI result with the configured routes and DNS settings, and no addresses.
     pub fn build_routes_and_dns_result(&self) -> Result<CniResult> {
         let mut result = CniResult::default();
         result.routes.clone_from(&self.routes);
@@ -177,7 +164,6 @@ impl HostLocalConfig {
     }
 }
 
-/// The ranges from which a container gets one address.
 type RangeSet = Vec<IpamRange>;
 
 /// One range of a range set. Without `rangeStart` and `rangeEnd`, it covers the whole subnet.
@@ -228,8 +214,6 @@ impl IpamRange {
             .unwrap_or(allocation::default_gateway_for_subnet(self.subnet))
     }
 
-    /// Fails unless the range lies within its subnet, and the gateway has the subnet's address
-    /// family.
     fn validate(&self) -> Result<()> {
         let subnet = self.subnet;
         let range = self.address_range();
@@ -249,7 +233,6 @@ impl IpamRange {
     }
 }
 
-/// Adds `subnet` to `pool`, with the ranges and gateways that `set` has in that subnet.
 fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwork) {
     pool.subnets.push(subnet);
     for range in set.iter().filter(|range| range.subnet == subnet) {
@@ -290,7 +273,6 @@ fn choose_subnet(
     Ok(subnets[last_index])
 }
 
-/// Returns whether the pool of `network` still has an address to give out.
 fn has_free_address(ctx: &Context, name: &NetworkName, network: &NetworkSpec) -> Result<bool> {
     match engine_host::require_pool_not_full(ctx, name, network) {
         Ok(()) => Ok(true),
@@ -312,7 +294,6 @@ fn resolv_conf_to_json(text: &str) -> Value {
             Some("nameserver") => nameservers.extend(words.next()),
             Some("search") => search.extend(words),
             Some("options") => options.extend(words),
-            // The last `domain` line that has a value wins.
             Some("domain") => domain = words.next().or(domain),
             _ => {}
         }

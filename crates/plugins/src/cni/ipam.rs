@@ -1,22 +1,9 @@
-//! netpipe as a CNI IPAM plugin: it allocates addresses, while another plugin, the *main plugin*,
-//! creates the link. Start at `run_ipam_command`.
+//! netpipe as a CNI IPAM plugin: it reserves addresses, while another plugin, the *main plugin*,
+//! creates the link.
 //!
-//! With `"type": "bridge", "ipam": {"type": "netpipe", "subnet": "10.0.0.0/24"}`, CNI's `bridge`
-//! plugin runs netpipe to get an address for each container. netpipe never sees the link in that
-//! case. It only notes in its database that the address is reserved for this container's interface,
-//! and frees the address on DEL.
-//!
-//! Every reservation belongs to a netpipe *network*, which is a named set of subnets. The `ipam`
-//! section either names a registered network, or gives ranges with the keys of CNI's `host-local`
-//! plugin. If it names no network, netpipe uses the one that `netpipe attach` would use on the same
-//! link, so that the two do not hand out the same address.
-//!
-//! The runtime's commands do the following:
-//! - ADD reserves the addresses, and prints them.
-//! - DEL frees them.
-//! - CHECK fails if the interface has no reservation any more.
-//! - GC frees the reservations of interfaces that the runtime no longer lists.
-//! - STATUS fails if no address is left to give out.
+//! The `ipam` section names a registered network, or gives ranges with the keys of `host-local`. If
+//! it names no network, netpipe uses the one that `netpipe attach` would use on the same link, so
+//! that the two do not hand out the same address.
 
 use std::env;
 use std::net::IpAddr;
@@ -39,14 +26,11 @@ use netpipe_tenants::ipam as reservations;
 /// The bridge that CNI's `bridge` plugin uses if its configuration names none.
 const DEFAULT_BRIDGE: &str = "cni0";
 
-/// Handles a CNI command as the IPAM plugin. Returns the result to print, if there is one.
 pub fn run_ipam_command(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
-    // The `ipam` section is taken apart in stages: `network`, then the `host-local` keys, then
-    // netpipe's global options. Whatever remains is unknown.
     let mut ipam_keys = config.ipam_options();
     let configured_name: Option<NetworkName> = take_typed_key(&mut ipam_keys, "network")?;
     // A bad configuration must not keep DEL and GC from cleaning up. So an unknown key or an
@@ -81,22 +65,16 @@ pub fn run_ipam_command(
     })
 }
 
-/// Chooses how `command` behaves while netpipe's database is unreachable.
 fn access_mode_for(command: &str) -> StoreAccessMode {
     if command == "STATUS" {
-        // During an outage of the database, STATUS fails, because no new address can be given out.
+        // During an outage of the store, STATUS fails, because no new address can be given out.
         StoreAccessMode::Claim
     } else {
-        // During an outage of the database, other commands use this host's local copy of the
-        // records.
+        // Other commands use the local copy during an outage.
         StoreAccessMode::RESTORE
     }
 }
 
-/// Returns the network in which to reserve addresses.
-///
-/// Without a `network` key, that is the network that `netpipe attach` uses on the main plugin's
-/// link. If the link is unknown too, the network is named after the CNI configuration.
 fn choose_network_name(
     configured_name: Option<&NetworkName>,
     config: &CniConfig,
@@ -145,7 +123,6 @@ pub fn parse_requested_ips(cni_env: &CniEnvParameters, config: &CniConfig) -> Re
         .collect()
 }
 
-/// Returns the host link that the main plugin's configuration uses, if it is known.
 fn main_plugin_link(config: &CniConfig) -> Option<IfName> {
     let keys = config.top_level_options();
     // The `bridge` plugin names its link in `bridge`, and plugins such as `macvlan` in `master`.
@@ -156,7 +133,6 @@ fn main_plugin_link(config: &CniConfig) -> Option<IfName> {
     configured.or(default)?.parse().ok()
 }
 
-/// Returns the VLAN ID in the main plugin's key `vlan` or `vlanId`, if it is valid.
 fn main_plugin_vlan(config: &CniConfig) -> Option<VlanId> {
     let keys = config.top_level_options();
     let id = ["vlan", "vlanId"]
@@ -165,7 +141,6 @@ fn main_plugin_vlan(config: &CniConfig) -> Option<VlanId> {
     VlanId::new(id.try_into().ok()?)
 }
 
-/// The inputs of one IPAM invocation.
 struct IpamCall<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
@@ -176,7 +151,6 @@ struct IpamCall<'a> {
 }
 
 impl IpamCall<'_> {
-    /// Runs the CNI command. Only ADD has a result to print.
     fn dispatch_command(
         &self,
         ctx: &Context,
@@ -225,7 +199,6 @@ impl IpamCall<'_> {
         Ok(network.with_pool(&pool))
     }
 
-    /// Handles ADD: reserves the container's addresses, and returns the CNI result.
     fn allocate_addresses(
         &self,
         ctx: &Context,
@@ -252,7 +225,6 @@ impl IpamCall<'_> {
             &self.owner,
         )?;
         for ip in ips {
-            // The gateway of the configured range takes precedence over that of the network.
             let gateway = host_local
                 .gateway_for(ip.ip())
                 .or(pool.default_gateway_for(ip));
@@ -293,7 +265,6 @@ impl IpamCall<'_> {
     }
 }
 
-/// Fails unless the `ipam` section says where the addresses come from.
 fn require_address_source(
     host_local: &HostLocalConfig,
     network_name: Option<&NetworkName>,

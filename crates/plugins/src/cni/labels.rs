@@ -1,18 +1,8 @@
 //! Reads a container's access lists, services and ports from the labels that a CNI runtime passes.
-//! Start at `read_container_labels`.
 //!
-//! With Docker, a user configures such things by putting labels on the container. CNI has no single
-//! place for labels, and each runtime offers another way to get a value to a plugin. This file
-//! turns each source into a map of labels, and merges the maps. Where two set the same label, the
-//! earlier one in this list wins:
-//! - A Kubernetes pod's annotations.
-//! - The list `args.cni.labels` in the configuration.
-//! - The environment variable `CNI_ARGS`, in which a script can pass `NETPIPE_OUT=…`.
-//! - The ordinary labels of a Podman container.
-//! - Top-level keys of the configuration that contain a dot.
-//!
-//! An *access list* is a container's firewall rules for inbound or outbound traffic. If no label
-//! sets a list, the caller falls back on the configuration keys `in` and `out`.
+//! CNI has no single place for labels, so those of all sources are merged, and the first source
+//! that has a label wins. If no label sets an access list, the caller falls back on the
+//! configuration keys `in` and `out`.
 
 use std::collections::BTreeMap;
 
@@ -45,10 +35,6 @@ pub(super) struct CniContainerIdentity {
     pub stateful: Option<Box<StatefulContainer>>,
 }
 
-/// Merges the container's labels from all sources. For each label, the first source that has it
-/// wins.
-///
-/// Also returns what identifies the container.
 pub(super) fn read_container_labels(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
@@ -59,7 +45,6 @@ pub(super) fn read_container_labels(
         .transpose()?
         .unwrap_or_default();
     let is_podman = !podman_container.id.is_empty();
-    // Which labels are supported depends on the runtime through which the container arrives.
     let entry_point = if is_podman {
         AttachEntryPointKind::Podman
     } else {
@@ -73,8 +58,6 @@ pub(super) fn read_container_labels(
     let mut labels = merge_labels(sources);
     remove_unsupported_and_warn(&mut labels, entry_point, warn);
 
-    // Take the Compose project and service from the Podman container, or else from the merged
-    // labels.
     let has_volume = false;
     let compose = podman_container
         .compose_identity()
@@ -111,7 +94,6 @@ fn collect_sources_by_precedence(
     ])
 }
 
-/// Parses `args.cni.labels`, a list of objects with `key` and `value`, into a map.
 fn parse_config_args_labels(config: &CniConfig) -> Result<LabelMap> {
     let Some(json) = config.labels() else {
         return Ok(LabelMap::new());
@@ -123,7 +105,6 @@ fn parse_config_args_labels(config: &CniConfig) -> Result<LabelMap> {
         .collect())
 }
 
-/// Returns the entries of `CNI_ARGS`, with the `NETPIPE_*` keys renamed to netpipe's labels.
 fn env_args_as_labels(cni_env: &CniEnvParameters) -> LabelMap {
     let mut labels = LabelMap::new();
     for (key, value) in &cni_env.args {
@@ -144,7 +125,6 @@ fn env_args_as_labels(cni_env: &CniEnvParameters) -> LabelMap {
 fn merge_access_lists(sources: &[LabelMap]) -> Result<AccessLists> {
     let mut merged = AccessLists::default();
     for source in sources {
-        // Each later source acts as the defaults for the lists merged so far.
         merged = merged.with_defaults(ContainerLabels::parse(source).lists?);
     }
     Ok(merged)
@@ -161,7 +141,6 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<()> {
-    // A list can come from the container's labels, or from the configuration keys `in` and `out`.
     let keys = config.top_level_options();
     let ignore_warning = |_: &str| ();
     let (labels, _identity) = read_container_labels(cni_env, config, &ignore_warning)?;

@@ -1,18 +1,8 @@
 //! The parts of a CNI configuration that need netpipe to be the containers' gateway: the key
 //! `ipMasq`, and the capabilities `portMappings` and `aliases`.
 //!
-//! `"ipMasq": true` asks for NAT, so that containers reach the outside through the host's address.
-//! netpipe provides NAT for *managed networks*, whose gateway it runs itself. So
-//! `check_link_supports_nat` rules out the cases in which the host cannot be the gateway, and
-//! `ensure_nat_network` then registers the containers' subnets as such a network.
-//!
-//! When the user runs `nerdctl run -p 8080:80`, the runtime passes that port in `portMappings`, and
-//! netpipe publishes it if the network has NAT. The `aliases` are extra DNS names for the
-//! container.
-//!
-//! The error hints mention two more of netpipe's terms. A *tenant* is an isolated group of networks
-//! with its own router and NAT, and the *registry* is netpipe's database of networks and assigned
-//! addresses.
+//! `ipMasq` registers the containers' subnets as a managed network. Ports are published only on a
+//! network with NAT. Aliases are extra DNS names for the container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -54,7 +44,6 @@ enum CniAliases {
     ByNetwork(BTreeMap<String, Vec<String>>),
 }
 
-/// Returns the container ports that the runtime wants published.
 fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
     let Some(mappings) = config.runtime_config.port_mappings.clone() else {
         return Ok(Vec::new());
@@ -103,7 +92,6 @@ pub(super) fn lock_and_fill_port_and_alias_options(
     Ok(lock)
 }
 
-/// Returns the extra DNS names that the runtime wants for the container on this network.
 fn parse_aliases(config: &CniConfig) -> Result<Vec<String>> {
     let Some(aliases) = config.runtime_config.aliases.clone() else {
         return Ok(Vec::new());
@@ -116,8 +104,6 @@ fn parse_aliases(config: &CniConfig) -> Result<Vec<String>> {
     })
 }
 
-/// Adds the ports that this network publishes to `options`. Returns the lock on the container's
-/// ports, or `None` if there are no mappings or the network has no NAT.
 fn add_published_ports(
     ctx: &Context,
     cni_env: &CniEnvParameters,
@@ -210,7 +196,6 @@ pub(super) fn check_link_supports_nat(
     Ok(())
 }
 
-/// Creates or extends the NAT network `name` for the subnets in `ipam_result`.
 pub(super) fn ensure_nat_network(
     ctx: &Context,
     plugin_options: &ReferencePluginOptions,

@@ -1,24 +1,8 @@
-//! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad. Start at `run_plugin`.
-//!
-//! Suppose a CNI configuration says `"type": "netpipe", "network": "shop"`. When a container
-//! starts, the runtime executes netpipe with `CNI_COMMAND=ADD` in the environment and that
-//! configuration on standard input, and reads a JSON result from standard output. DEL undoes an
-//! ADD, CHECK verifies one, GC cleans up after containers that the runtime has forgotten, and
-//! STATUS asks whether an ADD could succeed. CNI 0.3.0 to 1.1.0 are supported.
+//! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad.
 //!
 //! CNI splits the work between a main plugin, which creates the interface, and an IPAM plugin,
-//! which chooses its addresses. netpipe can play either role or both. This file handles the main
-//! role, and leaves the other one to `ipam`.
-//!
-//! netpipe keeps a record of each interface, an *attachment*, in its database, the *store*. The
-//! store may be on other hosts, so both access modes used here fall back on a local copy while it
-//! is unreachable:
-//! - `StoreAccessMode::Report`, for CHECK and STATUS, only reads.
-//! - `StoreAccessMode::RESTORE`, for ADD, DEL and GC, may also restore or remove what this host has
-//!   recorded.
-//!
-//! The key `ipMasq` (`keys.masquerades`) asks for NAT. netpipe registers a network for it on ADD,
-//! and unregisters that network once no container uses it.
+//! which chooses its addresses. netpipe can be either or both; `ipam` handles the second role.
+//! Every command falls back on the local copy while the store is unreachable.
 
 mod add;
 mod call;
@@ -53,13 +37,10 @@ use netpipe_sys::signal::Interrupt;
 use network::CniNetworkOptions;
 use result::CniResult;
 
-/// Returns whether a container runtime has started this process as a CNI plugin: without arguments,
-/// and with `CNI_COMMAND` set.
 pub(super) fn is_cni_invocation(args: &[OsString]) -> bool {
     args.len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
 }
 
-/// Runs the command in `CNI_COMMAND`, and returns the JSON result or error to print.
 pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     let config = CniConfig::read_from_stdin();
     // Even an error reply has to state a CNI version, so the version is read before anything can
@@ -73,7 +54,6 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
         .and_then(|cni_env| run_command(&cni_env, config, version, warn));
 
     let is_error = result.is_err();
-    // An error is a JSON reply too. A command that succeeds without a result prints nothing.
     let reply_json = result.unwrap_or_else(|error| Some(error.to_json(version)));
     let text = reply_json.map(|body| format!("{body:#}"));
     PluginReply { text, is_error }
@@ -128,7 +108,6 @@ fn run_command(
     result
 }
 
-/// Runs `command` in the role that the configuration gives netpipe. Only ADD returns a result.
 fn run_as_main_or_ipam_plugin(
     command: Command,
     cni_env: &CniEnvParameters,
@@ -165,7 +144,6 @@ fn run_as_main_or_ipam_plugin(
     Ok(None)
 }
 
-/// The inputs of one CNI invocation.
 struct CniPlugin<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
@@ -210,7 +188,6 @@ impl CniPlugin<'_> {
         Ok(ctx.for_origin(RequestOrigin::Driver(driver_call)))
     }
 
-    /// Builds a context for the container whose network namespace is `CNI_NETNS`.
     fn context_with_netns(&self, access_mode: StoreAccessMode) -> Result<Context, CniError> {
         self.build_context(access_mode, Some(self.cni_env.netns_target()?))
     }
@@ -229,7 +206,6 @@ impl CniPlugin<'_> {
         })
     }
 
-    /// Forwards `command` to the IPAM plugin, if the configuration names one.
     fn call_ipam_plugin(&self, command: &str) -> Result<(), CniError> {
         if let Some(delegate) = IpamDelegate::from_config(self.config) {
             delegate.call(command)?;
@@ -237,7 +213,6 @@ impl CniPlugin<'_> {
         Ok(())
     }
 
-    /// Handles DEL: removes the container's interface, and has the IPAM plugin free its addresses.
     fn handle_del(&self) -> Result<(), CniError> {
         // A DHCP lease is released over the link, so call the IPAM plugin before detaching. Any
         // other address may be freed only after its link is deleted.
@@ -251,10 +226,8 @@ impl CniPlugin<'_> {
         self.call_ipam_plugin("DEL")
     }
 
-    /// Detaches the container's interface if its namespace is known.
-    ///
-    /// Afterwards, unregisters the networks that netpipe registered for the CNI key `ipMasq`, which
-    /// asks for NAT, and that no container uses any more.
+    /// Detaches the container's interface if its namespace is known, and unregisters the `ipMasq`
+    /// networks that no container uses any more.
     fn disconnect(&self) -> Result<(), CniError> {
         let target = self.cni_env.container_target()?;
         let ifname = self.cni_env.parse_ifname()?;
@@ -273,7 +246,6 @@ impl CniPlugin<'_> {
         let has_netns = container_netns.is_some();
         let ctx = self.build_context(StoreAccessMode::RESTORE, container_netns)?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
-            // With neither `CNI_NETNS` nor a recorded namespace, there is nothing to detach.
             if has_netns {
                 engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
             }
@@ -281,8 +253,6 @@ impl CniPlugin<'_> {
         })
     }
 
-    /// Handles CHECK: compares the container's link with its attachment record and with
-    /// `prevResult`.
     fn handle_check(&self) -> Result<(), CniError> {
         let ctx = self.context_with_netns(StoreAccessMode::Report)?;
         let target = self.cni_env.container_target()?;
@@ -318,8 +288,6 @@ impl CniPlugin<'_> {
         );
         let unregister_result = cni_ipmasq::unregister_unused_networks(&ctx);
         let gc_result = detach_result.and(unregister_result);
-        // Update this host's copy of the records, unless `gc_result` shows that the store is
-        // unreachable.
         ctx.records.refresh_local_copy(&gc_result);
 
         let ipam_result = self.call_ipam_plugin("GC");
@@ -339,7 +307,6 @@ impl CniPlugin<'_> {
         self.call_ipam_plugin("STATUS")
     }
 
-    /// Checks the store, the link and the free addresses that an ADD would need.
     fn check_container_could_connect(
         &self,
         ctx: &Context,
@@ -357,7 +324,6 @@ impl CniPlugin<'_> {
             network_options.resolve_link_and_network(ctx, &args)?;
         engine_host::check_link_exists_or_is_creatable(ctx, &link_request)?;
 
-        // Without a separate IPAM plugin, netpipe itself must have an address to give.
         let Some(delegate) = IpamDelegate::from_config(self.config) else {
             return check_netpipe_could_assign_addresses(ctx, network_options, &network_spec, args);
         };
@@ -373,7 +339,6 @@ impl CniPlugin<'_> {
     }
 }
 
-/// Opens the store, and fails if only its local copy is available.
 fn require_reachable_store(ctx: &Context) -> Result<(), CniError> {
     // `kv` opens the key-value store, and notes an outage if it has to fall back on the local copy.
     ctx.records.kv()?;
@@ -383,8 +348,6 @@ fn require_reachable_store(ctx: &Context) -> Result<(), CniError> {
     }
 }
 
-/// Checks, for a network without another IPAM plugin, that `ipMasq` can work and that an address is
-/// free.
 fn check_netpipe_could_assign_addresses(
     ctx: &Context,
     network_options: &CniNetworkOptions<'_>,
@@ -399,8 +362,6 @@ fn check_netpipe_could_assign_addresses(
         managed_network::check_link_supports_nat(&request, network_spec, delegates_dhcp)?;
     }
 
-    // If netpipe is to choose the address, the configuration's pool must have one that is free or
-    // can be reclaimed.
     if request.wants_auto_address() {
         let (name, ipam_network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
         let pooled_network = ipam_network.with_pool(&pool.unwrap_or_default());

@@ -1,27 +1,17 @@
 //! Turns the configuration of a CNI network whose links netpipe creates into the attach request for
 //! one container.
 //!
-//! The goal is the equivalent of a `netpipe attach` command, whose arguments are the
-//! `AttachLinkArgs`. Callers use `from_config`, `build_attach_args`, `fill_address_args` and
-//! `build_attach_request` of `CniNetworkOptions`, in that order.
+//! Callers use `from_config`, `build_attach_args`, `fill_address_args` and `build_attach_request`
+//! of `CniNetworkOptions`, in that order.
 //!
-//! Most of the work is in finding the addresses. The runtime may request an address for this
-//! container, the configuration may have an `address` key, or netpipe may have to allocate one. On
-//! the command line that last case is written `auto`, and `none` assigns no address at all. `auto`
-//! needs a *pool*, which is a `NetworkSpec` that holds only the subnets, ranges, gateways and
-//! exclusions to allocate from. Those come from a network that is registered with netpipe, or from
-//! *inline* subnets, which the CNI configuration spells out itself.
+//! `auto` allocates from a registered network, or from *inline* subnets, which the configuration
+//! spells out itself. With the inline subnets `10.0.0.0/24` and `fd00::/64` and a requested
+//! `10.0.0.5`, the arguments are `10.0.0.5/24` and `auto`, and the pool has only `fd00::/64`.
 //!
-//! For example, suppose `ipam` has the inline subnets `10.0.0.0/24` and `fd00::/64`, and the
-//! runtime requests `10.0.0.5`. The container then gets the arguments `10.0.0.5/24` and `auto`, and
-//! the pool holds only `fd00::/64`.
-//!
-//! The *reference plugins* are the CNI project's own, such as `bridge` and `host-local`, whose keys
-//! netpipe understands too. The `ipam` section takes one of four forms:
-//! - Its `type` names netpipe (`uses_same_plugin_for_ipam`): netpipe reads the section and
-//!   allocates.
+//! The `ipam` section takes one of four forms:
+//! - Its `type` names netpipe: netpipe reads the section and allocates.
 //! - Its `type` names another plugin: that plugin allocates, and `fill_address_args` is not used.
-//! - It has no `type` (`has_empty_ipam`): it asks for no address.
+//! - It has no `type`: it asks for no address.
 //! - It is missing: the network's registered subnets are used, if there are any.
 
 use std::net::IpAddr;
@@ -49,7 +39,6 @@ use netpipe_spec::{
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
 
-/// The parsed configuration of a CNI network whose links netpipe creates.
 pub struct CniNetworkOptions<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
@@ -59,7 +48,6 @@ pub struct CniNetworkOptions<'a> {
     pub keys: ReferencePluginOptions,
     /// The `host-local` keys of `ipam`. Empty unless netpipe is also the IPAM plugin.
     host_local: HostLocalConfig,
-    /// The entries of the configuration's `address` key.
     addresses: Vec<String>,
 }
 
@@ -75,7 +63,6 @@ pub struct CniAddressPlan {
     pub pool: Option<NetworkSpec>,
 }
 
-/// The network from which a container gets its addresses.
 struct AddressSource {
     name: NetworkName,
     /// The network, restricted to `inline_pool` if that has subnets.
@@ -123,8 +110,6 @@ pub fn args_without_addresses(args: &AttachLinkArgs) -> AttachLinkArgs {
     }
 }
 
-/// Turns `ip` into the argument for a static address. Fails if an interface cannot have that
-/// address.
 pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
     netpipe_spec::check_assignable_address(ip)?;
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
@@ -173,7 +158,6 @@ fn parse_ipam_section(
     Ok(HostLocalConfig::default())
 }
 
-/// Removes the `address` key, a string or a list of strings, and splits its values at commas.
 fn take_address_key(unparsed_keys: &mut CniConfigMap, config: &CniConfig) -> Result<Vec<String>> {
     let values: Vec<String> = match unparsed_keys.remove("address") {
         Some(Value::String(address)) => vec![address],
@@ -254,13 +238,10 @@ impl<'a> CniNetworkOptions<'a> {
             .link)
     }
 
-    /// Returns whether the `ipam` section exists but names no plugin.
     fn has_empty_ipam(&self) -> bool {
         self.config.ipam.is_some() && self.config.ipam_type().is_none()
     }
 
-    /// Builds the container's attach arguments, with the access lists from its labels but without
-    /// addresses.
     pub fn build_attach_args(
         &self,
         ctx: &Context,
@@ -318,8 +299,6 @@ impl<'a> CniNetworkOptions<'a> {
         }
     }
 
-    /// Turns the arguments into the request that the attach code carries out, adding the bridge
-    /// flags that the reference plugins' keys ask for.
     pub fn build_attach_request(
         &self,
         ctx: &Context,
@@ -382,7 +361,6 @@ impl<'a> CniNetworkOptions<'a> {
                 args.addresses.push(AddressSpec::Auto);
             }
         }
-        // Neither the runtime nor the `address` key has given an address.
         if args.addresses.is_empty() {
             args.addresses.push(self.choose_auto_or_none(ctx, &source));
         }
@@ -434,16 +412,13 @@ impl<'a> CniNetworkOptions<'a> {
         })
     }
 
-    /// Chooses the address argument for a container that was given no address.
     fn choose_auto_or_none(&self, ctx: &Context, source: &AddressSource) -> AddressSpec {
-        // The configuration gives subnets, names a network, or makes netpipe the IPAM plugin.
         let asks_for_allocation = source.has_inline_subnets()
             || source.is_named
             || self.config.uses_same_plugin_for_ipam();
         if asks_for_allocation {
             return AddressSpec::Auto;
         }
-        // An `ipam` section without a plugin asks for no address.
         if self.has_empty_ipam() {
             return AddressSpec::None;
         }
@@ -464,7 +439,6 @@ impl<'a> CniNetworkOptions<'a> {
         AddressSpec::None
     }
 
-    /// Chooses the gateways of `static_ips` and `auto_subnets`, and builds the pool for `auto`.
     fn build_address_plan(
         &self,
         source: AddressSource,
@@ -498,8 +472,6 @@ impl<'a> CniNetworkOptions<'a> {
         address_texts: &[String],
     ) -> Result<AttachRequest, CniError> {
         let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
-        // Pass on the entries that are IP addresses, without their prefix lengths. Words such as
-        // `dhcp` are skipped.
         request.addresses = address_texts
             .iter()
             .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok())
@@ -531,8 +503,6 @@ impl<'a> CniNetworkOptions<'a> {
         })
     }
 
-    /// Returns the gateway for `ip` from the `ipam` ranges, else from the network. Failing that,
-    /// with `isGateway`, returns the default gateway address of the subnet.
     fn choose_gateway(&self, ip: IpNetwork, network: &NetworkSpec) -> Option<IpAddr> {
         let configured = self
             .host_local

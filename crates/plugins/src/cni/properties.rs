@@ -66,8 +66,6 @@ fn assert_bad_input_error(error: &CniError) {
     ));
 }
 
-/// Parses a configuration. If that fails, asserts that the error reports bad input, and returns its
-/// code.
 fn checked_parse_outcome(text: &[u8]) -> Result<(), Value> {
     let Err(error) = parse_and_validate_config(text) else {
         return Ok(());
@@ -118,7 +116,6 @@ fn results_round_trip_without_route_clashes() {
     });
 }
 
-/// Asserts that `original`, parsed from `text`, keeps its addresses and routes when re-serialized.
 fn assert_result_round_trips(text: &[u8], original: &CniResult) {
     // The input's length picks the version, so that all are covered and a failure is reproducible.
     let version = SUPPORTED_VERSIONS[text.len() % SUPPORTED_VERSIONS.len()];

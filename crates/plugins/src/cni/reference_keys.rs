@@ -1,17 +1,8 @@
-//! Translates the keys of CNI's *reference plugins* `bridge`, `macvlan`, `ipvlan`, `vlan` and
-//! `host-device`. Start at `ReferencePluginOptions::take_from_config`.
+//! Translates the keys of CNI's reference plugins `bridge`, `macvlan`, `ipvlan`, `vlan` and
+//! `host-device`. Each key becomes a netpipe option, is ignored, or is rejected by its name.
 //!
-//! A user should be able to switch an existing configuration to netpipe by changing only its
-//! `type`. So each key of those plugins becomes a netpipe option, is ignored, or is rejected with
-//! an error that names it. For example, `"master": "eth0", "vlanId": 5` becomes
-//! `"link": "macvlan:eth0", "vlan": 5`. The *link* is what containers are attached to, and is
-//! written with its kind. `"device": "eth1"` becomes `phys:eth1`, a NIC that moves into the
-//! container.
-//!
-//! The difficulty is that the new `type` no longer says which plugin the configuration was written
-//! for, and the plugins have different defaults. Without a link, `bridge` uses `cni0`, whereas
-//! `macvlan` uses the interface of the default route. `ImpliedPlugin` therefore infers the plugin
-//! from the other keys.
+//! The `type` no longer says which plugin the configuration was written for, and the plugins have
+//! different defaults, so `ImpliedPlugin` infers the plugin from the other keys.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +15,6 @@ use super::config::{CniConfigMap, take_typed_key};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{BridgeOrPortFlag, LinkKind, NicSubinterfaceMode, escape_and_truncate};
 
-/// netpipe's own keys that name the link.
 const LINK_KEYS: [&str; 4] = ["bridge", "link", "ovs", "parent"];
 
 /// The keys of the `bridge` plugin that the NIC-based plugins do not have.
@@ -80,7 +70,6 @@ pub(crate) enum UplinkOrSysfsDeviceSelector {
     SysfsDevice(&'static str, PathBuf),
 }
 
-/// Settings for making the host the containers' gateway (`isGateway`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostGatewayOptions {
     /// Whether containers also get a default route through the host (`isDefaultGateway`).
@@ -97,9 +86,7 @@ pub struct ReferencePluginOptions {
     /// Whether the link was selected by keys of the `macvlan`, `ipvlan`, `vlan` or `host-device`
     /// plugin, which put the container on a physical LAN.
     pub is_on_lan: bool,
-    /// The flags to set on the bridge or on the container's bridge port.
     pub flags: Vec<BridgeOrPortFlag>,
-    /// Set if the host is to be the gateway (`isGateway` or `isDefaultGateway`).
     pub gateway: Option<HostGatewayOptions>,
     /// Whether the containers' outbound traffic is to be masqueraded (`ipMasq`).
     pub masquerades: bool,
@@ -162,8 +149,7 @@ impl ReferencePluginOptions {
             self.is_on_lan = true;
             return Ok(());
         }
-        // The user has named the link or a network with one of netpipe's own keys, so no default is
-        // needed.
+        // One of netpipe's own keys names the link or a network, so no default is needed.
         if netpipe_link_key.is_some() || section.contains_key("network") {
             return Ok(());
         }
@@ -184,7 +170,6 @@ impl ReferencePluginOptions {
         Ok(())
     }
 
-    /// Removes the `bridge` plugin's keys, and notes those that were set to anything but `false`.
     fn take_ineffective_bridge_keys(&mut self, section: &mut CniConfigMap) {
         for key in BRIDGE_PLUGIN_KEYS {
             if let Some(value) = section.remove(key)
@@ -195,7 +180,6 @@ impl ReferencePluginOptions {
         }
     }
 
-    /// Translates the `bridge` plugin's keys for flags, port security and the gateway.
     fn take_bridge_keys(&mut self, section: &mut CniConfigMap) -> Result<(), CniError> {
         for (key, flag) in BRIDGE_FLAG_KEYS {
             if take_bool_key(section, key)? {
@@ -210,7 +194,6 @@ impl ReferencePluginOptions {
             is_default: take_bool_key(section, "isDefaultGateway")?,
             replaces_addresses: take_bool_key(section, "forceAddress")?,
         };
-        // `isDefaultGateway` implies `isGateway`.
         if take_bool_key(section, "isGateway")? || gateway.is_default {
             self.gateway = Some(gateway);
         }
@@ -266,14 +249,12 @@ impl ImpliedPlugin {
     }
 }
 
-/// Returns the kind of link that `mode` selects on a NIC: ipvlan, or by default macvlan.
 fn subinterface_kind(section: &CniConfigMap) -> LinkKind {
     let mode_text = section.get("mode").and_then(Value::as_str);
     let mode = mode_text.and_then(|text| text.parse::<NicSubinterfaceMode>().ok());
     mode.map_or(LinkKind::Macvlan, NicSubinterfaceMode::link_kind)
 }
 
-/// Removes the keys for which netpipe supports only the default, and fails on any other value.
 fn reject_unsupported_values(section: &mut CniConfigMap) -> Result<(), CniError> {
     for (key, hint) in UNSUPPORTED_FLAG_KEYS {
         if take_bool_key(section, key)? {
@@ -292,12 +273,10 @@ fn reject_unsupported_values(section: &mut CniConfigMap) -> Result<(), CniError>
     Ok(())
 }
 
-/// Builds the error for a boolean key that must not be true.
 fn unsupported_flag_error(key: &str, hint: &str) -> CniError {
     CniError::unsupported_field(key, true, hint)
 }
 
-/// Removes a boolean key. A missing key counts as `false`.
 fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
     Ok(take_typed_key(section, key)?.unwrap_or(false))
 }
@@ -314,7 +293,6 @@ fn take_nic_link(
 ) -> Result<Option<String>> {
     let mut key_that_named_link = netpipe_key;
     let mut link = None;
-    // Each key comes with the prefix that turns its value into a netpipe link.
     for (key, prefix) in [
         ("master", kind.as_str()),
         ("device", "phys"),
@@ -345,7 +323,6 @@ fn take_device_selector(
     let kernel_path: Option<PathBuf> = take_typed_key(section, "kernelpath")?;
     let pci_id: Option<String> = take_typed_key(section, "pciBusID")?;
 
-    // `kernelpath` wins over the runtime's device ID, which wins over `pciBusID`.
     let (key, path) = match (kernel_path, device, pci_id) {
         (Some(path), _, _) => ("kernelpath", path),
         (None, Some(id), _) => ("deviceID", device_sysfs_path(id)),
@@ -355,7 +332,6 @@ fn take_device_selector(
     Ok(Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)))
 }
 
-/// Translates the reference plugins' VLAN keys to netpipe's `vlan` and `trunk`.
 fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     rename_vlan_id_key(section)?;
 
@@ -371,7 +347,6 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     Ok(())
 }
 
-/// Renames `vlanId` to `vlan`. Fails if both are set.
 fn rename_vlan_id_key(section: &mut CniConfigMap) -> Result<()> {
     let Some(id) = section.remove("vlanId") else {
         return Ok(());
@@ -402,7 +377,6 @@ fn rewrite_trunk_key(section: &mut CniConfigMap) -> Result<()> {
     Ok(())
 }
 
-/// Removes `vlanTrunk`, and returns its IDs and ranges, such as `7` and `10-20`.
 fn take_tagged_vlans(section: &mut CniConfigMap) -> Result<Vec<String>> {
     let mut tagged = Vec::new();
     for entry in take_typed_key::<Vec<VlanTrunkEntry>>(section, "vlanTrunk")?.unwrap_or_default() {
@@ -442,7 +416,6 @@ pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
     })
 }
 
-/// Returns the first name in the `net` directory of a sysfs device.
 fn first_ifname_in(device: &Path) -> Option<String> {
     let entry = fs::read_dir(device.join("net"))
         .ok()?

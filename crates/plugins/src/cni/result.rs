@@ -1,15 +1,8 @@
-//! The JSON with which a CNI plugin answers ADD: the interfaces, addresses and routes that the
-//! container has now.
+//! The JSON with which a CNI plugin answers ADD. netpipe also reads it from an IPAM plugin, and in
+//! `prevResult`.
 //!
-//! netpipe meets this format three times:
-//! - It reads the result of an IPAM plugin, which it has called to allocate addresses.
-//! - It reads `prevResult`, which has the work of the preceding plugins in a chain.
-//! - It prints a result of its own, which `from_attachment` builds from netpipe's record of the new
-//!   interface.
-//!
-//! The next plugin in the chain sees only what netpipe prints. So `merged_with_prev_result` appends
-//! netpipe's result to the earlier one, and `into_json` writes the whole in the CNI version that
-//! the configuration asks for.
+//! The next plugin in the chain sees only what netpipe prints, so netpipe's result is appended to
+//! the earlier one.
 
 use std::net::IpAddr;
 
@@ -38,7 +31,6 @@ pub struct CniResult {
     pub dns: Option<Value>,
 }
 
-/// One address of a result, with its gateway.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CniIpConfig {
     /// The IP version, `4` or `6`. Present only before CNI 1.0.0.
@@ -52,7 +44,6 @@ pub struct CniIpConfig {
     interface: Option<usize>,
 }
 
-/// One route of a result: the destination `dst`, and the next hop `gw`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CniRoute {
     pub dst: IpNetwork,
@@ -72,7 +63,6 @@ impl CniRoute {
         }
     }
 
-    /// Converts one of netpipe's routes. Attributes that are not set are left out.
     fn from_spec(spec: &RouteSpec) -> Self {
         let attributes = [
             // Without an explicit link scope, a route that has no `gw` would be read as going via
@@ -123,15 +113,12 @@ impl CniResult {
         if let Ok((host_end_name, host_end_mac)) = record.host_end() {
             interfaces.push(json!({ "name": host_end_name, "mac": host_end_mac }));
         }
-        // The container's interface comes last, and each address refers to it by this index.
         let container_index = interfaces.len();
         let ifname = &record.owner.ifname;
         interfaces.push(
             json!({ "name": ifname, "mac": record.mac, "mtu": record.mtu, "sandbox": netns }),
         );
 
-        // Each address gets the gateway that lies in its subnet, and each gateway yields a default
-        // route.
         let gateways = || record.gateways.iter().copied();
         let ips = record
             .static_and_leased_addresses()
@@ -152,7 +139,6 @@ impl CniResult {
         }
     }
 
-    /// Returns the first IPv4 gateway if `is_ipv4`, and otherwise the first IPv6 gateway.
     pub fn gateway_for_family(&self, is_ipv4: bool) -> Option<IpAddr> {
         self.ips
             .iter()
@@ -200,7 +186,6 @@ impl CniResult {
         }
     }
 
-    /// Returns the entry with exactly this address, or else the first whose subnet contains it.
     fn find_entry_for(&self, address: IpNetwork) -> Option<&CniIpConfig> {
         if let Some(entry) = self.ips.iter().find(|entry| entry.address == address) {
             return Some(entry);
@@ -262,7 +247,6 @@ impl CniResult {
         merged
     }
 
-    /// Serializes the result in the format of CNI `version`.
     pub fn into_json(mut self, version: &str) -> Value {
         // Only versions before 1.0.0 name an address's family, and only 1.1.0 has an interface's
         // MTU.

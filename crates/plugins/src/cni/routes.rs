@@ -1,14 +1,9 @@
 //! Converts the routes that a CNI IPAM plugin returns into routes of the container's attach
 //! request.
 //!
-//! Suppose a container joins two networks, and the IPAM result of each has a route to `0.0.0.0/0`.
-//! CNI's reference plugins append the second route after the first, so the first network keeps the
-//! container's traffic. netpipe achieves that order with metrics. The second route would collide
-//! with the first, so its metric is raised until it does not, and it becomes, say,
-//! `0.0.0.0/0,via=10.0.0.1,metric=1`.
-//!
-//! A plain default route that meets no such competition becomes the `gateway` option of
-//! `netpipe attach` instead, just as if the user had written it.
+//! If two networks have a route to one destination, CNI's reference plugins append the second, so
+//! the first network keeps the traffic. netpipe achieves that order by raising the second route's
+//! metric.
 
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value};
@@ -65,7 +60,6 @@ pub fn merge_ipam_routes_into_options(
         return Err(Error::usage(format!("`ipam` has more than {MAX_ROUTES} routes")).into());
     }
 
-    // Collect the keys that a new route could collide with. Each route below adds its own key.
     let mut used_keys = list_existing_route_keys(netns_state);
     used_keys.extend(list_upcoming_route_keys(ipam_result, options));
     let mut seen_specs = Vec::new();
@@ -74,7 +68,6 @@ pub fn merge_ipam_routes_into_options(
     for route in &ipam_result.routes {
         let family_gateway = ipam_result.gateway_for_family(route.dst.is_ipv4());
         let mut spec = cni_route_to_spec(route, family_gateway)?;
-        // A result can list one route twice, for example once with its gateway and once without.
         if seen_specs.contains(&spec) {
             continue;
         }
@@ -95,7 +88,6 @@ pub fn merge_ipam_routes_into_options(
             continue;
         }
 
-        // Any other route stays a route, with a metric that is still free.
         let route_key = raise_metric_past_collisions(&mut spec, &used_keys);
         used_keys.push(route_key);
         if is_main_default_route(spec) {
@@ -134,8 +126,6 @@ fn fits_gateway_option(
     is_first_default_route || (options_set_priority && !family_has_gateway)
 }
 
-/// Returns the highest metric among the routes with the table and destination of `spec`, or `None`
-/// if there is no such route.
 fn highest_competing_metric(spec: RouteSpec, used_keys: &[RouteKey]) -> Option<u32> {
     used_keys
         .iter()
@@ -166,7 +156,6 @@ fn raise_metric_past_collisions(spec: &mut RouteSpec, used_keys: &[RouteKey]) ->
     key
 }
 
-/// Returns the keys of the routes that the container has, in all tables.
 fn list_existing_route_keys(netns_state: &NetnsSnapshot) -> Vec<RouteKey> {
     let mut keys = Vec::new();
     // `routes` is the main table, and `policy.routes` has the other tables.
@@ -211,7 +200,6 @@ fn list_upcoming_route_keys(ipam_result: &CniResult, options: &AttachLinkOptions
     keys
 }
 
-/// Converts a CNI route to a `RouteSpec`. Fails on an unknown attribute.
 fn cni_route_to_spec(
     route: &CniRoute,
     family_gateway: Option<IpAddr>,
@@ -224,7 +212,6 @@ fn cni_route_to_spec(
     let table = take_number(&mut attributes, "table")?.filter(|table| *table != RT_TABLE_MAIN);
     let mtu = take_number(&mut attributes, "mtu")?;
     let advmss = take_number(&mut attributes, "advmss")?;
-    // The known attributes have been removed, so any that is left is unknown.
     if let Some((key, value)) = attributes.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
         return Err(CniError::unsupported_field(
@@ -276,7 +263,6 @@ fn choose_next_hop(
     }
 }
 
-/// Returns `,key=value`, or an empty string if there is no value.
 fn format_route_option(key: &str, value: Option<impl std::fmt::Display>) -> String {
     match value {
         Some(value) => format!(",{key}={value}"),

@@ -10,7 +10,6 @@ use serde::Serialize;
 
 use super::options::ProviderOptions;
 
-/// The declaration of one provider option. Compose silently drops undeclared options.
 #[derive(Serialize)]
 struct Parameter {
     name: String,
@@ -43,7 +42,6 @@ impl From<&Arg> for Parameter {
     }
 }
 
-/// Returns the JSON response to Compose's `metadata` command.
 pub fn describe_all_options_as_json() -> String {
     let definition = ProviderOptions::augment_args(clap::Command::new("up"));
     let parameters: Vec<_> = definition.get_arguments().map(Parameter::from).collect();

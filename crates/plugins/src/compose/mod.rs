@@ -33,12 +33,10 @@ pub enum ProviderMessage {
 }
 
 impl ProviderMessage {
-    /// Builds the message that sets the environment variable `name`.
     fn set_env(name: &str, value: impl Display) -> Self {
         Self::SetEnv(format!("{name}={value}"))
     }
 
-    /// Builds one info message for each item, starting with `verb`.
     pub fn describe_each(verb: &str, items: impl IntoIterator<Item = impl Display>) -> Vec<Self> {
         Vec::from_iter(
             items
@@ -56,7 +54,6 @@ impl ProviderMessage {
         })
     }
 
-    /// Returns the `type` and `message` fields of the JSON line.
     pub fn type_and_text(&self) -> (&str, &str) {
         match self {
             Self::Info(text) => ("info", text),
@@ -107,7 +104,6 @@ pub fn list_env_messages(
     Ok(messages)
 }
 
-/// Returns the environment variables that describe the declared bridge, network and tunnel.
 fn build_resource_env_messages(declared: &DeclaredNetworkResources) -> Vec<ProviderMessage> {
     let mut messages = Vec::new();
     let bridge = declared
@@ -209,7 +205,6 @@ pub fn format_delete_command(object: &NetworkBridgeOrTunnelName) -> String {
     .to_string()
 }
 
-/// Handles Compose's `stop`, which changes nothing: only reports whether the service is up.
 pub fn build_stop_reply(
     ctx: &Context,
     project: &ComposeName,

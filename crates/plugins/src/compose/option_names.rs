@@ -1,15 +1,11 @@
 //! Offers the options of `netpipe bridge add`, `network add` and `tunnel add` as options of a
 //! Compose provider service, by reusing their clap definitions.
 //!
-//! A provider service can declare a bridge, a network and a tunnel at once, but has only one flat
-//! list of options. The three commands cannot simply be merged, because their names clash. Both a
-//! bridge and a tunnel have an `--address`, for example, so in Compose these become
-//! `bridge-address` and `tunnel-address`. Compose also passes each option with a value, so the flag
-//! `--stp` has to accept `true` and `false`.
+//! A service has one flat list of options, so clashing names get a prefix, as in `bridge-address`.
+//! Compose also passes each option with a value, so a flag has to accept `true` and `false`.
 //!
-//! For each group of options, `CliToComposeOptionRenames` lists those that are omitted, or get
-//! another name or help text. `CliOptionsParsedFromCompose` is the adapter that clap uses: it shows
-//! clap the Compose names, and then parses the values again under their command-line names.
+//! `CliOptionsParsedFromCompose` shows clap the Compose names, and then parses the values again
+//! under their command-line names.
 
 use std::collections::BTreeMap;
 
@@ -107,13 +103,11 @@ pub(super) struct CliOptionsParsedFromCompose<T> {
     pub option_pairs: Vec<String>,
 }
 
-/// One option in both of its forms.
 struct OfferedOption {
     cli_arg: Arg,
     compose_arg: Arg,
 }
 
-/// Returns the options of `T` that a service offers.
 fn list_offered_options<T: CliToComposeOptionRenames>() -> Vec<OfferedOption> {
     let command = T::augment_args(Command::new("up"));
     let is_omitted = |arg: &Arg| {
@@ -126,7 +120,6 @@ fn list_offered_options<T: CliToComposeOptionRenames>() -> Vec<OfferedOption> {
         .filter(|arg| !is_omitted(arg))
         .collect();
 
-    // List the overridden options first, in the order of their table.
     cli_args.sort_by_key(|arg| find_override_index::<T>(arg).unwrap_or(usize::MAX));
     cli_args
         .into_iter()
@@ -137,14 +130,12 @@ fn list_offered_options<T: CliToComposeOptionRenames>() -> Vec<OfferedOption> {
         .collect()
 }
 
-/// Returns the index of `cli_arg` in `T::OVERRIDES`.
 fn find_override_index<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Option<usize> {
     T::OVERRIDES
         .iter()
         .position(|entry| cli_arg.get_long() == Some(entry.cli_name))
 }
 
-/// Converts a command-line option to its form in a Compose service.
 fn build_compose_arg<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Arg {
     // Drop the position that the option has in the help of its own command.
     let mut arg = cli_arg.clone().display_order(None);

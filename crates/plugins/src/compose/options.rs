@@ -1,14 +1,8 @@
 //! The options of a Compose `provider:` service, and their conversion to the network resources that
-//! they declare. Start at `ProviderOptions::to_validated_request`.
+//! they declare.
 //!
-//! A service with the options `bridge: br0`, `network: lan` and `subnet: 10.0.0.0/24` stands for
-//! the commands `netpipe bridge add` and `netpipe network add`. Compose passes the options on the
-//! command line, and they are converted to a `DeclaredNetworkResources` here.
-//! `format_add_commands` spells out those commands for the user.
-//!
-//! The options are also kept as `name=value` pairs in netpipe's record of the service. The next
-//! `docker compose up` compares its own pairs with those to see whether the user has edited the
-//! file.
+//! The service's record keeps the options as `name=value` pairs, with which the next `docker
+//! compose up` compares its own to detect an edit.
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -69,7 +63,6 @@ pub struct ProviderOptions {
 }
 
 impl ProviderOptions {
-    /// Converts the options to the resources that they declare, and validates those resources.
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let message = "access lists cannot be enforced: a provider does not set them";
@@ -217,7 +210,6 @@ fn require_name_and_join_pairs(
     Ok(pairs)
 }
 
-/// Returns `name=value` for each of `values`, which may be a list or an `Option`.
 fn format_name_value_pairs<T: std::fmt::Display>(
     name: &str,
     values: impl IntoIterator<Item = T>,

@@ -36,7 +36,6 @@ pub fn parse_recorded_options(option_pairs: &[String]) -> Result<DeclaredNetwork
     Ok(declared)
 }
 
-/// Sets the tunnel's fields from the recorded `ttl=N` and `tos=N`.
 fn restore_ttl_and_tos(tunnel: &mut TunnelSpec, numeric_pairs: &[&String]) -> Result<()> {
     for (name, text) in numeric_pairs.iter().filter_map(|pair| pair.split_once('=')) {
         let number = text

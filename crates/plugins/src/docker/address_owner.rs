@@ -1,24 +1,13 @@
 //! Tracks which Docker container owns each reserved address, and frees the addresses of containers
 //! that are gone.
 //!
-//! When the container `web` stops, netpipe *retains* its address, so that `web` gets it again at
-//! its next start. For that, each reserved address carries a text note that describes its *holder*:
-//! the container's ID and name, and whether the address is in use. The note also has a *token*,
-//! which identifies the Docker address pool that the address came from.
+//! A stopped container's address is *retained* for its next start. Each reservation's note
+//! describes its *holder*: the container's ID and name, whether the address is in use, and a
+//! *token*, which identifies the Docker pool.
 //!
-//! Docker does not call its IPAM driver when a stopped container is removed, so netpipe has to find
-//! out by itself that a retained address is no longer needed. It compares the holders with Docker's
-//! list of containers. That needs care: Compose may have just replaced `web` with a new container
-//! of the same name, which should inherit the address.
-//!
-//! The first half of the file lists and edits reservations. The second half does the cleanup, in
-//! three functions:
-//! - `free_or_pass_to_successor` handles the addresses of one container that is known to be
-//!   removed.
-//! - `free_or_retain_unused_addresses` checks all reservations against Docker's list, normally with
-//!   a grace period of one call.
-//! - `gc_removed_container_addresses` serves `netpipe gc`, and frees retained addresses without a
-//!   grace period.
+//! Docker does not call its IPAM driver when a stopped container is removed, so netpipe compares
+//! the holders with Docker's containers. A new container of the same name, such as Compose creates,
+//! inherits the address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -41,7 +30,6 @@ use netpipe_tenants::ipam::network;
 pub struct ContainerIpReservation {
     pub network: NetworkName,
     pub ip: IpAddr,
-    /// The container that owns the address, as parsed from the reservation's note.
     pub holder: DockerContainerReservation,
 }
 
@@ -68,7 +56,6 @@ impl ContainerIpReservation {
         }
     }
 
-    /// Deletes the reservation, so that any container may get the address.
     pub(super) fn free(&self, ctx: &Context) -> Result<()> {
         let registry = ctx.registry()?;
         let note = self.holder.to_note(&ctx.host);
@@ -77,7 +64,6 @@ impl ContainerIpReservation {
             .map(drop)
     }
 
-    /// Returns whether any of `containers` currently has the address.
     fn is_used_by_any_container(&self, containers: &[ListedContainer]) -> bool {
         let has_address = |container: &ListedContainer| container.addresses.contains(&self.ip);
         containers.iter().any(has_address)
@@ -144,7 +130,6 @@ enum Staleness {
     ContainerStopped,
 }
 
-/// Returns the addresses in `networks` that are reserved for this host's Docker containers.
 fn list_reservations_in_networks(
     ctx: &Context,
     networks: &[NetworkName],
@@ -152,7 +137,6 @@ fn list_reservations_in_networks(
     ctx.records.with_allocated_addresses(|addresses| {
         let mut reservations = Vec::new();
         for name in networks {
-            // A note that does not describe a Docker container of this host is skipped.
             for (ip, note) in addresses.own_reservations(name) {
                 if let Some(holder) = DockerContainerReservation::from_note(&ctx.host, note) {
                     reservations.push(ContainerIpReservation {
@@ -167,7 +151,6 @@ fn list_reservations_in_networks(
     })
 }
 
-/// Returns the reservations of this host's Docker containers in all registered networks.
 pub(super) fn list_container_ip_reservations(ctx: &Context) -> Result<Vec<ContainerIpReservation>> {
     let names = network::list(ctx)?.into_iter().map(|(name, _)| name);
     list_reservations_in_networks(ctx, &names.collect::<Vec<_>>())
@@ -206,7 +189,6 @@ pub(super) fn list_pool_reservations(
     Ok(reservations)
 }
 
-/// Returns the addresses, in all networks, that are reserved for the container `id`.
 pub fn list_reservations_of_container(
     ctx: &Context,
     id: &str,
@@ -227,8 +209,6 @@ pub(super) fn free_ips_and_unregister_pool(ctx: &Context, pool: &DockerPool) -> 
     pool.unregister(ctx)
 }
 
-/// Frees the reserved addresses in `network` that belong to the Docker address pools identified by
-/// `tokens`.
 pub(super) fn free_addresses_of_pools(
     ctx: &Context,
     network: &NetworkName,
@@ -467,8 +447,8 @@ pub fn free_or_retain_unused_addresses(
 /// Frees the addresses retained for removed containers, for `netpipe gc`, and appends a line for
 /// each to `report`.
 ///
-/// Unlike netpipe's daemon, this allows no grace period. It frees nothing unless the engine is a
-/// running Docker with netpipe networks, because a command may be pointed at any engine.
+/// Unlike the agent, this allows no grace period. It frees nothing unless the engine is a running
+/// Docker with netpipe networks, because a command may be pointed at any engine.
 pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -> Result<()> {
     let mut ids = list_ids_with_retained_addresses(ctx)?;
     let Ok(mut engine) = ctx.connect_engine() else {
@@ -495,7 +475,6 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     // start.
     let filters = [];
     let docker_containers = engine.list_containers(&filters, &ctx.interrupt)?;
-    // Keep the IDs of the containers that Docker no longer has.
     ids.retain(|id| {
         !docker_containers
             .iter()
@@ -504,7 +483,6 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     free_addresses_of_containers(ctx, ids, report)
 }
 
-/// Returns the short IDs of the containers for which an address is retained.
 fn list_ids_with_retained_addresses(ctx: &Context) -> Result<BTreeSet<String>> {
     let mut ids = BTreeSet::new();
     for ContainerIpReservation { holder, .. } in list_container_ip_reservations(ctx)? {
@@ -515,7 +493,6 @@ fn list_ids_with_retained_addresses(ctx: &Context) -> Result<BTreeSet<String>> {
     Ok(ids)
 }
 
-/// Frees the addresses of the removed containers `ids`, and appends a line for each to `report`.
 fn free_addresses_of_containers(
     ctx: &Context,
     ids: BTreeSet<String>,

@@ -1,21 +1,9 @@
-//! Makes a container on a Docker network with netpipe's driver use netpipe's DNS server. Start at
-//! `set_up_after_join`.
+//! Makes a container on a Docker network with netpipe's driver use netpipe's DNS server.
 //!
-//! A container should be able to resolve the names that netpipe knows, such as those of containers
-//! on other hosts. But a network driver cannot set a DNS server, and Docker points each container
-//! at its own embedded server, `127.0.0.11`. So netpipe takes that address over: its server answers
-//! there, inside the container's namespace, and forwards unknown names to Docker's server. If the
-//! kernel does not allow this, netpipe lists itself first in the container's `resolv.conf` instead.
-//!
-//! netpipe's DNS server is a separate process. A `DnsControlRequest` asks it to take over in one
-//! container, which is identified by its Docker endpoint or by its *cookie*, the kernel's ID of its
-//! network namespace. The attempt ends in one of three ways:
-//! - `Done`: the server answers at `127.0.0.11`.
-//! - `Pending`: the server cannot be reached. Docker's server is blocked until netpipe's starts,
-//!   and `FallbackDnsBlockSymlinkDir` keeps track of those blocks.
-//! - `Impossible`: the server runs, but cannot answer there. `resolv.conf` is edited instead.
-//!
-//! Throughout the file, `sandbox` is Docker's word for the path of a container's network namespace.
+//! A network driver cannot set a DNS server, and Docker points each container at its embedded
+//! server, `127.0.0.11`. So netpipe's server, a separate process, answers at that address inside the
+//! container, and forwards unknown names to Docker's. If the kernel does not allow this, netpipe
+//! lists itself first in the container's `resolv.conf` instead.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -108,7 +96,6 @@ pub fn set_up_after_join(
     list_netpipe_in_resolv_conf(ctx, record, &container_using_netpipe_dns, &netns)
 }
 
-/// Builds the DNS settings to store in the attachment record of a running container.
 pub(super) fn collect_container_names_and_servers(
     container: &Container,
     endpoint: &ContainerEndpoint,
@@ -130,14 +117,12 @@ pub(super) fn collect_container_names_and_servers(
         service: service.and_then(|name| name.parse().ok()),
         compose: labels::compose_project_and_service(&container.labels),
         servers: container.dns.clone(),
-        // `refused` says whether the container has opted out of netpipe's DNS.
         refused: is_disabled_by_label(&container.labels),
         priority: endpoint.priority,
         process: None,
     }
 }
 
-/// Returns whether `server` is in one of the attachment's subnets.
 fn is_server_in_attached_subnet(record: &AttachmentRecord, server: IpAddr) -> bool {
     record
         .static_and_leased_addresses()
@@ -156,15 +141,14 @@ fn can_query_gateway_dns(record: &AttachmentRecord) -> bool {
 
 /// Blocks Docker's embedded DNS server if the container could use it to bypass its restrictions.
 ///
-/// Those are its outbound access list, and its *exit*, the path that its traffic must take to
-/// external networks. This runs at `Join`, where an error still stops the container's start.
+/// The restrictions are its outbound access list and its exit. This runs at `Join`, where an error
+/// still stops the container's start.
 pub fn block_embedded_dns_if_needed(
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &str,
 ) -> Result<()> {
-    // Only a link into a tenant, an isolated group of networks with its own router, can have such
-    // restrictions.
+    // Only a link into a tenant can have such restrictions.
     if record.tenant_port_name().is_none() {
         return Ok(());
     }
@@ -183,7 +167,6 @@ fn uses_netpipe_dns(ctx: &Context, record: &AttachmentRecord, container: &Contai
     !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
 }
 
-/// Returns the DNS settings to record for a container that is still starting.
 fn initial_dns_settings(container: &Container) -> ContainerDnsNamesAndServers {
     ContainerDnsNamesAndServers {
         servers: container.dns.clone(),
@@ -218,7 +201,6 @@ fn list_netpipe_in_resolv_conf(
     })
 }
 
-/// Lists `server` as netpipe's name server, or removes netpipe's line if there is none.
 fn set_netpipe_nameserver(conf: &mut ResolvConf, server: Option<IpAddr>) {
     conf.netpipe_server = server.map(|server| NetpipeNameserver {
         server,
@@ -311,7 +293,6 @@ pub fn refresh_container_nameserver(
         .iter()
         .any(|record| take_over_docker_dns(ctx, record) != DnsTakeover::Impossible);
 
-    // Leave resolv.conf alone if the user chose DNS servers.
     if !container.dns.is_empty() {
         return Ok(());
     }
@@ -331,7 +312,6 @@ pub fn refresh_container_nameserver(
     })
 }
 
-/// Requests that netpipe's DNS server answer in the running container that `record` belongs to.
 fn take_over_docker_dns(ctx: &Context, record: &AttachmentRecord) -> DnsTakeover {
     let cookie = record.netns_cookie;
     let sandbox = record
@@ -339,8 +319,6 @@ fn take_over_docker_dns(ctx: &Context, record: &AttachmentRecord) -> DnsTakeover
         .as_ref()
         .and_then(Target::netns_path)
         .unwrap_or_default();
-    // `Follow` asks netpipe's server to answer at Docker's DNS address in the namespace with this
-    // cookie (its kernel ID).
     start_dns_or_block_docker_dns(ctx, &DnsControlRequest::Follow(cookie), cookie, &sandbox)
 }
 
@@ -363,8 +341,6 @@ fn needs_new_nameserver(
     }
 }
 
-/// Returns the address of netpipe's DNS server on the first of the container's links that can query
-/// one, or `None` if no link can.
 fn find_gateway_nameserver(ctx: &Context, records: &[AttachmentRecord]) -> Option<IpAddr> {
     records
         .iter()

@@ -1,26 +1,15 @@
-//! Decides on the gateway of a Docker network for which the user specifies none. Start at
-//! `handle_gw_alloc_check`.
+//! Decides on the gateway of an unmanaged Docker network for which the user specifies none.
 //!
-//! Suppose the user creates a network with `-o parent=eth0 --subnet 192.168.1.0/24`, but without
-//! `--gateway`. Most LANs have their router at the subnet's first address, here `192.168.1.1`.
-//! Docker's default IPAM driver would give that address to a container, unless it has allocated it
-//! as the gateway. But if there is no router, a container with that gateway would send its traffic
-//! nowhere.
+//! Most LANs have their router at the subnet's first address, which Docker's default IPAM driver
+//! would give to a container unless it is the gateway. So netpipe lets Docker allocate a gateway
+//! wherever a router may be, and drops it at a container's start if nothing answers there.
 //!
-//! So netpipe lets Docker allocate a gateway wherever a router may be. When a container starts,
-//! `drop_unanswering_gateways_from_record` probes the address, and drops the gateway if nothing
-//! answers. A *managed* network, whose gateway netpipe itself provides, needs none of this.
-//!
-//! Docker makes this awkward. From version 28 on, it asks the network driver whether to allocate a
-//! gateway, but does so before the subnet is known. And it never tells the driver whether the user
-//! chose the gateway, in which case it must stay. Docker's API reveals that once the network
-//! exists, but only before version 29.
-//!
+//! Docker 28 and later ask whether to allocate a gateway before the subnet is known. Docker never
+//! tells the driver whether the user chose the gateway, and its API does so only before version 29.
 //! Two kinds of provisional gateway result:
 //! - A *placeholder* is handed out by netpipe's IPAM driver while the network is being created. It
 //!   is neither reserved nor recorded.
-//! - An *unconfirmed* gateway (`gateways_unconfirmed`) is in the network's record, but still has to
-//!   be checked when a container starts.
+//! - An *unconfirmed* gateway is in the network's record, and is checked when a container starts.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -49,7 +38,6 @@ pub(super) struct PlaceholderGateways {
     creation: Mutex<Option<NetworkCreation>>,
 }
 
-/// The creation of a network that uses placeholder gateways.
 struct NetworkCreation {
     began: Instant,
     /// The gateways that netpipe's IPAM driver has returned since `began`.
@@ -157,7 +145,6 @@ impl Family {
     }
 }
 
-/// Returns whether the options define a tenant's network, or name a managed network as their link.
 fn is_managed_network(ctx: &Context, options: &DockerNetworkOptions) -> Result<bool> {
     if options.tenant.is_some() {
         return Ok(true);
@@ -179,7 +166,6 @@ fn find_needed_gateways(ctx: &Context, options: &DockerNetworkOptions) -> Result
 
     let attach_options = &options.options;
     let mut resolved_link = network::resolve_attach_link_arg(ctx, link.parse()?)?;
-    // A VLAN in the options overrides that of the registered network.
     resolved_link.vlan = attach_options.vlan.or(resolved_link.vlan);
     Ok(NeededGateways {
         ipv4: is_first_subnet_ip_in_use(ctx, &resolved_link, Family::V4)?,
@@ -213,7 +199,6 @@ fn infer_first_subnet_ip_usage(
         Some(name) => network::find(ctx, name)?.unwrap_or_default(),
         None => NetworkSpec::default(),
     };
-    // A registered gateway settles the question.
     if let Some(&gateway) = spec.gateways.iter().find(|ip| Family::of(**ip) == family) {
         return Ok(if is_first_ip_of_any_subnet(gateway, &spec.subnets) {
             FirstSubnetIpUsage::Used
@@ -222,7 +207,6 @@ fn infer_first_subnet_ip_usage(
         });
     }
 
-    // Without a registered gateway, look at the host's own subnets on the link.
     let mut netlink = ctx.open_host_netlink()?;
     let Some(link) = links::find(&mut netlink, &resolved_link.link.name)? else {
         return Ok(FirstSubnetIpUsage::Free);
@@ -304,7 +288,6 @@ fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
     Ok(host_ips.contains(&ip) || neighbour_probe::is_address_in_use(ctx, ip, link)?)
 }
 
-/// Who chose a gateway's address.
 #[derive(PartialEq, Eq)]
 enum GatewayOrigin {
     User,
@@ -344,7 +327,6 @@ pub(super) fn drop_unanswering_gateways_from_record(
     };
     drop(engine);
 
-    // Keep the gateways that the user chose, and those that answer a probe.
     let mut can_save_as_confirmed = true;
     for ip in std::mem::take(&mut network.gateways) {
         // Before version 29, Docker's API lists only the gateways that the user chose. Later
@@ -377,7 +359,6 @@ pub(super) fn drop_unanswering_gateways_from_record(
     Ok(())
 }
 
-/// If `network` has no gateway, gives it those of the netpipe network that its link names.
 fn fall_back_to_registered_gateways(
     ctx: &Context,
     network: &mut DockerNetworkRecord,

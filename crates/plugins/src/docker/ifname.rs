@@ -51,7 +51,6 @@ pub(super) fn save_requested_name(
     netpipe_base::file::replace_symlink(&file, Path::new(sandbox).join(name.as_str()))
 }
 
-/// The contents of an endpoint's requested name symlink.
 struct RequestedName {
     name: IfName,
     /// The path of the container's namespace, if netpipe still has to rename the link in it.

@@ -1,15 +1,11 @@
 //! Sets up netpipe's DNS in a container before its process starts, for Docker versions before 28,
 //! and applies its access lists to its other interfaces.
 //!
-//! netpipe normally does that during one of Docker's driver calls. These versions, however, make
-//! their last call before the container has a network namespace, which Docker calls a *sandbox*.
-//! Only then do they mount the namespace, start the embedded DNS server in it, and move the links
-//! in (`Sandbox.SetKey` in libnetwork). A program that looks up a name right after its start would
-//! reach Docker's server, which does not know netpipe's names.
-//!
-//! So a thread watches for the mount, and blocks the embedded server until netpipe's has taken
-//! over. Docker does not wait for that thread, but its own remaining steps take many times longer.
-//! `FallbackDnsBlockSymlinkDir` tracks such blocks by the namespace's *cookie*, its kernel ID.
+//! These versions make their last driver call before the container has a network namespace. Only
+//! then do they mount it, start the embedded DNS server in it, and move the links in
+//! (`Sandbox.SetKey` in libnetwork). So a thread watches for the mount, and blocks the embedded
+//! server, which does not know netpipe's names, until netpipe's has taken over. Docker does not
+//! wait for that thread, but its own remaining steps take many times longer.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -85,7 +81,6 @@ pub(super) fn spawn_dns_setup_if_needed(
     Ok(())
 }
 
-/// A container's network namespace, opened at `path`.
 struct Sandbox {
     path: String,
     netns: Netns,

@@ -1,5 +1,5 @@
-//! Gives Docker a network of the same name, a *mirror*, for each network that has a link. Start at
-//! `sync_mirrored_network`. The agent syncs the mirrors, and so does a command before it exits.
+//! Gives Docker a network of the same name, a *mirror*, for each network that has a link. The agent
+//! syncs the mirrors, and so does a command before it exits.
 //!
 //! Docker cannot change a network, so an outdated mirror is replaced, which Docker allows only while
 //! none of its containers runs.
@@ -57,14 +57,8 @@ impl NameConflict {
     }
 }
 
-/// Creates, replaces or deletes the Docker mirror of network `name`.
-///
-/// What happens depends on what Docker has under that name:
-/// - An up-to-date mirror: nothing.
-/// - An outdated mirror, as after a change of subnet: it is removed and created again.
-/// - A mirror of a network that no longer needs one: it is removed.
-/// - Nothing: the mirror is created, if the network needs one.
-/// - A network that is not a mirror: it is left alone.
+/// Creates, replaces or deletes the Docker mirror of network `name`. A Docker network that is not a
+/// mirror is left alone.
 pub fn sync_mirrored_network(
     ctx: &Context,
     socket: &Path,
@@ -147,7 +141,6 @@ fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static st
     }
 }
 
-/// Returns the network's spec if the network should have a mirror in Docker.
 fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_mirrored_to_engines().then_some(record.spec)
 }
@@ -161,7 +154,6 @@ pub(super) fn is_mirrored_network(listed: &ListedNetwork) -> bool {
         && listed.registered_network.as_ref() == Some(&listed.name)
 }
 
-/// Returns the engine sockets among `engines` at which a Docker daemon may be running.
 pub fn running_docker_sockets(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
     engines.iter().filter(|socket| {
         !engine_socket::is_default_podman_socket_path(socket)
@@ -184,7 +176,7 @@ pub fn list_out_of_sync_network_names(
     ctx: &Context,
     socket: &Path,
 ) -> Result<BTreeSet<NetworkName>> {
-    // List all networks, without a name filter. The result is `None` for Podman.
+    // The result is `None` for Podman.
     let Some(docker_networks) =
         connect_to_engine(socket)?.list_docker_networks(None, &ctx.interrupt)?
     else {
@@ -401,7 +393,6 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
     Ok(())
 }
 
-/// Takes a lock that keeps any process from syncing Docker's mirrors while it is held.
 pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(
         &ctx.state_dir,

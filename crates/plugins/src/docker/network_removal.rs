@@ -17,7 +17,6 @@ use netpipe_spec::{NetworkName, TenantName};
 /// The number of hosts whose commands an error lists.
 const MAX_LISTED_NETWORKS: usize = 8;
 
-/// The object that a command is about to remove.
 #[derive(Clone, Copy)]
 pub enum RemovedObject<'a> {
     Network(&'a NetworkName),

@@ -1,24 +1,9 @@
-//! Parses the `-o` options of `docker network create -d netpipe`. Start at
-//! `DockerNetworkOptions::parse`.
+//! Parses the `-o` options of `docker network create -d netpipe`.
 //!
-//! The options are a mix of three vocabularies. There are those of Docker's built-in drivers, such
-//! as `com.docker.network.bridge.name` (moby, libnetwork/netlabel and libnetwork/drivers), so that
-//! an existing network can switch to netpipe unchanged. There are those of `netpipe attach` and
-//! `netpipe tunnel add`, such as `vlan=10` or `vni=7`. And `tenant=acme` puts the network into a
-//! *tenant*, an isolated group of networks with its own router. Only a tenant's network can have
-//! access lists, which are firewall rules, and an *exit*, a path of its own to external networks.
-//!
-//! Each step of the parser removes the options that it understands, and whatever remains is an
-//! error. An option that netpipe cannot honour is rejected as well, with a hint at what to do
-//! instead.
-//!
-//! The options make one of three kinds of network:
-//! - `PlainBridge`: they name no link. The network becomes a tenant of its own. If that is not
-//!   possible, it gets an isolated bridge, on which the host is the gateway.
-//! - `WithoutParent`: they give a mode such as `macvlan_mode=bridge`, but no NIC. The network
-//!   becomes an internal one on a bridge.
-//! - `Explicit`: they name a link such as `parent=eth0`, a registered network, a tunnel or a
-//!   tenant.
+//! They are those of Docker's built-in drivers (moby, libnetwork/netlabel and libnetwork/drivers),
+//! so that an existing network can switch unchanged, those of `netpipe attach` and `netpipe tunnel
+//! add`, and a tenant's. Each step of the parser removes the options that it understands, and
+//! whatever remains is an error. An option that netpipe cannot honour is rejected with a hint.
 
 use serde_json::Value;
 
@@ -122,7 +107,6 @@ const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
     ("subnet", "docker network create --subnet"),
 ];
 
-/// How a Docker network gets its tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TenantChoice {
     /// By the option `tenant`.
@@ -131,7 +115,6 @@ pub(super) enum TenantChoice {
     Own,
 }
 
-/// The parsed options of a new Docker network.
 #[derive(Debug)]
 pub(super) struct DockerNetworkOptions {
     /// The `LINK` argument, or `None` for a bridge named after the network or its tunnel.
@@ -158,14 +141,11 @@ pub(super) struct DockerNetworkOptions {
     /// the Docker network's name.
     pub tenant: Option<TenantName>,
     pub tenant_choice: Option<TenantChoice>,
-    /// The default access lists of the tenant's network.
     pub lists: AccessLists,
-    /// How the tenant's traffic leaves for external networks, from the `exit` option.
     pub exit: Option<TenantExitSelector>,
     pub is_unmanaged_mirror: bool,
 }
 
-/// Returns the user's `-o` options from the options of a Docker call.
 pub(super) fn get_user_options(options: &DriverOptionMap) -> Result<DriverOptionMap> {
     match options.get(USER_OPTIONS_KEY) {
         None | Some(Value::Null) => Ok(DriverOptionMap::new()),
@@ -178,8 +158,6 @@ pub(super) fn is_internal_network(options: &DriverOptionMap) -> bool {
 }
 
 impl DockerNetworkOptions {
-    /// Parses the user's `-o` options. `internal` says whether the network was created with
-    /// `--internal`.
     pub fn parse(mut options: DriverOptionMap, mut internal: bool) -> Result<Self> {
         reject_dhcp_options(&options)?;
         let is_unmanaged_mirror = take_unmanaged_mirror_option(&mut options)?;
@@ -194,7 +172,6 @@ impl DockerNetworkOptions {
             internal = true;
         }
 
-        // Take the options of Docker's built-in drivers.
         let has_parent = options.contains_key("parent");
         let host_gateway_families = take_bridge_driver_options(&mut options, internal, has_parent)?;
         let ifname_prefix = take_ifname_prefix(&mut options)?;
@@ -261,20 +238,19 @@ fn take_unmanaged_mirror_option(options: &mut DriverOptionMap) -> Result<bool> {
     Ok(is_mirror)
 }
 
-/// What the user's options say about the network's link.
 struct LinkSelection {
     /// The value of Docker's bridge name option.
     bridge_name: Option<IfName>,
     has_tunnel: bool,
     /// Whether one of netpipe's options names a link, a network or a tunnel.
     names_link: bool,
-    /// The macvlan or ipvlan mode.
     mode: Option<NicSubinterfaceMode>,
 }
 
 #[derive(Clone, Copy)]
 enum NetworkKind {
-    /// A network like those of Docker's built-in bridge driver.
+    /// A network like those of Docker's built-in bridge driver. It becomes a tenant of its own, or
+    /// else gets an isolated bridge on which the host is the gateway.
     PlainBridge,
     /// A macvlan or ipvlan without a parent, which becomes an internal network.
     WithoutParent(NicSubinterfaceMode),
@@ -308,15 +284,12 @@ impl LinkSelection {
     }
 }
 
-/// The options that only a tenant's network has.
 struct TenantOptions {
     name: Option<TenantName>,
     lists: AccessLists,
     exit: Option<TenantExitSelector>,
 }
 
-/// Removes `tenant`, `in`, `out` and `exit`. Fails if `tenant` is combined with a link, or if one
-/// of the others is set without `tenant`.
 fn take_tenant_options(
     options: &mut DriverOptionMap,
     selection: &LinkSelection,
@@ -334,7 +307,6 @@ fn take_tenant_options(
     })
 }
 
-/// The options of `netpipe attach` and `netpipe tunnel add`.
 struct NetpipeOptions {
     link: Option<String>,
     attach: AttachLinkOptions,
@@ -343,8 +315,6 @@ struct NetpipeOptions {
     encap: Option<TunnelEncapOptions>,
 }
 
-/// Parses the options that remain once Docker's and the tenant's options have been removed. Fails
-/// on an unknown option.
 fn parse_netpipe_options(
     options: DriverOptionMap,
     tenant: Option<&TenantName>,
@@ -383,8 +353,6 @@ fn bridge_name_with_tenant_error() -> Error {
         .with_hint("omit that option; in an override file, write `driver_opts: !override`")
 }
 
-/// Removes and returns the option that sets the prefix of the containers' interface names. Fails if
-/// the prefix yields invalid names.
 fn take_ifname_prefix(options: &mut DriverOptionMap) -> Result<Option<String>> {
     let prefix =
         take_text_option(options, IFNAME_PREFIX_OPTION).filter(|prefix| !prefix.is_empty());
@@ -397,8 +365,6 @@ fn take_ifname_prefix(options: &mut DriverOptionMap) -> Result<Option<String>> {
     Ok(prefix)
 }
 
-/// Stores Docker's bridge name as netpipe's `bridge` option. Fails if the options name another
-/// link.
 fn set_bridge_option(options: &mut DriverOptionMap, name: &str, has_parent: bool) -> Result<()> {
     let previous = options.insert("bridge".into(), name.into());
     if has_parent || previous.is_some_and(|previous| previous != name) {

@@ -1,10 +1,6 @@
-//! Handles Docker's calls for a *pool*, which is one subnet of a Docker network with
-//! `--ipam-driver netpipe`. Start at `handle_request_pool`.
-//!
-//! netpipe keeps addresses in networks that are registered with it, so each pool has to be mapped
-//! to such a network. The user can name one with `--ipam-opt network=lan`. Otherwise netpipe takes
-//! the network that has the subnet, or registers a new one, with a name such as
-//! `docker-10.0.0.0-24`. Docker networks on several hosts can then share one set of addresses.
+//! Handles Docker's calls for a *pool*, one subnet of a Docker network with `--ipam-driver netpipe`.
+//! Each pool maps to a registered network, so that Docker networks on several hosts can share one
+//! set of addresses.
 //!
 //! A network that netpipe has registered for a pool should go away again, whereas one that the user
 //! has added must stay. The list `users` in the network's record tells them apart:
@@ -15,8 +11,7 @@
 //! - `NetworkRecord::PLACEHOLDER_USER`: the last pool was released. `remove_unused_networks`
 //!   deletes the network once it has no addresses.
 //!
-//! The networks of a *tenant*, an isolated group of networks, may reuse other networks' subnets. So
-//! a subnet alone never selects one of them.
+//! A tenant's network may reuse other networks' subnets, so a subnet alone never selects one.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -138,7 +133,6 @@ pub fn handle_request_pool(
     let token = new_pool_token();
 
     let pool = if is_creating_tenant_network && named_network.is_none() {
-        // The tenant's network is not known yet, so answer with a placeholder name.
         DockerPool {
             network: PLACEHOLDER_NETWORK_NAME.parse()?,
             subnet: subnet_or_wildcard(request, requested_subnet)?,
@@ -170,7 +164,6 @@ fn parse_subnet(text: &str) -> Result<IpNetwork> {
         .or_fail_with(|| format!("`{}` is not a subnet", escape_and_truncate(text)))
 }
 
-/// Returns `None` if `text` is empty.
 fn parse_optional_subnet(text: &str) -> Result<Option<IpNetwork>> {
     if text.is_empty() {
         return Ok(None);
@@ -178,7 +171,6 @@ fn parse_optional_subnet(text: &str) -> Result<Option<IpNetwork>> {
     parse_subnet(text).map(Some)
 }
 
-/// Returns eight random hexadecimal digits.
 fn new_pool_token() -> String {
     // Each `RandomState` has its own random keys, so the hash of any value is a random number.
     format!("{:08x}", RandomState::new().hash_one(()) as u32)
@@ -219,7 +211,6 @@ fn require_explicit_subnet(
     }
 }
 
-/// Records the pool with `token` as a user of its network, and returns that network's name.
 fn register_pool(
     ctx: &Context,
     named_network: Option<&NetworkName>,
@@ -245,7 +236,6 @@ fn register_pool(
     Err(Error::failed(format!("the network of {subnet} keeps changing")).with_hint("try again"))
 }
 
-/// Returns the network that `--ipam-opt network=NAME` names. Fails on any other option.
 fn parse_network_option(request: &IpamPoolRequest) -> Result<Option<NetworkName>> {
     let mut network = None;
     for (key, value) in request.options.iter().flatten() {
@@ -281,7 +271,6 @@ fn require_subnet_in_network(ctx: &Context, name: &NetworkName, subnet: IpNetwor
 fn add_pool_to_network_users(ctx: &Context, network: &NetworkName, token: &str) -> Result<()> {
     update_network_record(ctx, network, |NetworkRecord { users, .. }| {
         if !users.is_empty() {
-            // The pool's token replaces either placeholder.
             users.retain(|user| {
                 user != NEW_NETWORK_PLACEHOLDER_USER && user != NetworkRecord::PLACEHOLDER_USER
             });
@@ -310,7 +299,6 @@ fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
     create_network_for_subnet(ctx, subnet)
 }
 
-/// Returns the one of `networks` that has `subnet`, if any. Fails if several have it.
 fn find_only_network_with_subnet(
     networks: &[(NetworkName, NetworkSpec)],
     subnet: IpNetwork,
@@ -357,7 +345,6 @@ fn reject_subnet_of_tenant(
         .with_hint(COMPOSE_IPAM_OPTION_HINT))
 }
 
-/// Fails if `subnet` overlaps a subnet of one of `networks`.
 fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Result<()> {
     for (name, spec) in networks {
         if let Some(other) = spec
@@ -494,7 +481,6 @@ impl DockerPool {
         update_network_record(ctx, &self.network, |record| {
             let spec = &mut record.spec;
             let users = &mut record.users;
-            // Take out this pool's exclusions, and lift each in the network itself.
             let belongs_to_pool =
                 |exclusion: &mut IpExcludedForEngineNetwork| exclusion.user == self.token;
             let released: Vec<_> = record
@@ -523,7 +509,6 @@ impl DockerPool {
     }
 }
 
-/// Returns whether `ip` is a gateway of the network, or in an excluded range.
 pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
@@ -590,7 +575,6 @@ fn update_network_record(
     let read = || registry.network_record(name);
 
     let mut current = read()?;
-    // The update is a compare-and-swap (CAS): it fails if the record is no longer `before`.
     for attempts_left in (0..MAX_CAS_ATTEMPTS).rev() {
         let Some(before) = current else { return Ok(()) };
         let mut after = before.clone();

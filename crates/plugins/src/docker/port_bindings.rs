@@ -1,16 +1,9 @@
 //! Turns the `-p` options of `docker run` into the ports that netpipe publishes.
 //!
-//! Docker passes each option on as a *port binding*, and leaves it to the driver to pick the host
-//! port. There are three cases:
-//! - `-p 8080:80` is *fixed*: it allows exactly one host port.
-//! - `-p 8000-8010:80` allows any of a range, and gets the first that is free.
-//! - `-p 80` allows any at all, and gets one from `publish::AUTO_PORT_RANGE`.
-//!
-//! `parse_requested_ports` reads the bindings, and `choose_host_ports_and_publish` makes the
-//! choice. It stores the result in the attachment record, netpipe's record of a container's link.
-//!
-//! Docker may pass the same bindings again while the container runs. A port that was chosen before
-//! therefore keeps its number if possible.
+//! Docker leaves it to the driver to pick the host port: `-p 8080:80` is *fixed*, `-p 8000-8010:80`
+//! gets the first free port of the range, and `-p 80` one from `publish::AUTO_PORT_RANGE`. Docker
+//! may pass the same bindings again while the container runs, so a port that was chosen before
+//! keeps its number if possible.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -74,17 +67,14 @@ impl RequestedPort {
             count: 1,
             protocol,
         };
-        // If the binding is not a range, its single host port is also the last one.
         let last = binding.host_port_end.max(host_port);
         Ok(Self { first, last })
     }
 
-    /// Returns whether the user left the host port entirely to netpipe, as in `-p 80`.
     fn accepts_any_host_port(&self) -> bool {
         self.first.host_port == 0
     }
 
-    /// Returns the mapping if the request allows exactly one host port.
     fn fixed_mapping(&self) -> Option<PortMapping> {
         let is_fixed = !self.accepts_any_host_port() && self.first.host_port == self.last;
         is_fixed.then_some(self.first)
@@ -195,7 +185,6 @@ pub(super) fn choose_host_ports_and_publish(
     record: &AttachmentRecord,
     ports: &[RequestedPort],
 ) -> Result<AttachmentRecord> {
-    // There is nothing to publish, and nothing published to remove.
     if ports.is_empty() && record.publish.is_empty() {
         return Ok(record.clone());
     }
@@ -249,7 +238,6 @@ fn choose_host_ports(
     let mut mappings = fixed.to_vec();
     let mut chosen: PortIndex = fixed.iter().collect();
     for port in unassigned {
-        // Reuse the previous host port if it is still available, and otherwise choose one.
         let mapping = match port.find_previous_mapping(earlier) {
             Some(previous) if !chosen.conflicts_with(&previous) => previous,
             _ if port.accepts_any_host_port() => allocator.choose_free_port(port.first, &chosen)?,
@@ -265,8 +253,6 @@ fn choose_host_ports(
     Ok(mappings)
 }
 
-/// Returns the first free host port in the requested range that does not conflict with the mappings
-/// in `chosen`.
 fn find_free_port_in_range(
     ctx: &Context,
     owner: &AttachmentId,
@@ -281,7 +267,6 @@ fn find_free_port_in_range(
 
     let candidates = (first.host_port..=last).map(|host_port| PortMapping { host_port, ..first });
     for mapping in candidates.filter(|mapping| !chosen.conflicts_with(mapping)) {
-        // A port that is taken moves the search on. Success or any other error ends it.
         match publish::check_ports_free(ctx, owner, &[mapping]) {
             Err(error) if error.kind() == ErrorKind::Conflict => last_conflict = error,
             result => return result.map(|()| mapping),

@@ -1,9 +1,8 @@
-//! Publishes a container's ports for `docker run -p`. Start at `program_external_connectivity`.
+//! Publishes a container's ports for `docker run -p`.
 //!
-//! A container may have several *endpoints*, one interface for each of its networks. For IPv4 and
-//! for IPv6, Docker chooses one of them for outbound access, and gives it the default route and the
-//! ports. It makes that choice again whenever the container joins or leaves a network, so the ports
-//! can move while the container runs.
+//! For IPv4 and for IPv6, Docker gives one of a container's endpoints the default route and the
+//! ports. It chooses again whenever the container joins or leaves a network, so the ports can move
+//! while the container runs.
 //!
 //! Suppose a container gets IPv4 from one network and IPv6 from another. Docker passes all ports to
 //! both endpoints, and does not reliably say which family each is meant to handle.
@@ -12,8 +11,7 @@
 //! libnetwork/endpoint.go). So netpipe also looks at the container's default routes, which Docker
 //! has set by then.
 //!
-//! Two containers normally cannot publish the same host port. The exceptions are the *backends* of
-//! one *service*, the containers behind one of netpipe's load-balanced names.
+//! Only the backends of one service can publish the same host port.
 
 use std::net::IpAddr;
 
@@ -92,8 +90,6 @@ pub(super) fn program_external_connectivity(
         return Ok(());
     }
     if has_ports && let Some(netns) = open_netns() {
-        // Move the services and ports from the container's labels to the link that gets the `-p`
-        // ports.
         service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
         if service_labels::may_later_link_be_backend(ctx, &record, &network_spec, &netns)? {
             return publish_or_warn_on_conflict(
@@ -116,7 +112,6 @@ pub(super) fn program_external_connectivity(
     })
 }
 
-/// Opens the container's network namespace, at the path from `Join` or else at the recorded path.
 fn open_container_netns(
     driver: &DockerDriver,
     endpoint: &str,
@@ -176,7 +171,6 @@ pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()>
     if records::find_attachment_and_managed_network(ctx, endpoint)?.is_none() {
         return Ok(());
     }
-    // Publishing no ports and no gateways removes the recorded ones.
     publish_ports_and_record_gateways(ctx, endpoint, &[], &[])
 }
 
@@ -223,8 +217,6 @@ fn find_unrecorded_default_routes(
     };
     let possible_gateways = records::gateways_for_attachment(&spec, record);
     let has_all_gateways = record.gateways.len() >= possible_gateways.len();
-    // Skip an endpoint whose record has all its gateways, whose routes Docker does not set, or
-    // whose network has no outbound access.
     if has_all_gateways || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
         return Ok(None);
     }
@@ -314,7 +306,6 @@ struct EndpointPorts {
     needing_ipv6: Vec<RequestedPort>,
 }
 
-/// Selects the bindings of the address families in which the endpoint has a default route.
 fn select_ports_for_endpoint(
     bindings: &[DockerPortBinding],
     record: &AttachmentRecord,
@@ -361,7 +352,6 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
-    // A container with only one network joins no other.
     if container
         .as_ref()
         .is_some_and(|container| container.networks < 2)
@@ -402,7 +392,6 @@ fn publish_ports_and_record_gateways(
     Ok(())
 }
 
-/// Stores `gateways` as those of the link's default routes.
 fn record_gateways(ctx: &Context, before: &AttachmentRecord, gateways: &[IpAddr]) -> Result<()> {
     let mut after = before.clone();
     after.default_route = !gateways.is_empty();

@@ -1,12 +1,9 @@
 //! Lets Docker's containers keep their addresses across a reboot.
 //!
-//! When a container stops, Docker releases its address, and netpipe *retains* the address for the
-//! container's next start. After a power cut, however, Docker has released nothing. The addresses
-//! are still recorded as in use, so the containers would get different ones when they come back.
-//!
-//! The driver therefore remembers the kernel's ID of the boot in which it last ran. When that ID
-//! has changed, it does what Docker's calls would have done at a clean shutdown, before it hands
-//! out the first address.
+//! After a power cut, Docker has released no address, so all are still recorded as in use, and the
+//! containers would get different ones. When the kernel's boot ID has changed, the driver
+//! therefore does what Docker's calls would have done at a clean shutdown, before it hands out the
+//! first address.
 
 use std::fs;
 use std::path::Path;

@@ -1,12 +1,8 @@
 //! Finds netpipe's records for the networks and endpoints that Docker's calls name by their IDs.
 //!
-//! An *endpoint* is one interface of a container, and netpipe's record of it is an
-//! `AttachmentRecord`. Such records are normally stored under the container's name, but Docker does
-//! not tell a driver that name. The record of the endpoint `3f2a9c81d4e7…` therefore starts out
-//! under the placeholder `docker-3f2a9c81d4e7`, and is renamed once the container is known.
-//! `find_endpoint_attachment` looks in both places.
-//!
-//! Several functions look only for a *managed* network, one whose gateway netpipe provides.
+//! Docker does not tell a driver the container's name. So the record of the endpoint
+//! `3f2a9c81d4e7…` starts out under the placeholder `docker-3f2a9c81d4e7`, and is renamed once the
+//! container is known.
 
 use std::net::IpAddr;
 
@@ -121,7 +117,6 @@ pub fn endpoint_id_of_attachment(record: &AttachmentRecord) -> &str {
     network.map_or("", |network| &network.container)
 }
 
-/// Returns the attachment record of the Docker endpoint with this ID.
 pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let is_endpoint = |record: &AttachmentRecord| endpoint_id_of_attachment(record) == endpoint;
@@ -137,7 +132,6 @@ pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<
     Ok(named.into_iter().next())
 }
 
-/// Returns the attachments of all Docker endpoints on this host.
 pub fn list_endpoint_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     ctx.registry()?
         .find_attachments(&[AttachmentFilter::DockerNetwork])

@@ -15,7 +15,6 @@ use netpipe_context::Context;
 use netpipe_registry::reservation_note::DockerContainerReservation;
 use netpipe_spec::Mac;
 
-/// What Docker says about the container in an address request.
 pub(super) struct RequestingContainer<'a> {
     /// The fixed address (`--ip`).
     pub ip: Option<IpAddr>,
@@ -52,7 +51,6 @@ pub(super) fn build_holder_for_request(
     }
 }
 
-/// Returns the short IDs of the starting containers that may have made this request.
 fn list_candidate_container_ids(
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,
@@ -95,7 +93,6 @@ fn identify_requesting_container(
         };
     }
 
-    // Docker has sent no name, so ask it for the candidates' names.
     if let Some(listed) = list_containers_or_mark_api_down(driver, ctx, "id", ids) {
         return pick_likeliest_container(&listed, ids, reservations, requester).unwrap_or_default();
     }
@@ -109,8 +106,6 @@ fn identify_requesting_container(
     }
 }
 
-/// Returns the first of the starting containers `ids` that has a reservation. If the request has a
-/// name, the reservation must have that name too.
 fn find_candidate_among_holders(
     ids: &[String],
     reservations: &[ContainerIpReservation],
@@ -129,7 +124,6 @@ fn find_candidate_among_holders(
     None
 }
 
-/// Asks Docker for the short ID of the container `name`.
 fn query_short_id(driver: &DockerDriver, ctx: &Context, name: &str) -> Option<String> {
     let listed = list_containers_or_mark_api_down(driver, ctx, "name", &[name.to_owned()])?;
     let container = listed.iter().find(|container| container.name == name)?;

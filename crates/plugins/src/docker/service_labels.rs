@@ -1,15 +1,9 @@
 //! Applies the labels `netpipe.service` and `netpipe.publish` to containers on Docker networks.
 //!
-//! A container with the label `netpipe.service` becomes a *backend* of a *service*, a load-balanced
-//! name and address that spreads connections over its backends. `netpipe.publish` asks for ports on
-//! the host, or for *fabric-wide* ports on all hosts that share netpipe's database.
-//!
-//! The labels belong to the container, but netpipe records services and ports on a link, and a
-//! container has one link for each of its networks. So everything in the labels, called the
-//! *offer*, is divided up, and each link gets its *share*. If a container is in both a LAN and a
-//! tenant's routed network, for example, its service goes on the second link, because netpipe's
-//! router does the load balancing. Docker connects the networks one by one and in any order, so a
-//! share sometimes has to move to a later link.
+//! The labels belong to the container, but netpipe records services and ports on a link. So
+//! everything in the labels, the *offer*, is divided up, and each link gets its *share*: a service
+//! goes on a link whose traffic passes netpipe's router. Docker connects the networks one by one and
+//! in any order, so a share sometimes has to move to a later link.
 //!
 //! The labels are applied at three moments:
 //! - `apply_at_join`: from Docker 28 on, the labels are known at `Join`. An invalid label then
@@ -20,8 +14,7 @@
 //! - `apply_to_running_container`: Docker reports the start of a container that `Join` did not
 //!   identify, as with an older Docker.
 //!
-//! In a link's record, `backend` is set if the link has services. `publish` has all its ports, and
-//! `labelled_ports` those among them that come from the label. The *agent* is netpipe's daemon.
+//! In a link's record, `publish` has all its ports, and `labelled_ports` those from the label.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -55,9 +48,7 @@ use netpipe_tenants::services;
 /// A container with service or port labels that was identified at `Join`.
 pub(super) struct JoiningContainer {
     pub starting: StartingContainer,
-    /// The kernel's ID of the container's network namespace.
     pub cookie: u64,
-    /// The services and ports in the container's labels, or the error from parsing them.
     pub offer: Result<ServicesAndPorts>,
 }
 
@@ -294,7 +285,6 @@ fn add_services_and_ports(
     }
 }
 
-/// Replaces a link's ports from the `netpipe.publish` label, and keeps its ports from `-p`.
 fn publish_label_ports(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -304,7 +294,6 @@ fn publish_label_ports(
         return Ok(record.clone());
     }
 
-    // Swap the old labelled ports for the new ones, and leave the other published ports.
     let mut published = record.publish.clone();
     let old_ports: HashSet<&PortMapping> = record.labelled_ports.iter().collect();
     published.retain(|port| !old_ports.contains(port));
@@ -325,7 +314,6 @@ fn edit_stored_attachment_fields(
     updated.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
-/// Opens a container's namespace for changes, and reads its links and routes but no sysctls.
 fn open_container<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
@@ -422,7 +410,6 @@ pub(super) fn restore_service_routes(
 ) -> Result<()> {
     let displaced = lock_ignoring_poison(&driver.displaced_routes)
         .remove(records::endpoint_id_of_attachment(record));
-    // No routes were removed, and the link has neither services nor labelled ports that need any.
     if displaced.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
         return Ok(());
     }
@@ -445,7 +432,6 @@ pub(super) fn move_services_and_ports_to(
     record: &AttachmentRecord,
     cookie: u64,
 ) -> Result<()> {
-    // A link that is a backend already has the container's services.
     if record.backend.is_some() {
         return Ok(());
     }

@@ -1,17 +1,12 @@
 //! Completes netpipe's records from Docker's API, which reveals which container got a link or an
 //! address.
 //!
-//! When Docker asks the driver for a link, it does not say which container the link is for. netpipe
-//! records the link under a placeholder name such as `docker-3f2a9c81d4e7`, and the record then
-//! *awaits its move*. A moment later, Docker's API shows that the link belongs to the container
-//! `web`. netpipe's daemon notices that with `compare_records_with_docker`, and calls
-//! `DockerDriver::sync_container`. That stores the record under the name `web`, updates the host's
-//! routers and firewall with `converge`, and configures in the container whatever Docker has left
-//! out. The same steps follow a `docker rename`.
+//! Docker does not say which container a link is for, so the link is recorded under a placeholder
+//! name, and the record *awaits its move*. Once Docker's API shows the container, or after a `docker
+//! rename`, the agent calls `DockerDriver::sync_container`.
 //!
-//! If Docker is killed at the wrong moment, no container ever gets the link or address that it
-//! requested. Such a link or address is *unclaimed*. It looks just like one whose container is
-//! still starting, so `free_unclaimed` frees it only after a grace period.
+//! If Docker is killed, a link or address that it requested may stay *unclaimed*. That looks like a
+//! container that is still starting, so it is freed only after a grace period.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -45,7 +40,6 @@ use netpipe_tenants::{ConvergeScope, converge};
 /// assumed to have been killed.
 const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
-/// The differences between the records and Docker's list of containers.
 #[derive(Default)]
 pub struct UnsyncedContainersAndEndpoints {
     /// The containers that need [`DockerDriver::sync_container`].
@@ -55,7 +49,6 @@ pub struct UnsyncedContainersAndEndpoints {
     pub unclaimed: Vec<String>,
 }
 
-/// The endpoints and addresses that belong to no container.
 #[derive(Default)]
 struct Unclaimed {
     endpoints: Vec<String>,
@@ -162,8 +155,6 @@ impl DockerDriver {
             previous_check.take_if(|check| check.time.elapsed() >= UNCLAIMED_GRACE_PERIOD);
         let mut overdue = expired_check.map_or_default(|check| check.found);
 
-        // Delete the endpoints that had no container at the previous check, and still have none.
-        // The others stay in `endpoints`.
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
         }
@@ -226,8 +217,6 @@ impl DockerDriver {
         };
 
         let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
-        // Find the records of the container's current endpoints, and those that place a link in its
-        // namespace.
         let endpoint_filters = container
             .endpoints
             .iter()
@@ -283,7 +272,6 @@ fn sync_endpoint_record_from_container(
     sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(container.name.clone());
-    // The record is complete and has the right name.
     if has_container_details_filled_in(record) && record.owner.target == *target {
         return Ok(None);
     }
@@ -315,7 +303,6 @@ fn sync_endpoint_record_from_container(
         .connect_engine()?
         .find_stateful(container, &ctx.interrupt)?;
     let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
-    // The record already has the right name, and lacked only the details.
     if is_move_recorded {
         name_claims::claim_or_withhold_names(ctx, &mut record_with_details, record)?;
         registry.update_attachment(record, &record_with_details)?;
@@ -323,8 +310,6 @@ fn sync_endpoint_record_from_container(
         return Ok(None);
     }
 
-    // The link has moved, or the container was renamed. Look the link up inside the container, and
-    // store the record under the container's name.
     let resolved_target =
         ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
     let mut open_target =
@@ -354,7 +339,6 @@ fn sync_endpoint_record_from_container(
     Ok(Some(repaired))
 }
 
-/// Returns a copy of `record` with the container's DNS settings and Compose identity.
 fn with_container_details(
     record: &AttachmentRecord,
     container: &Container,
@@ -370,10 +354,8 @@ fn with_container_details(
     detailed
 }
 
-/// Replaces the record `before` with `after`, and updates whatever refers to the old name.
-///
-/// That includes the link's *owner mark*, the text in the kernel by which netpipe recognises the
-/// link.
+/// Replaces the record `before` with `after`, and updates whatever refers to the old name, including
+/// the link's owner mark.
 fn store_under_container_name(
     ctx: &Context,
     registry: &Registry<'_>,
@@ -479,7 +461,6 @@ fn build_record_for_moved_link(
             after.default_route = false;
         }
     }
-    // Note the name of the Docker network, and add the container's aliases in it.
     if let Some(membership) = &mut after.engine_network {
         membership.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
     }

@@ -1,19 +1,9 @@
-//! Handles `podman network create -d netpipe`: validates the new network, and fills in what the
-//! user has left out. `validate_and_fill_defaults` lists the steps.
-//!
-//! Podman stores the network that the plugin returns, and passes it back at each container's start.
-//! So every choice is made here, once, and written into the network.
+//! Handles `podman network create -d netpipe`. Podman stores the network that the plugin returns,
+//! and passes it back at each container's start, so every choice is made here, once.
 //!
 //! The defaults are those of Podman's built-in drivers (containers/common,
-//! libnetwork/netavark/config.go), so that a user can switch by changing only `-d`. But that also
-//! removes the only statement of which built-in driver was meant, which has to be inferred from the
-//! other options. Without any options, the network gets a bridge of its own and a random private
-//! subnet, like a `bridge` network. With `-o mode=l2`, or with a subnet that the host has on its
-//! default route's interface, the containers are meant to be on that LAN. The bridge or NIC that is
-//! chosen is called the *link*.
-//!
-//! The addresses can also come from a *registered* network, one in netpipe's own database, which
-//! then supplies the subnets and gateways.
+//! libnetwork/netavark/config.go), so that a user can switch by changing only `-d`. Which of those
+//! drivers was meant has to be inferred from the other options.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -40,7 +30,6 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::driver_bridges;
 use netpipe_tenants::ipam::network as networks;
 
-/// How a Podman network's link was chosen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LinkChoice {
     /// netpipe infers no link: the user named it with a netpipe-specific option, or it is missing.
@@ -51,7 +40,6 @@ enum LinkChoice {
     OwnBridge,
 }
 
-/// Handles `create`, and returns the completed network for Podman to store.
 pub(super) fn validate_and_complete_network(
     mut network: NetavarkNetwork,
     warn: WarningPrinter<'_>,
@@ -70,7 +58,6 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     let link_choice = fill_link_option(ctx, network)?;
 
     let args = parse_as_attach_args(network)?;
-    // A registered network must contain the subnets that the user has given Podman.
     if let Some(name) = named_registered_network(&args) {
         let hint_prefix = "";
         builtin_driver_options::require_subnets_in_network(
@@ -113,8 +100,6 @@ fn parse_as_attach_args(network: &NetavarkNetwork) -> Result<AttachLinkArgs> {
     Ok(args)
 }
 
-/// Returns the network in netpipe's database that the options name, either as the link or as the
-/// source of addresses.
 fn named_registered_network(args: &AttachLinkArgs) -> Option<&NetworkName> {
     match &args.link {
         LinkArg::Network(name) => Some(name),
@@ -211,7 +196,6 @@ fn gateways_of_network(network: &NetavarkNetwork) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Fails on an unknown IPAM driver or IPAM option, and on `dhcp` or `none` together with a subnet.
 fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     let mut keys = network.ipam_options.iter().flat_map(BTreeMap::keys);
     if let Some(key) = keys.find(|key| !["driver", USER_GATEWAYS_KEY].contains(&key.as_str())) {
@@ -241,10 +225,7 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
 
-    // The options may name the link already, as with `parent=eth0` or `network=shop`.
     let link_choice = if has_attach_point_option(&translated.options) {
-        // The user has given Podman an interface name, and also named another link with one of
-        // netpipe's options.
         if let Some(name) = &translated.interface
             && !translated
                 .options
@@ -305,7 +286,6 @@ fn fill_default_bridge_or_parent(
     Ok(link_choice)
 }
 
-/// The host's links that matter for choosing a network's default link.
 struct HostLinks {
     /// The link with the network's interface name, if it exists.
     named_link: Option<Link>,
@@ -385,16 +365,6 @@ enum DefaultLink {
 }
 
 /// Chooses the link. `wants_nic` says that the options are those of a macvlan or ipvlan.
-///
-/// If the user has given Podman an interface name:
-/// - With the mode `unmanaged`, that is an existing bridge.
-/// - If a NIC is wanted, or a link of that name exists, that is the parent.
-/// - Otherwise it names a new bridge.
-///
-/// Without an interface name:
-/// - If a NIC is wanted, or the subnet is that of the host's default route's interface, that
-///   interface is the parent.
-/// - Otherwise a new bridge is named after the network's ID.
 fn choose_default_link(
     network: &NetavarkNetwork,
     translated: &TranslatedOptions,
@@ -494,10 +464,8 @@ fn fill_missing_subnets_at_random(
     Ok(())
 }
 
-/// Builds a private subnet of one address family from random bits.
 type SubnetBuilder = fn(u64) -> Option<IpNetwork>;
 
-/// Picks a random private subnet that overlaps nothing in `used`.
 fn pick_free_private_subnet(build_subnet: SubnetBuilder, used: &[IpNetwork]) -> Result<IpNetwork> {
     // Hashing the attempt's number with random keys gives new random bits each time.
     let random = RandomState::new();

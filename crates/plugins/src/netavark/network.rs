@@ -1,9 +1,5 @@
 //! A Podman network as netavark passes it, and the arguments of `netpipe attach` that it implies
-//! for each container. Start at `build_attach_args`.
-//!
-//! A network that was created with `-o bridge=br0`, the subnet `10.0.0.0/24` and the gateway
-//! `10.0.0.1` attaches each container to `bridge:br0`, with a free address of that subnet and a
-//! default route via `10.0.0.1`.
+//! for each container.
 //!
 //! Gateways need care, because Podman fills one in for every subnet, whether or not a router has
 //! that address. So a subnet's gateway has one of three origins:
@@ -12,7 +8,7 @@
 //!   metric.
 //! - Podman invented it later. It is ignored.
 //!
-//! netpipe remembers the origins in the network's `ipam_options`, which Podman stores for it.
+//! netpipe remembers the origins in the network's `ipam_options`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,7 +38,6 @@ pub(super) const USER_GATEWAYS_KEY: &str = "gateways";
 pub(super) const ASSUMED_GATEWAYS_KEY: &str = "assumed_gateways";
 /// The key in `ipam_options` that lists the host's addresses on the network's bridge.
 pub(super) const BRIDGE_ADDRESSES_KEY: &str = "bridge_addresses";
-/// The key in `ipam_options` that lists the network's DNS servers.
 pub(super) const DNS_SERVERS_KEY: &str = "dns_servers";
 
 /// The lowest metric for a default route whose gateway may lead nowhere: a guessed gateway, or the
@@ -140,9 +135,8 @@ impl NetavarkNetwork {
     pub fn translated_options(&self) -> Result<TranslatedOptions> {
         let mut options = self.options.clone().unwrap_or_default();
         if options.contains_key(TENANT_OPTION) {
-            // A tenant is an isolated group of netpipe networks. A Podman network cannot create
-            // one, because netavark does not notify a plugin when a network is removed, so the
-            // tenant could never be cleaned up.
+            // netavark does not notify a plugin when a network is removed, so the tenant could
+            // never be cleaned up.
             return Err(Error::usage("a Podman network cannot create a tenant").with_hint(
                 "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network \
                  too",
@@ -163,7 +157,6 @@ impl NetavarkNetwork {
         }
 
         let no_default_route = take_bool_option(&mut options, "no_default_route")? == Some(true);
-        // Docker's bridge name option wins over Podman's own interface name.
         let interface = match (bridge, self.network_interface.as_deref()) {
             (Some(bridge), _) => Some(bridge),
             (None, None | Some("")) => None,
@@ -177,14 +170,12 @@ impl NetavarkNetwork {
         })
     }
 
-    /// Parses the translated options as netpipe's own.
     pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
         let TranslatedOptions {
             mut options,
             interface,
             ..
         } = self.translated_options()?;
-        // The interface name serves as the link, unless an option names one.
         if let Some(name) = interface
             && !has_attach_point_option(&options)
         {
@@ -272,7 +263,6 @@ impl NetavarkNetwork {
         Some((name.parse().ok()?, addresses))
     }
 
-    /// Returns the ranges from which addresses are allocated (`--ip-range`).
     pub fn lease_ranges(&self) -> Vec<AddressRange> {
         let lease_range_of = |entry: &NetavarkSubnet| {
             let range = entry.lease_range.as_ref()?;
@@ -284,7 +274,6 @@ impl NetavarkNetwork {
         self.subnets().filter_map(lease_range_of).collect()
     }
 
-    /// Returns the gateways as ranges to exclude from automatic allocation.
     pub fn gateway_exclusions(&self) -> Vec<AddressRange> {
         self.subnets()
             .filter_map(|entry| self.effective_gateway(entry))
@@ -317,12 +306,10 @@ impl NetavarkNetwork {
             self.choose_gateways(static_ips),
             ifname,
         )?;
-        // Podman's subnets go before those from netpipe's `subnet` option.
         args.options.subnets.splice(..0, auto_subnets);
         Ok((network_options.host, args))
     }
 
-    /// Returns the address arguments: the `static_ips`, then the source of any further address.
     fn choose_addresses(
         &self,
         static_ips: &[IpAddr],
@@ -349,7 +336,6 @@ impl NetavarkNetwork {
     fn choose_gateways(&self, static_ips: &[IpAddr]) -> Vec<IpAddr> {
         let mut gateways = Vec::new();
         for entry in self.subnets() {
-            // The container gets an address in the subnet by allocation, or has a static one there.
             let gets_address = has_no_ip_of_family(static_ips, entry.subnet)
                 || static_ips.iter().any(|ip| entry.subnet.contains(*ip));
             if gets_address
@@ -436,7 +422,6 @@ fn has_no_ip_of_family(ips: &[IpAddr], subnet: IpNetwork) -> bool {
     ips.iter().all(|ip| ip.is_ipv4() != subnet.is_ipv4())
 }
 
-/// Returns the first IPv4 and the first IPv6 address of `ips`, in their original order.
 fn first_of_each_family(ips: Vec<IpAddr>) -> Vec<IpAddr> {
     let mut firsts: Vec<IpAddr> = Vec::new();
     for ip in ips {
@@ -450,7 +435,6 @@ fn first_of_each_family(ips: Vec<IpAddr>) -> Vec<IpAddr> {
 /// Returns the metric for a default route whose gateway may lead nowhere. It is derived from the
 /// interface's number, because each of a container's networks needs a different metric.
 fn fallback_metric_for_interface(ifname: &IfName) -> u32 {
-    // For `eth2`, the metric is the base plus 2. A name without a number counts as 0.
     let digits = ifname
         .as_str()
         .trim_start_matches(|c: char| !c.is_ascii_digit());

@@ -1,18 +1,12 @@
-//! Makes a container that the OCI hook has connected use netpipe's DNS server, which resolves the
-//! names of other containers. Start at `set_agent_as_first_nameserver`.
+//! Puts netpipe's DNS server at the top of the `resolv.conf` of a container that the OCI hook has
+//! connected. If the user has chosen DNS servers, the container's *own* servers, the file is
+//! normally left alone. Where the engine does not say so, the hook compares the file with the
+//! host's.
 //!
-//! The idea is simple: put a line for netpipe's server, also called the *agent's nameserver*, at
-//! the top of the container's `resolv.conf`. If the user has chosen DNS servers, as with `--dns`,
-//! these are the container's *own* servers, and the file is normally left alone. The engine (Docker
-//! or Podman) does not always say whether that is so, and the hook then compares the file with the
-//! host's own.
-//!
-//! The timing is harder, because the engine may not have written the file yet. Docker 26 and later
-//! write their embedded server to it after the hook, and only if the file is unmodified
-//! (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an empty file during the hook,
-//! and overwrites it later (`completeNetworkSetup` in libpod/container_internal.go). For these
-//! containers, the hook leaves a background process behind that waits for the engine's write, and
-//! then applies the `PrependAgentNameserverEdit`.
+//! Docker 26 and later write their embedded server to the file after the hook, and only if it is
+//! unmodified (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an empty file during
+//! the hook, and overwrites it later (`completeNetworkSetup` in libpod/container_internal.go). For
+//! these containers, a background process waits for the engine's write, and then applies the edit.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -59,8 +53,6 @@ pub fn set_agent_as_first_nameserver(
     starting: &StartingContainer,
     records: &[&AttachmentRecord],
 ) {
-    // `records` describes the container's links. Find out whether one of them cannot work without
-    // netpipe's DNS.
     let record_needing_dns = records.iter().find(|record| needs_netpipe_dns(ctx, record));
     let must_be_only_server = record_needing_dns.is_some();
     if is_disabled_by_label(&starting.container.labels) && !must_be_only_server {
@@ -78,7 +70,6 @@ pub fn set_agent_as_first_nameserver(
     let Some(file) = starting.container.resolv_conf.clone() else {
         return;
     };
-    // Use the server of the best link that has one.
     let sorted_records = sort_by_dns_preference(records);
     let Some(server) = sorted_records
         .iter()
@@ -142,9 +133,8 @@ fn set_network_servers(ctx: &Context, starting: &StartingContainer, records: &[&
 
 /// Orders a container's links by how well their DNS servers suit it.
 ///
-/// Links into a *tenant*, an isolated group of networks, come first, because only the tenant's DNS
-/// server resolves the names in it. These links are ordered by metric, which puts internal networks
-/// last.
+/// Links into a tenant come first, because only the tenant's DNS server resolves the names in it.
+/// These links are ordered by metric, which puts internal networks last.
 fn sort_by_dns_preference<'a>(records: &[&'a AttachmentRecord]) -> Vec<&'a AttachmentRecord> {
     let (mut sorted, other_links): (Vec<&AttachmentRecord>, Vec<&AttachmentRecord>) = records
         .iter()
@@ -198,7 +188,6 @@ fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
         return true;
     }
 
-    // Compare with each host file, and with the public servers that an engine falls back on.
     let defaults = format!("{PUBLIC_NAMESERVERS_IPV4}{PUBLIC_NAMESERVERS_IPV6}");
     host_files
         .iter()
@@ -354,7 +343,6 @@ impl PrependAgentNameserverEdit {
         }
     }
 
-    /// Waits until the engine has written its nameservers, then applies the edit.
     pub fn wait_and_apply(&self) -> io::Result<()> {
         let deadline = Instant::now() + RESOLV_CONF_WAIT_TIMEOUT;
         let directory_watch =

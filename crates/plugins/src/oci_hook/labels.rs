@@ -1,15 +1,10 @@
 //! Parses the labels with which a container requests links from the OCI hook, and turns them into
-//! attach requests. Start at `OciHookLabels::parse`.
+//! attach requests.
 //!
-//! Each line of the label `netpipe.attach`, such as `br0 10.0.0.5/24`, has the arguments of one
-//! `netpipe attach` command, and is parsed by the same code. A container can also select a network
-//! as a device of the Container Device Interface (CDI). `--device netpipe/net=lan` counts as the
-//! line `net:lan auto`, unless the label `netpipe.address` supplies the address.
-//!
-//! The labels `netpipe.service` and `netpipe.publish` make the container a *backend* of a
-//! *service*, a load-balanced name, and publish ports. Together they are the container's *offer*.
-//! netpipe records such things on a link, so the offer has to be divided among the container's
-//! links, and each takes the *share* that suits its network.
+//! Each line of `netpipe.attach` has the arguments of one `netpipe attach` command. The CDI device
+//! `netpipe/net=lan` counts as the line `net:lan auto`, unless `netpipe.address` supplies the
+//! address. The services and ports in the labels, the *offer*, are divided among the links: each
+//! takes the *share* that suits its network.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +27,6 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// The maximum number of lines in the label `netpipe.attach`.
 const MAX_ATTACH_LINES: usize = 64;
 const MAX_LABEL_BYTES: usize = 64 << 10;
 
@@ -42,15 +36,11 @@ pub(super) struct OciHookLabels<'l> {
     lines: Vec<(usize, &'l str)>,
     /// The addresses in `netpipe.address`, for the networks that the container's devices select.
     addresses: Vec<StaticAddress>,
-    /// The services and ports in `netpipe.service` and `netpipe.publish`.
     pub offer: ServicesAndPorts,
-    /// The container's access lists, its firewall rules for inbound and outbound traffic.
     pub lists: AccessLists,
 }
 
 impl<'l> OciHookLabels<'l> {
-    /// Parses and validates the labels. Fails on an unknown netpipe label, and on one that is too
-    /// long.
     pub fn parse(labels: &'l BTreeMap<String, String>) -> Result<Self> {
         let ContainerLabels {
             lists,
@@ -94,7 +84,6 @@ impl<'l> OciHookLabels<'l> {
         !self.lines.is_empty() || !self.addresses.is_empty() || !self.offer.ports.is_empty()
     }
 
-    /// Builds one attach request for each line of `netpipe.attach`.
     pub fn build_attach_requests(
         &self,
         ctx: &Context,
@@ -159,7 +148,6 @@ impl<'l> OciHookLabels<'l> {
     }
 }
 
-/// Builds the request for a link in network `name`, with `addresses` or else an automatic address.
 fn build_network_request(
     ctx: &Context,
     target: &Target,
@@ -203,8 +191,6 @@ pub(super) fn add_services_and_ports_to_requests(
     // A container with several links needs extra routes, so that replies from a published port
     // leave through the link on which the request arrived.
     let is_multihomed = requests.len() > 1 || starting.container.networks > 0;
-    // `served_links` starts with the container's existing links. Each new link takes the services
-    // and ports that are still left, and is then added to `served_links`.
     let mut served_links = list_links_from_engine(ctx, starting)?;
     let mut new_links = order_by_preference(ctx, requests)?;
     for link in &mut new_links {
@@ -253,7 +239,6 @@ fn may_docker_connect_a_link(ctx: &Context) -> Result<bool> {
     Ok(false)
 }
 
-/// A link that the hook is about to create.
 struct NewLink<'a> {
     request: &'a mut AttachRequest,
     network: NetworkSpec,
@@ -320,7 +305,7 @@ fn order_by_preference<'a>(
     }
 
     // Requests with `--service` come first, because that option overrides the label within its
-    // tenant, an isolated group of networks. Then come the networks with outbound NAT.
+    // tenant.
     links.sort_by_key(|link| {
         let has_service_option = !link.request.services.is_empty();
         std::cmp::Reverse((has_service_option, link.network.has_outbound_nat()))
@@ -344,8 +329,6 @@ fn parse_label_as_attach_args(line: &str) -> Result<AttachLinkArgs> {
     let syntax_error = |message: &str| Error::usage(message).with_hint(ATTACH_SYNTAX_HINT);
 
     let args = shlex::split(line).ok_or_else(|| syntax_error("a quote is not closed"))?;
-    // Some options of `netpipe attach` are for the command line only, and get an error of their
-    // own.
     let mut keys = args
         .iter()
         .filter_map(|arg| arg.strip_prefix("--")?.split('=').next());

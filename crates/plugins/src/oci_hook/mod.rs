@@ -1,19 +1,9 @@
-//! The OCI hook that connects a container before its process starts. Start at
-//! `connect_starting_container`.
+//! The OCI hook that connects a container before its process starts. The container requests links
+//! with the label `netpipe.attach`, or with a CDI device such as `netpipe/net=lan`. The runtime
+//! runs the hook at the `createRuntime` stage, with the container's state on standard input.
 //!
-//! With `netpipe attach`, a container gets its link only once it is running, which is too late for
-//! a program that needs the network at once. So a container can request links up front. It does
-//! that with a label such as `netpipe.attach='br0 10.0.0.5/24'`, or with
-//! `--device netpipe/net=lan`, a CDI device that passes no hardware and only names a netpipe
-//! network. The container runtime then runs netpipe at the `createRuntime` stage, with the
-//! container's state on standard input, and waits for it.
-//!
-//! Besides creating the links, the hook applies the container's other labels. These can set *access
-//! lists*, which are firewall rules, and an *offer* of services and published ports.
-//!
-//! An error from the hook fails the container's start. That is right if the container cannot get
-//! the links that it has asked for, but the hook must not get in the way of a container that has
-//! asked for nothing.
+//! An error fails the container's start, so the hook must not get in the way of a container that
+//! has asked for nothing.
 
 mod default_bridge;
 pub mod dns;
@@ -110,13 +100,11 @@ pub fn connect_starting_container(
     Ok(Vec::new())
 }
 
-/// Returns whether the container may start without the links that it requests.
 fn has_optional_label(starting: &StartingContainer) -> bool {
     let label = starting.container.labels.get(OPTIONAL_LABEL);
     label.is_some_and(|text| parse_bool_label(text) == Some(true))
 }
 
-/// Puts the hook's timeout into words, and adds a hint on how to start the container anyway.
 fn explain_failed_start(error: Error) -> Error {
     let error = match error.kind() {
         ErrorKind::Interrupted(libc::SIGALRM) => Error::failed(format!(
@@ -129,7 +117,6 @@ fn explain_failed_start(error: Error) -> Error {
     ))
 }
 
-/// Builds the hook's context, and attaches the container in it.
 fn run_attach_operation(
     global_options: &HostGlobalOptions,
     interrupt: Interrupt,
@@ -139,7 +126,6 @@ fn run_attach_operation(
     warn: WarningPrinter<'_>,
 ) -> Result<Vec<AttachOutcome>> {
     let mut settings = global_options.load_settings()?;
-    // Talk to the engine that is starting this container.
     settings.engine = Some(starting.engine_url(settings.engine.take()));
     let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
 
@@ -149,7 +135,6 @@ fn run_attach_operation(
     let _ = recount_networks_without_own_links(&ctx, &mut starting);
     let starting = Rc::new(starting);
 
-    // The origin tells the attach code that it runs inside the hook of this container.
     let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
     ctx.run_final_operation(warn, |ctx| {
         ctx.retry_after_store_outage(|ctx| {
@@ -201,8 +186,6 @@ fn recount_networks_without_own_links(
     let cookie = PinnedProcDir::open(pid)?.open_netns()?.cookie()?;
 
     let mut attachments = ctx.registry()?.attachments_of_target(&target)?;
-    // Keep the links that are in the container's current namespace, and that no engine's plugin
-    // created.
     attachments
         .retain(|record| record.engine_network.is_none() && record.is_in_netns(boot_id, cookie));
     starting.recount_networks_excluding(&Vec::from_iter(
@@ -213,8 +196,6 @@ fn recount_networks_without_own_links(
     Ok(())
 }
 
-/// Attaches the links that the container's labels and devices request, then sets up its DNS and its
-/// access to the discovery API.
 fn attach_requested_links(
     ctx: &Context,
     starting: &StartingContainer,
@@ -229,7 +210,6 @@ fn attach_requested_links(
     default_bridge::reject_tenant_beside_default_bridge(ctx, starting, &requests)?;
 
     let mut outcomes = attach_with_offer(ctx, starting, labels, &target, requests)?;
-    // Note in each record whether the container's labels could not be read.
     for outcome in &mut outcomes {
         save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;
     }
@@ -244,7 +224,6 @@ fn attach_requested_links(
     Ok(outcomes)
 }
 
-/// Returns the networks that the container's devices select, sorted and without duplicates.
 fn list_device_networks(
     starting: &StartingContainer,
     triggering_network: Option<&NetworkName>,
@@ -256,7 +235,6 @@ fn list_device_networks(
     networks
 }
 
-/// Distributes the labels' services and ports over `requests`, and attaches them.
 fn attach_with_offer(
     ctx: &Context,
     starting: &StartingContainer,

@@ -77,9 +77,6 @@ pub fn create(
     Ok(build_create_response(&record, interface))
 }
 
-/// Parses the endpoint's options.
-///
-/// An unknown option is an error, but only a warning in a network that is not `strict`.
 fn parse_endpoint_options(
     ctx: &Context,
     request: &NetworkOrEndpointRequest,
@@ -124,7 +121,6 @@ fn build_create_response(record: &AttachmentRecord, requested: &EndpointInterfac
     response
 }
 
-/// The link that Docker requests for an endpoint.
 struct EndpointLinkRequest<'a> {
     network: &'a DockerNetworkRecord,
     endpoint: &'a str,
@@ -132,7 +128,6 @@ struct EndpointLinkRequest<'a> {
 }
 
 impl EndpointLinkRequest<'_> {
-    /// Attaches the endpoint with exactly the addresses that Docker `offered`.
     fn attach_with_offered_addresses(
         &self,
         ctx: &Context,
@@ -217,7 +212,6 @@ impl EndpointLinkRequest<'_> {
         Ok(attach::attach_target(ctx, &request, wait_for_container)?.record)
     }
 
-    /// Builds the link and options of the attach, and leaves the address arguments empty.
     fn build_attach_args(&self, ctx: &Context, addresses: &[IpNetwork]) -> Result<AttachLinkArgs> {
         let mut args = AttachLinkArgs {
             link: self.network.link_arg()?,
@@ -248,7 +242,6 @@ impl EndpointLinkRequest<'_> {
     }
 }
 
-/// Converts addresses to the arguments of `netpipe attach`. An empty list becomes `none`.
 fn to_address_args(addresses: &[IpNetwork]) -> Result<Vec<AddressSpec>> {
     if addresses.is_empty() {
         return Ok(vec![AddressSpec::None]);

@@ -52,8 +52,6 @@ pub(in crate::docker) fn find_accessible_netns_path(
     }
 }
 
-/// Handles `Join`: tells Docker which link to move into the container, and which gateways and
-/// routes to add.
 pub fn handle_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -97,8 +95,6 @@ pub fn handle_join(
         access::guard_other_interfaces(ctx, labelled, managed_network.as_ref(), sandbox.as_ref())?;
     }
 
-    // Docker names the interface with a prefix and a number. The endpoint's own prefix wins over
-    // the network's.
     let requested_prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
     let prefix = requested_prefix
         .as_deref()
@@ -189,7 +185,6 @@ fn may_replace_docker_addresses(network: &DockerNetworkRecord) -> bool {
     network.declaration.is_some() && !network.gives_addresses
 }
 
-/// Returns the `StaticRoutes` of the response to `Join`.
 fn build_join_routes(
     network: &DockerNetworkRecord,
     record: &AttachmentRecord,
@@ -250,7 +245,6 @@ fn list_reachable_off_host_gateways(
         return Ok(Vec::new());
     }
 
-    // Keep the gateways that lie in a subnet of the link.
     let is_on_link = |gateway: &&IpAddr| {
         record
             .addresses

@@ -20,7 +20,6 @@ pub(super) struct EndpointOptions {
 }
 
 impl EndpointOptions {
-    /// Fails on an option that is not one of Docker's own, whose keys start with `com.docker.`.
     pub fn reject_unknown(options: &DriverOptionMap) -> Result<()> {
         if let Some(key) = options.keys().find(|key| !key.starts_with("com.docker.")) {
             let message = format!("`{}` is not an endpoint option", escape_and_truncate(key));

@@ -121,7 +121,6 @@ fn is_bridge_in_use(
     }
 }
 
-/// Deletes a network whose creation or deletion did not finish.
 pub(super) fn delete_or_warn(ctx: &Context, id: &str) {
     if let Err(error) = delete(ctx, id) {
         ctx.warn(format!("cannot remove an incomplete network: {error}"));

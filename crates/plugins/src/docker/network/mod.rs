@@ -1,28 +1,12 @@
-//! Handles `docker network create -d netpipe`, including the network's bridge and tunnel. Start at
-//! `create`. The module `delete` handles `docker network rm`.
+//! Handles `docker network create -d netpipe`, including the network's bridge and tunnel.
 //!
-//! A Docker network is little more than a stored `netpipe attach` command. With
-//! `-o bridge=br0 -o vlan=10`, its record holds the link `bridge:br0` and the option `--vlan`, and
-//! each container is attached with those. Creating the network checks the options with a dry run,
-//! works out the gateways, and creates the bridge if it is missing. Options such as `vni` add a
-//! tunnel to other hosts.
+//! A Docker network is a stored `netpipe attach` command: its record has the link and the options
+//! with which each container is attached. Other Docker networks and the files of `netpipe apply`
+//! may use the same bridge or tunnel, so deleting the network removes only what has no other user.
+//! The record is marked as unfinished during both creation and deletion, so that the remains of a
+//! crash can be found.
 //!
-//! Other Docker networks may use the same bridge or tunnel, and so may *topologies*, the files of
-//! `netpipe apply`. Each such use is a *claim*, and deleting the network removes only what has no
-//! other user. The record is marked as unfinished during both creation and deletion, so that the
-//! remains of a crash can be found.
-//!
-//! A Docker network can also stand for a *managed* network, a netpipe network whose gateway netpipe
-//! provides. If it defines one itself with the option `tenant`, the module `tenant` creates it, and
-//! its record has a `declaration`. The module `delete` deletes it all the same.
-//!
-//! The network passes through several forms:
-//! - `CreateNetworkRequest` is Docker's call, with the subnets and the raw options.
-//! - `DockerNetworkOptions` has the parsed `-o` options. Its `args` are those for `netpipe attach`
-//!   as text, and its `options` are the same parsed.
-//! - `AttachLinkArgs` has the link and those options, as for attaching one container.
-//! - `DockerNetworkRecord` is what is stored. Its `gives_addresses` says that netpipe is the IPAM
-//!   driver too.
+//! The module `tenant` creates a network with the option `tenant`; `delete` deletes both kinds.
 
 mod delete;
 pub(super) mod unmanaged_mirror;
@@ -91,7 +75,6 @@ pub(super) fn parse_create_network_options(
     DockerNetworkOptions::parse(user_options, options::is_internal_network(&options))
 }
 
-/// Handles `CreateNetwork`: validates the options, and creates the bridge and the tunnel.
 pub(super) fn create(
     driver: &DockerDriver,
     ctx: &Context,
@@ -103,8 +86,7 @@ pub(super) fn create(
     }
     reject_pending_tenant_gateway(driver, request)?;
 
-    // Build the arguments with which a container would be attached. Its addresses come later, from
-    // Docker.
+    // A container's addresses come later, from Docker.
     let link_text = choose_link_arg(&network_options, &request.id)?;
     let attach_args = AttachLinkArgs {
         link: link_text.parse()?,
@@ -114,7 +96,6 @@ pub(super) fn create(
     reject_single_container_link(&attach_args.link)?;
     let tunnel = take_tunnel_spec(ctx, &mut network_options, &attach_args)?;
 
-    // The record stores the command line of `netpipe attach`: the link, followed by the options.
     let has_attach_options = !network_options.args.is_empty();
     network_options.args.insert(0, link_text);
 
@@ -142,7 +123,6 @@ pub(super) fn create(
     result
 }
 
-/// Fails for the kinds of link that netpipe attaches only to one container at a time.
 fn reject_single_container_link(link: &LinkArg) -> Result<()> {
     if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = link_arg_kind(link) {
         let message = format!("a Docker network cannot use a link `{kind}:…`");
@@ -151,7 +131,6 @@ fn reject_single_container_link(link: &LinkArg) -> Result<()> {
     Ok(())
 }
 
-/// Takes the tunnel's options out of `network_options`. Returns `None` if there is no tunnel.
 fn take_tunnel_spec(
     ctx: &Context,
     network_options: &mut DockerNetworkOptions,
@@ -270,7 +249,6 @@ impl TunnelIdentity {
     }
 }
 
-/// Builds the spec of the tunnel from the network's bridge to other hosts, in the network's VLAN.
 fn build_tunnel_spec(
     ctx: &Context,
     encap: TunnelEncapOptions,
@@ -382,7 +360,6 @@ impl DockerIpamData {
         self.pool.contains(':')
     }
 
-    /// Returns whether the pool comes from `--ipam-driver netpipe`.
     pub fn is_from_netpipe_ipam(&self) -> bool {
         self.address_space == "netpipe"
     }
@@ -391,7 +368,6 @@ impl DockerIpamData {
         parse_ip(&self.gateway)
     }
 
-    /// Parses the addresses given with `--aux-address`.
     pub fn parse_aux_addresses(&self) -> Result<Vec<IpAddr>> {
         self.aux_addresses
             .iter()
@@ -456,7 +432,6 @@ impl CreateNetworkRequest {
         }
     }
 
-    /// Validates the network's subnets and gateways, and builds its record, marked as unfinished.
     fn build_record(
         &self,
         driver: &DockerDriver,
@@ -472,8 +447,6 @@ impl CreateNetworkRequest {
             .filter_map(DockerIpamData::pool_subnet)
             .collect();
 
-        // If an option or the link names a registered network, Docker's subnets must fit into that
-        // network.
         let named_network = args
             .options
             .network
@@ -531,7 +504,6 @@ impl CreateNetworkRequest {
         })
     }
 
-    /// Returns the gateways from the IPAM driver, each with its subnet's prefix length.
     fn parse_gateways(&self) -> Result<Vec<IpNetwork>> {
         let mut gateways = Vec::new();
         for subnet in self.subnets() {
@@ -586,7 +558,6 @@ fn choose_bridge_addresses(
     Ok(addresses)
 }
 
-/// Fails if a subnet of the host overlaps the subnet of one of a new bridge's addresses.
 fn reject_host_subnet_overlap(ctx: &Context, bridge_addresses: &[IpNetwork]) -> Result<()> {
     let Some((address, link)) =
         builtin_driver_options::find_host_subnet_overlap(ctx, bridge_addresses)?

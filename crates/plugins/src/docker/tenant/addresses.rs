@@ -1,14 +1,10 @@
 //! Chooses a container's addresses in a tenant's network, when the Docker network does not use
 //! netpipe's IPAM driver.
 //!
-//! A *tenant* is an isolated group of networks, which may span several hosts. Docker's default IPAM
-//! driver knows only its own host. On two hosts with the subnet `10.5.0.0/24`, each Docker would
-//! give `10.5.0.2` to its first container, and a network driver cannot change that choice.
-//!
-//! So netpipe treats Docker's address as an offer, and keeps it only if it is free in the tenant's
-//! network. Otherwise it records another address. After Docker has configured the link, and before
-//! the container's process starts, `replace_docker_ips_with_recorded` swaps the two inside the
-//! container.
+//! Docker's default IPAM driver knows only its own host, so two hosts would give out the same
+//! address, and a network driver cannot change that choice. netpipe keeps Docker's address only if
+//! it is free in the tenant's network. Otherwise it records another, and swaps the two inside the
+//! container before the container's process starts.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -173,8 +169,6 @@ pub fn docker_address_to_keep(
     Ok((!overlaps_tenant).then_some(*docker_ip))
 }
 
-/// Replaces the addresses that Docker has put on a link with the addresses in the attachment
-/// record. Also updates the container's /etc/hosts.
 pub fn replace_docker_ips_with_recorded(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -196,7 +190,6 @@ pub fn replace_docker_ips_with_recorded(
     let dev = link.name.parse()?;
     let local_address = record.engine_local_address();
 
-    // Plan a swap for each recorded address that the link lacks.
     let mut steps = Vec::new();
     let mut replacements = Vec::new();
     for recorded_ip in &record.addresses {

@@ -1,12 +1,9 @@
 //! Tells a subnet that the user specified from one that Docker's default IPAM driver chose.
 //!
-//! If the user creates a tenant's network with `--subnet 10.5.0.0/24`, netpipe must use that
-//! subnet. Without `--subnet`, Docker picks one such as `172.18.0.0/16`, which is free on this host
-//! but means nothing to the others. Docker's calls look the same in both cases.
-//!
-//! So this file repeats Docker's choice. Its driver takes the first free subnet of its default
-//! pools (moby, libnetwork/ipams/defaultipam), and any other subnet must be the user's. A user who
-//! happens to specify that very subnet is mistaken for Docker.
+//! netpipe must use the user's `--subnet`, whereas one that Docker picks is free only on this host,
+//! and Docker's calls look the same in both cases. Docker takes the first free subnet of its default
+//! pools (moby, libnetwork/ipams/defaultipam), so any other must be the user's. A user who happens
+//! to specify that very subnet is mistaken for Docker.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -85,7 +82,6 @@ fn list_host_subnets(ctx: &Context, subnet: IpNetwork) -> Result<Vec<IpNetwork>>
     Ok(subnets)
 }
 
-/// A range from which Docker takes subnets.
 struct DefaultPool {
     base: IpNetwork,
     subnet_prefix_len: u8,
@@ -171,7 +167,6 @@ fn is_among_first_free_subnets(
         .any(|candidate| candidate == subnet)
 }
 
-/// Splits `pool` into subnets with `prefix_len`, up to the limit of `MAX_SUBNET_BITS`.
 fn split_into_subnets(pool: IpNetwork, prefix_len: u8) -> impl Iterator<Item = IpNetwork> {
     let subnet_bits = prefix_len.saturating_sub(pool.prefix());
     let count = 1_u32 << subnet_bits.min(MAX_SUBNET_BITS);

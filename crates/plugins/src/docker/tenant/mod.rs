@@ -1,15 +1,9 @@
-//! Docker networks that belong to a *tenant*, an isolated group of networks with its own router.
+//! Docker networks that belong to a tenant, as with `-o tenant=acme`. If another host has created the
+//! network already, this host's containers join it.
 //!
-//! The command `docker network create -d netpipe -o tenant=acme
-//! vault` gives the tenant `acme` a network called `vault`. If another host has created that
-//! network already, this host's containers join it. The options and subnets that the user has asked
-//! for are stored in the Docker network's record, as its *declaration*. They may include access
-//! lists, which are firewall rules, and an *exit*, the tenant's own path to external networks.
-//!
-//! The catch is that Docker does not pass a network's name to the driver. So `CreateNetwork` only
-//! records the declaration, under a placeholder name. netpipe reads the name from Docker's API once
-//! the network exists, and `create_or_join_network` then does the real work. That happens on
-//! Docker's event, or at the first container's start if that comes earlier.
+//! Docker does not pass a network's name to the driver. So `CreateNetwork` only records the options
+//! and subnets, the *declaration*, under a placeholder name. `create_or_join_network` reads the name
+//! from Docker's API, on Docker's event or at the first container's start, whichever comes earlier.
 
 pub(super) mod addresses;
 mod default_pools;
@@ -32,7 +26,6 @@ use netpipe_spec::{
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{self, docker_declared};
 
-/// Handles `CreateNetwork` for a tenant's network, by recording its options and subnets.
 pub(super) fn handle_create_network(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
@@ -123,7 +116,6 @@ fn record_declaration(
     };
     reject_host_subnet_overlap(ctx, &declaration.subnets, choice)?;
 
-    // The record stores the arguments of `netpipe attach`. The first is the link, `net:<NAME>`.
     let mut attach_args = vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")];
     attach_args.extend_from_slice(&options.args);
     let network = DockerNetworkRecord {
@@ -134,12 +126,8 @@ fn record_declaration(
     records::write_network_record(ctx, &network)
 }
 
-/// Builds the stored description of a tenant's network (its declaration) from the subnets in
-/// `CreateNetwork`.
-///
-/// The declaration takes over the tokens (IDs) of the pools that netpipe's IPAM driver issued for
-/// those subnets. `other_pending_count` is the number of other networks that Docker is creating
-/// concurrently.
+/// Builds the declaration from the subnets in `CreateNetwork`, and takes over the tokens of their
+/// pools. `other_pending_count` is the number of other networks that Docker is creating concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
@@ -169,8 +157,6 @@ fn build_declaration_taking_pool_tokens(
         } else {
             declaration.ipv4 = true;
         }
-        // A pool of netpipe's IPAM driver is noted by its token, and a pool of another driver by
-        // its subnet.
         if ipam_data.is_from_netpipe_ipam() {
             declaration
                 .tokens
@@ -193,13 +179,11 @@ fn build_declaration_taking_pool_tokens(
         }
     }
 
-    // Check that the declaration describes a valid network.
     let internal = false;
     declaration.to_network_request(internal).validated()?;
     Ok(declaration)
 }
 
-/// Returns whether the user specified `subnet`. Only Docker's own IPAM driver picks subnets itself.
 fn is_chosen_by_user(
     ctx: &Context,
     ipam_data: &network::DockerIpamData,
@@ -251,7 +235,6 @@ pub(super) fn create_or_join_network(
     };
 
     let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
-    // The declared access lists and exit have now been applied. Record that after the first time.
     if network
         .declaration
         .as_ref()
@@ -262,7 +245,6 @@ pub(super) fn create_or_join_network(
     Ok(Some((name, spec)))
 }
 
-/// Asks Docker for the name of network `id`, and stores it in the record. Returns the new record.
 fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
     let name_filter = None;
     let docker_networks = ctx
@@ -295,12 +277,10 @@ fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
     })
 }
 
-/// Returns whether the declaration has access lists or an exit, and they have not been applied yet.
 fn has_unapplied_lists_or_exit(declaration: &TenantNetworkDeclaration) -> bool {
     (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
 }
 
-/// Records that the declared access lists and exit have been applied once. Returns the new record.
 fn mark_lists_and_exit_applied(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
     update_docker_network_record(ctx, id, |network| {
         if let Some(declaration) = &mut network.declaration {
@@ -378,7 +358,6 @@ fn report_failed_join(docker_name: &str, error: Error) -> UnrepairedProblemRepor
     UnrepairedProblemReport::new("engine", name, detail, &hint)
 }
 
-/// Returns the subnets of all networks in the tenant of `spec`.
 fn list_tenant_subnets(ctx: &Context, spec: &NetworkSpec) -> Result<Vec<IpNetwork>> {
     Ok(ipam::network::list(ctx)?
         .into_iter()

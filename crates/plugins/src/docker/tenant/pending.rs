@@ -1,17 +1,11 @@
 //! Works out which of Docker's calls belong together while Docker creates a network with
 //! `-o tenant`.
 //!
-//! Such a network becomes part of a *tenant*, an isolated group of netpipe networks. Docker creates
-//! it with several calls, which have no ID in common. `GwAllocCheck` comes first, and has the
-//! options. With `--ipam-driver netpipe`, the requests for each address *pool* and its gateway
-//! follow. Those say nothing about the tenant, so the driver has to remember that a tenant's
-//! network is under way.
-//!
-//! The pool cannot be tied to the tenant's network yet, because its name is unknown. So it gets a
-//! placeholder name and a random *token*. The final call, `CreateNetwork`, does not mention the
-//! pool's ID, but does repeat the gateway's address. The driver finds the token by that address,
-//! and stores it in the Docker network's record. When a container later asks the pool for an
-//! address, `resolve_or_create_pool_network` follows the token back to the real network.
+//! The calls have no ID in common. `GwAllocCheck` comes first, and has the options. The requests for
+//! each pool and its gateway follow, and say nothing about the tenant, so the pool gets a placeholder
+//! name and a random *token*. `CreateNetwork` repeats only the gateway's address, by which the driver
+//! finds the token and stores it in the Docker network's record. A later address request follows the
+//! token to the real network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Mutex;
@@ -143,15 +137,12 @@ impl PendingTenantNetworks {
         Ok(gateway)
     }
 
-    /// Returns whether a pending pool has this gateway.
     pub fn has_gateway(&self, gateway: IpAddr) -> bool {
         lock_ignoring_poison(&self.pools)
             .iter()
             .any(|pending| pending.gateway == gateway)
     }
 
-    /// Forgets the pending pool with this gateway, and returns its token, the random ID by which
-    /// the pool later finds its network.
     pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
         let mut pools = lock_ignoring_poison(&self.pools);
         let Some(index) = pools
@@ -175,7 +166,6 @@ impl PendingTenantNetworks {
     }
 }
 
-/// Returns the Docker network whose `CreateNetwork` recorded the token of this placeholder pool.
 fn find_docker_network_by_pool_token(
     ctx: &Context,
     pool: &DockerPool,
