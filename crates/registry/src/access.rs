@@ -1,17 +1,12 @@
 //! Works out the names by which DNS and access lists know a container, and which lists apply to it.
 //!
-//! Everything is read from an `AttachmentRecord`, which describes one interface that netpipe has
-//! added to a *target*, usually a container. Take the Compose container `shop-web-1`, attached with
-//! `--alias www --service api`. Its DNS names include `shop-web-1`, `www` and `web`, its Compose
-//! service. An *access list* (a firewall rule such as `5432 from api`) also matches it as `api`,
-//! the load-balanced service that it is a backend of.
+//! The container `shop-web-1` with `--alias www --service api` has the DNS names `shop-web-1`,
+//! `www` and `web`, its Compose service. An access list also matches it as `api`. The fields
+//! `service` and `dns.service` name the Compose service, whereas `services()` lists the
+//! load-balanced ones.
 //!
-//! So "service" has two meanings here. The fields `service` and `dns.service` name the Compose
-//! service, whereas `services()` lists the load-balanced ones.
-//!
-//! On a Docker network, the record is written before Docker has moved the interface into the
-//! container. Until Docker reports the container's start, `awaits_engine_move()` is true, and the
-//! record's target is just a placeholder.
+//! On a Docker network, the record's target is a placeholder until Docker reports the container's
+//! start.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,11 +19,9 @@ use netpipe_spec::{
 };
 
 impl AttachmentRecord {
-    /// Returns the name of the other end of the container's veth pair in a *tenant*, an isolated
-    /// group of networks.
-    ///
-    /// That end is a port of the tenant's router, or a bridge port if the network is a VLAN. `None`
-    /// if the attachment is in no tenant.
+    /// Returns the name of the other end of the container's veth pair in a tenant: a port of the
+    /// tenant's router, or a bridge port if the network is a VLAN. `None` if the attachment is in
+    /// no tenant.
     pub fn tenant_port_name(&self) -> Option<&IfName> {
         match &self.router_port {
             Some(router_port) => Some(router_port),
@@ -107,8 +100,6 @@ impl AttachmentRecord {
         }
     }
 
-    /// Returns each of the attachment's addresses paired with its tenant. Empty if the attachment
-    /// is not in a tenant.
     pub fn tenant_addresses(&self) -> impl Iterator<Item = (&TenantName, IpAddr)> {
         self.tenant.iter().flat_map(move |tenant| {
             self.addresses
@@ -124,7 +115,6 @@ impl AttachmentRecord {
         Some(self.service.as_ref().or(docker_service)?.as_str())
     }
 
-    /// Returns the container's Compose project and service.
     pub fn compose_project_and_service(&self) -> Option<(&str, &str)> {
         if let Some(identity) = &self.compose {
             return Some((identity.project.as_str(), identity.service.as_str()));

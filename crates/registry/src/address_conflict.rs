@@ -1,22 +1,9 @@
 //! Handles IP addresses that have ended up with more than one owner.
 //!
-//! netpipe's database, the *store*, normally gives each address to one owner. But suppose a backup
-//! is restored that was made before the container `web` got `10.0.0.5`, and another host then gives
-//! that address to `db`. When the host of `web` writes its records back, both containers are using
-//! it. Nothing here disconnects either one. `web` is recorded as the `rival` of `db`, and becomes
-//! the owner when `db` releases the address, so the address is never free while anyone uses it.
-//! `find_disputed_addresses` finds such cases so that they can be reported.
-//!
-//! Each owner is one `AddressRecord`, which stands for one of three things:
-//! - An *attachment*, an interface that netpipe gave to a container. The field `owner` is then set.
-//! - A host's own link, such as a bridge. The field `host_link` is then set.
-//! - A *reservation*, such as `netpipe ip reserve` or a container engine's driver makes. Its `note`
-//!   says whom it is for. An attachment may borrow a reserved address, and gives it back when it is
-//!   detached.
-//!
-//! Several networks can share one layer 2 *segment*, such as `lan` and `lab` on the bridge `br0`.
-//! Each has its own keys, called an *address space*, so the search for owners has to look in all of
-//! them.
+//! After an older backup is restored, another host may give out an address that a container still
+//! has. Nothing here disconnects either container. The returning one is recorded as the `rival`, and
+//! becomes the owner when the other releases the address, so the address is never free while anyone
+//! uses it. Owners are searched in all address spaces of a segment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,7 +36,6 @@ impl AddressRecord {
     /// Chains the `owners` into one record, reversing [`AddressRecord::into_owners`]. Returns
     /// `None` if there are no owners.
     pub(super) fn from_owners(owners: Vec<Self>) -> Option<Self> {
-        // Start with the last owner, and make each result the `rival` of the owner before it.
         owners.into_iter().rev().fold(None, |rival, owner| {
             let rival = rival.map(Box::new);
             Some(Self { rival, ..owner })
@@ -86,8 +72,6 @@ impl AddressRecord {
             && matches!(note, Some(ReservationNote::Docker(_, reservation)) if !reservation.in_use)
     }
 
-    /// Returns whether any owner of the address is on `host`. A disputed address has several
-    /// owners.
     pub fn has_owner_on_host(&self, host: &str) -> bool {
         self.owner_host() == Some(host)
             || self
@@ -96,8 +80,6 @@ impl AddressRecord {
                 .is_some_and(|rival| rival.has_owner_on_host(host))
     }
 
-    /// Returns whether the attachment `owner` is among the address's owners. A disputed address has
-    /// several owners.
     pub(super) fn has_owner(&self, owner: &AttachmentId) -> bool {
         self.owner.as_ref() == Some(owner)
             || self
@@ -115,12 +97,10 @@ impl AddressRecord {
         if self.owner_host() != Some(host) {
             return Some(self);
         }
-        // `reserved` means that the owner has borrowed a reservation.
         let keeps_reservation = self.reserved && self.host_in_note() != Some(host);
         keeps_reservation.then(|| Self::new_reservation(self.note))
     }
 
-    /// Describes the address's first owner, for messages.
     pub fn describe_owner(&self) -> String {
         if let Some(link) = &self.host_link {
             return link.to_string();
@@ -279,8 +259,6 @@ impl Registry<'_> {
     /// have other owners. Fails if the attachment already has a record.
     pub fn adopt_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
-        // Write the record together with its index entries. `None` says that there is no earlier
-        // record.
         let mut ops = veth_index::build_update_ops(None, record)?;
         ops.push(Op::put(key.clone(), encode(record)?));
         ops.push(crate::build_link_user_put_op(record));
@@ -324,7 +302,6 @@ impl Registry<'_> {
         Ok(disputes)
     }
 
-    /// Reads the address records at `address_keys` all at once.
     fn read_stored_addresses<'k>(
         &self,
         address_keys: impl Iterator<Item = &'k Vec<u8>>,
@@ -346,7 +323,6 @@ impl Registry<'_> {
         &self,
         records: &'r [AttachmentRecord],
     ) -> Result<Vec<AddressInUse<'r>>> {
-        // Look up each network's address spaces only once.
         let mut spaces_by_network: BTreeMap<&NetworkName, Vec<NetworkName>> = BTreeMap::new();
         let mut addresses = Vec::new();
         for record in records.iter().filter(|record| !record.is_unfinished()) {
@@ -377,7 +353,6 @@ impl Registry<'_> {
     }
 }
 
-/// What the store has under an address's key.
 enum StoredAddress {
     Readable(Box<AddressRecord>),
     /// A record that cannot be decoded. No dispute is reported for its address, because `gc` and
@@ -385,14 +360,12 @@ enum StoredAddress {
     Unreadable,
 }
 
-/// The address records that were read for one search, by their store keys.
 #[derive(Default)]
 struct StoredAddresses {
     by_key: BTreeMap<Vec<u8>, StoredAddress>,
 }
 
 impl StoredAddresses {
-    /// Compares an attachment's use of an address with the recorded owners of that address.
     fn find_dispute_of_attachment(&self, address: &AddressInUse<'_>) -> Option<DisputedAddress> {
         let mut entries = Vec::new();
         for key in &address.keys {
@@ -405,7 +378,6 @@ impl StoredAddresses {
         detect_address_dispute(address.record, address.network, address.ip, entries)
     }
 
-    /// Returns a dispute if the address at `key` has several owners, and one of them is on `host`.
     fn find_dispute_at_key(&self, key: &[u8], host: &str) -> Option<DisputedAddress> {
         let StoredAddress::Readable(entry) = self.by_key.get(key)? else {
             return None;
@@ -451,7 +423,6 @@ fn detect_address_dispute(
     let is_listed = distinct_owners
         .iter()
         .any(|entry| entry.owner.as_ref() == Some(&record.owner));
-    // There is no dispute if the attachment is the one and only owner.
     if is_listed && distinct_owners.len() == 1 {
         return None;
     }

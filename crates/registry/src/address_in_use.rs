@@ -9,7 +9,6 @@ use netpipe_base::{Error, command};
 use netpipe_spec::NetworkName;
 
 impl Registry<'_> {
-    /// Builds the conflict that describes the current owner of an address, for an error message.
     pub fn build_address_conflict(
         &self,
         mut existing: AddressRecord,
@@ -41,15 +40,11 @@ impl Registry<'_> {
 pub struct AddressConflict {
     pub network: NetworkName,
     pub ip: IpAddr,
-    /// The stored record that names the address's current owner.
     pub existing: AddressRecord,
-    /// The name of this host.
     pub host: String,
 }
 
 impl AddressConflict {
-    /// Returns the conflicting address as a `HostAddress` if its owner is a link of a host, such as
-    /// a bridge. Returns `None` for other owners.
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
         Some(host_address::HostAddress {
             owner: self.existing.host_link.clone()?,
@@ -85,15 +80,11 @@ impl From<AddressConflict> for Error {
     }
 }
 
-/// The parts of the error for an address that is taken.
 struct Explanation {
-    /// A phrase that says who has the address.
     ownership: String,
-    /// How to free the address.
     hint: String,
 }
 
-/// Explains to a user on `host` who has the address `ip`, and how to free it.
 fn explain_ownership(
     existing: &AddressRecord,
     network: &NetworkName,
@@ -101,7 +92,6 @@ fn explain_ownership(
     host: &str,
 ) -> Explanation {
     let belongs_to = format!("belongs to {}", existing.describe_owner());
-    // The address is on one of a host's own links, such as a bridge.
     if let Some(link) = &existing.host_link {
         return Explanation {
             ownership: belongs_to,
@@ -159,7 +149,6 @@ fn explain_ownership(
     }
 }
 
-/// Tells a user on `this_host` to free an address by running `command` on `owner_host`.
 fn free_address_hint(command: &str, owner_host: &str, this_host: &str) -> String {
     if owner_host == this_host {
         format!("specify another address, or free it: {command}")

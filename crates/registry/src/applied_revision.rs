@@ -1,13 +1,8 @@
-//! Tells how far each host has caught up with the changes in a shared database.
+//! Tells how far each host has caught up with the changes in a shared store.
 //!
-//! The hosts of a *fabric* share one database, the *store*, which numbers its changes with rising
-//! *revisions*. On each host, netpipe's daemon (the *agent*) follows the store, and updates that
-//! host's router for each tenant (an isolated group of networks). That takes a moment, so a change
-//! that is in the store is not necessarily in effect everywhere.
-//!
-//! Each agent therefore writes a report of the revisions that it has applied. If an access list
-//! changed at revision 120 and the host `h2` reports 118 for `networks`, then `h2` may still be
-//! enforcing the old list.
+//! A change takes a moment to reach every host's routers, so each agent reports the revisions that
+//! it has applied. If an access list changed at revision 120 and a host reports 118 for
+//! `networks`, that host may still enforce the old list.
 
 use std::collections::BTreeMap;
 
@@ -40,8 +35,6 @@ impl AppliedRevisions {
     }
 }
 
-/// The store revisions that each host reports as applied, and the records of the hosts' running
-/// agents.
 pub struct AppliedRevisionsByHost {
     applied: BTreeMap<String, AppliedRevisions>,
     agents: BTreeMap<String, host::AgentRecord>,
@@ -50,7 +43,6 @@ pub struct AppliedRevisionsByHost {
 impl AppliedRevisionsByHost {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let mut applied = BTreeMap::new();
-        // The reports are among the hosts' bookkeeping keys.
         for pair in kv.get_prefix(&keys::all_hosts_marks_and_queries_prefix())? {
             let Some(host) = keys::parse_applied_key_host(&pair.key) else {
                 continue;

@@ -1,20 +1,10 @@
-//! What netpipe remembers about one *attachment*, an interface that it has added to a container.
+//! The record of an attachment: what the user asked for, and what netpipe chose, such as the MAC.
+//! `detach` and repairs work from it.
 //!
-//! `netpipe attach web br0 10.0.0.5/24` writes an `AttachmentRecord` to netpipe's database, the
-//! *store*. Here `web` is the *target*, which could also be a process or a network namespace. The
-//! record holds what the user asked for, and what netpipe chose, such as the MAC. Later commands
-//! work from it: `detach` undoes the changes, and a *repair* recreates the link after the container
-//! has restarted.
-//!
-//! The record is first written as `pending`, before the kernel is touched, so that whoever finds it
-//! after a crash can finish or undo the work. `phase` says which change is under way.
-//!
-//! Names alone do not prove that the kernel still has the same objects. So the record has the
-//! boot's ID and the namespace's *cookie*, an ID from the kernel that is unique within one boot,
-//! and these reveal a restarted container. The link itself gets an *owner mark*, an alias by which
-//! netpipe recognises it.
-//!
-//! `new` builds a record from a request, and `to_link_config` turns a record back into options.
+//! It is first written as `pending`, before the kernel is touched, so that whoever finds it after a
+//! crash can finish or undo the work. Names do not prove that the kernel still has the same
+//! objects, so the record also has the boot's ID and the namespace's cookie, which reveal a
+//! restarted container.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -50,14 +40,10 @@ use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::raw_ip_config::RawRoute;
 use netpipe_sys::route::RouteWithIfName;
 
-/// The stored state of one attachment: an interface in a target, and everything needed to repair or
-/// remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
     // --- Identity and state ---
-    /// The version of the record's format.
     pub version: u32,
-    /// The attachment's ID: its host, its target and the interface's name in the target.
     #[serde(flatten)]
     pub owner: AttachmentId,
     /// Whether the user chose the interface's name. `None` if unknown, as in an adopted record.
@@ -110,7 +96,6 @@ pub struct AttachmentRecord {
     pub store: Option<StoreId>,
 
     // --- The link: its kind, what it is plugged into, and its ends ---
-    /// The kind of link, such as a bridge port or a macvlan.
     pub kind: LinkKind,
     /// The name of the host link that the user attached to, such as a bridge or a NIC. See also
     /// `parent_link`.
@@ -152,7 +137,6 @@ pub struct AttachmentRecord {
     /// The name of the host's end of the veth pair, for a link on a bridge.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub host_ifname: Option<IfName>,
-    /// The MAC of the host's end of the veth pair.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub host_mac: Option<Mac>,
     /// The MAC of the interface in the target.
@@ -183,14 +167,12 @@ pub struct AttachmentRecord {
     /// For a routed link, the name of the veth peer in the tenant's router.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub router_port: Option<IfName>,
-    /// The container's ports that are published on the host.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub publish: Vec<PortMapping>,
     /// On a Docker network, the ports from the label `netpipe.publish`. These ports stay published
     /// when Docker revokes the ports that it published.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub labelled_ports: Vec<PortMapping>,
-    /// The container's additional DNS names in its network.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<DnsAlias>,
     /// The attachment's inbound access list, which replaces the network's default list, or only
@@ -215,7 +197,6 @@ pub struct AttachmentRecord {
     /// services, see `backend`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<DnsAlias>,
-    /// The container's Compose project and service, from its labels.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub compose: Option<Box<ComposeIdentity>>,
     /// The container, if it has volumes and is no replica.
@@ -268,7 +249,6 @@ pub struct AttachmentRecord {
     pub routes: Vec<RouteSpec>,
     #[serde(default)]
     pub sysctls: Vec<Sysctl>,
-    /// The traffic shaping of the interface, such as a rate limit or a delay.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub shape: Option<TrafficShape>,
     /// The exceptions to the routes and the shaping, which no repair reverts.
@@ -333,7 +313,6 @@ pub struct SavedRoutesAndSysctls {
     pub sysctls: Vec<Sysctl>,
 }
 
-/// A container's DNS names and settings, as reported by its engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerDnsNamesAndServers {
@@ -379,7 +358,6 @@ impl AttachmentRecord {
         self.pipework_for.is_some() && self.tenant.is_none() && !self.has_port_security()
     }
 
-    /// Returns the MTU of the host's veth end.
     pub fn port_mtu(&self) -> u32 {
         self.mtu.max(self.least_port_mtu.unwrap_or(0))
     }
@@ -427,8 +405,6 @@ impl AttachmentRecord {
             guard_setters: request.guard_setters.clone().unwrap_or_default(),
             stateful: request.stateful.clone(),
 
-            // The following fields are not copied from the request. The caller supplies most of
-            // them.
             owner,
             kind,
             mac,
@@ -470,7 +446,6 @@ impl AttachmentRecord {
             pipework_for: None,
             labels_unknown: false,
 
-            // The following fields track the progress of a change.
             version: RECORD_VERSION,
             state: RecordState::Pending,
             adding: Vec::new(),
@@ -558,7 +533,6 @@ impl AttachmentRecord {
         cookie != 0 && self.netns_cookie == cookie && self.boot_id == boot_id
     }
 
-    /// Returns whether the attachment's target is the host itself.
     pub fn is_host_target(&self) -> bool {
         self.owner.target == Target::Host
     }
@@ -617,15 +591,6 @@ impl AttachmentRecord {
     }
 
     /// Returns the attachment's lifecycle phase, derived from its state and its progress fields.
-    ///
-    /// The first case that applies decides:
-    /// - `Leaving`: the link is being removed, as by `netpipe detach`.
-    /// - `Updating`: the link is being changed in place, and `replaces` has its earlier record.
-    /// - `Active`: no change is under way.
-    /// - `Replacing`: a new link is taking the place of the one in `replaces`.
-    /// - `Restoring`: a repair is recreating the link.
-    /// - `Extending`: an existing link is getting further addresses.
-    /// - `Pending`: the link is being created.
     pub fn phase(&self) -> LifecyclePhase {
         if self.detaching {
             return LifecyclePhase::Leaving;
@@ -640,7 +605,6 @@ impl AttachmentRecord {
         }
     }
 
-    /// Returns a copy in the state `Active`, with the progress fields cleared.
     #[must_use]
     pub fn to_active(&self) -> Self {
         let mut active = self.clone();

@@ -1,12 +1,8 @@
-//! Lists the records of *attachments*, the interfaces that netpipe has added to containers.
+//! Lists attachment records.
 //!
-//! The records are JSON values in a key-value store that several hosts may share. One of them can
-//! be unreadable, for example because a newer netpipe wrote it. Failing the whole list would hide
-//! all other records, and skipping the bad one silently would make its interface look abandoned. So
-//! an `AttachmentList` has both the readable records and the errors, and each caller decides what
-//! to do about the latter.
-//!
-//! A *target* is the container, process or namespace that has the interface.
+//! A record can be unreadable, for example because a newer netpipe wrote it. Failing the whole list
+//! would hide all others, and skipping it would make its interface look abandoned. So an
+//! `AttachmentList` has both the readable records and the errors.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Mutex, OnceLock};
@@ -19,7 +15,6 @@ use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// The attachment records in a range of keys, split into readable and unreadable records.
 #[derive(Debug, Default)]
 pub struct AttachmentList {
     pub records: Vec<AttachmentRecord>,
@@ -64,7 +59,6 @@ impl AttachmentList {
 }
 
 impl Registry<'_> {
-    /// Returns all attachments on this host.
     pub fn attachments(&self) -> Result<AttachmentList> {
         let pairs = self
             .kv
@@ -72,7 +66,6 @@ impl Registry<'_> {
         Ok(AttachmentList::from_key_values(&pairs))
     }
 
-    /// Returns the attachments of all hosts except this host.
     pub fn remote_attachments(&self) -> Result<AttachmentList> {
         let local_prefix = keys::one_host_attachments_prefix(self.host);
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
@@ -95,7 +88,6 @@ impl Registry<'_> {
     }
 }
 
-/// The attachment, tunnel and NIC port records of all hosts.
 #[derive(Debug, Default)]
 pub struct AllHostsAttachmentsTunnelsPorts {
     pub attachments: AttachmentList,
@@ -152,7 +144,6 @@ pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
     }
 }
 
-/// Decodes an attachment record, using the cache if this process has enabled it.
 fn decode_through_cache(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
     let Some(cache) = DECODE_CACHE.get() else {
         return decode(key, value);

@@ -28,8 +28,7 @@ impl Registry<'_> {
         let mut reserve_txn = ReservationTxn::default();
         reserve_txn.add_record_writes(record, previous)?;
         self.add_address_claims(record, new_ips, &mut reserve_txn)?;
-        // `success` lists the writes that a transaction performs if its conditions hold, and the
-        // store limits their number.
+        // The store limits the number of writes in a transaction.
         if reserve_txn.txn.success.len() > MAX_TXN_OPS {
             return Err(too_many_addresses_error(new_ips.len()));
         }
@@ -193,8 +192,6 @@ impl Registry<'_> {
             active_records.push(active);
         }
 
-        // The transaction has no conditions of its own, but `guards` requires each pending record
-        // to be unchanged.
         if !self.commit_if_unchanged(&guards, Txn::unconditional(ops), DiskSyncMode::Later)? {
             return Err(concurrent_change_error());
         }
@@ -236,7 +233,6 @@ impl Registry<'_> {
     }
 }
 
-/// The transaction that reserves attachments.
 #[derive(Default)]
 pub(super) struct ReservationTxn {
     /// The conditions that existing attachment records are unchanged.
@@ -262,8 +258,6 @@ impl ReservationTxn {
         let writes = &mut self.txn.success;
         writes.push(Op::put(key, encode(record)?));
         writes.push(build_link_user_put_op(record));
-        // If the attachment is moving to another link, as from `br0` to `br1`, remove it from the
-        // index of the old link's users.
         if let Some(previous) = previous
             && previous.parent_link() != record.parent_link()
         {
@@ -305,7 +299,6 @@ fn too_many_addresses_error(count: usize) -> Error {
     Error::usage(message).with_hint(hint)
 }
 
-/// Builds the write that adds an attachment to the index of its parent link's users.
 pub(super) fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
     Op::put(
         keys::link_user_key(&record.owner, record.parent_link()),
@@ -323,8 +316,6 @@ fn build_attachment_update_txn(
     let guard = RecordGuard::new(key.clone(), before)?;
     let mut ops = vec![Op::put(key, encode(after)?)];
 
-    // Each index is updated if the field that it is keyed by has changed: the parent link, or the
-    // other end of a veth pair between two targets (`peer`).
     if before.parent_link() != after.parent_link() {
         ops.push(Op::delete(keys::link_user_key(
             &before.owner,

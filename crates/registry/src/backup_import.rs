@@ -1,12 +1,9 @@
-//! Writes the records of a backup into a store. Start at `import_missing_records`.
+//! Writes the records of a backup into a store.
 //!
-//! The store may be an etcd that has lost its data, and that running hosts still use. These hosts
-//! notice the loss, and *republish* their records from their local copies, often long before the
-//! restore. So the import overwrites nothing below netpipe's prefix.
-//!
-//! It also adds nothing to such a host's records. Suppose that `web` on `h2` was detached after the
-//! backup was taken. If its record returned, `h2` would take it into its local copy, attach `web`
-//! again, and claim an address that another container may have by now.
+//! The store may be an etcd that has lost its data, and whose running hosts have already
+//! *republished* their records from their local copies. So the import overwrites nothing below
+//! netpipe's prefix, and adds nothing to such a host's records: the host would recreate a detached
+//! link, and claim an address that another container may have by now.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +17,6 @@ use netpipe_store::{Compare, Kv, Op, RangeRequest, Txn};
 /// disputed address has more than one host.
 const MAX_PUTS_PER_TXN: usize = MAX_TXN_OPS / 4;
 
-/// A host whose records the backup may have.
 struct BackedUpHost<'a> {
     name: &'a str,
     record_prefixes: Vec<Vec<u8>>,
@@ -82,7 +78,6 @@ impl<'a> BackedUpHost<'a> {
     }
 }
 
-/// Reads the keys below netpipe's prefix.
 fn read_stored_keys(kv: &dyn Kv) -> Result<BTreeSet<Vec<u8>>> {
     let response = kv.range(&RangeRequest {
         keys_only: true,

@@ -1,13 +1,8 @@
-//! What netpipe remembers about a bridge, so that it can set the bridge up again.
+//! The record from which a repair recreates a bridge, as after a reboot.
 //!
-//! The kernel forgets bridges at a reboot. So after `netpipe bridge add br0 --address 10.0.0.1/24`,
-//! the settings are stored in a `BridgeRecord`, from which a *repair* recreates the bridge. The
-//! same goes for a bridge that is declared in a *topology*, a file for `netpipe apply`.
-//!
-//! Two kinds of bridge have no recorded settings: an *automatic* one, which `netpipe attach`
-//! created on demand, and a *foreign* one, which netpipe did not create. They can still have a
-//! record, because `netpipe vlan add br0 eth0 10` works on any bridge, and those VLANs have to be
-//! restored as well.
+//! An *automatic* bridge, which `netpipe attach` created on demand, and a *foreign* one, which
+//! netpipe did not create, have no recorded settings. They can still have a record, for the VLANs
+//! of `netpipe vlan add`.
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -19,16 +14,13 @@ use crate::record::RECORD_VERSION;
 use crate::sharing::SharedObjectOwnership;
 use netpipe_spec::{IfName, Mac, OvsDatapath, TopologyName, VlanEdits, VlanId, VlanProtocol};
 
-/// What netpipe has recorded about one bridge on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeRecord {
     pub version: u32,
     pub host: String,
     pub name: IfName,
-    /// The topology that declares the bridge, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    /// Who else uses the bridge besides its creator.
     #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
     pub sharing: SharedObjectOwnership,
     /// The settings with which a repair recreates the bridge. `None` for automatic and foreign
@@ -46,7 +38,6 @@ pub struct RecordedPortVlans {
     pub port: IfName,
     #[serde(flatten)]
     pub edits: VlanEdits,
-    /// The topology that declares these VLANs, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
 }
@@ -56,8 +47,7 @@ pub struct RecordedPortVlans {
 pub struct RecordedBridgeConfig {
     /// The kernel's ID of the boot in which the bridge was last created.
     pub boot_id: String,
-    /// The cookie of the host's network namespace, which is the kernel's ID for it within the boot
-    /// `boot_id`.
+    /// The cookie of the host's network namespace, within the boot `boot_id`.
     #[serde(default)]
     pub host_cookie: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -142,7 +132,6 @@ impl BridgeRecord {
 }
 
 impl RecordedBridgeConfig {
-    /// Forgets the earlier state of links that are no longer ports.
     pub fn forget_former_ports(&mut self) {
         self.ports_found_down
             .retain(|port| self.ports.contains(port));

@@ -1,20 +1,8 @@
-//! Keeps netpipe's records in memory, for long-running processes such as its daemon.
+//! Keeps the records in memory, for long-running processes such as the agent.
 //!
-//! The records live in a key-value database, the *store*. `KvCache` holds a raw copy of them, which
-//! it keeps current with a watch. `RecordCache` wraps that copy, dereferences to it, and decodes
-//! each change once for all subscribers. A subscriber gets four kinds of event:
-//! - `Changed`: one record was written or deleted.
-//! - `Listed`: all keys have been read afresh.
-//! - `Lost`: the watch has disconnected.
-//! - `Resumed`: the watch has reconnected.
-//!
-//! One subscriber is built in. It maintains `UsedIpsByNetwork`, which can tell which addresses of
-//! the network `lab` are taken without asking the store. The addresses that are recorded under one
-//! network's name are called an *address space*.
-//!
-//! That index also tracks this host's *reservations*. These are addresses that no interface has at
-//! the moment, but that are kept for someone, such as a stopped Docker container. A note that
-//! starts with `netpipe:<HOST>/` says for whom.
+//! `RecordCache` wraps the raw `KvCache`, and decodes each change once for all subscribers. A
+//! built-in subscriber maintains `UsedIpsByNetwork`, which tells which addresses are taken, and
+//! which of them this host has reserved, without asking the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -45,11 +33,9 @@ pub struct RecordCache {
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
 
-/// A callback that gets each event, together with the cache's contents.
 type Subscriber = Box<dyn FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send>;
 
 impl RecordCache {
-    /// Starts to fill the cache from the store at `location`, and to watch the store for changes.
     pub fn start(location: StoreLocation, host: &str) -> Result<Self> {
         let ranges = keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix);
         let record_cache = Self {
@@ -79,7 +65,6 @@ impl RecordCache {
         });
     }
 
-    /// Adds the subscriber that updates the address index.
     fn keep_address_index_current(&self) {
         let addresses = Arc::clone(&self.addresses);
         self.subscribe(move |event, contents| {
@@ -123,7 +108,6 @@ impl RecordCache {
         self.is_unresponsive.load(Ordering::SeqCst)
     }
 
-    /// Returns whether the store is unresponsive or the watch is disconnected.
     pub fn is_store_unavailable(&self) -> bool {
         self.is_store_unresponsive() || self.cache.is_disconnected()
     }
@@ -157,14 +141,12 @@ impl RecordCache {
     }
 }
 
-/// Decodes an event of the raw cache, and passes it to each of `subscribers`.
 fn notify_subscribers(
     own_host: &str,
     raw_event: KvCacheEvent<'_>,
     contents: &CacheContents,
     subscribers: &mut [Subscriber],
 ) {
-    // `decoded_change` is declared before the `match`, so that `event` can borrow it afterwards.
     let decoded_change;
     let event = match raw_event {
         KvCacheEvent::Key { key, before, after } => {
@@ -227,7 +209,6 @@ impl UsedIpsByNetwork {
     fn apply_cache_event(&mut self, event: &RecordCacheEvent<'_>, contents: &CacheContents) {
         match event {
             RecordCacheEvent::Changed(_, change) => self.apply_change(change),
-            // After a full read, rebuild the index from scratch.
             RecordCacheEvent::Listed => {
                 self.spaces.clear();
                 for (key, value) in contents.iter_prefix(&keys::all_addresses_prefix()) {
@@ -250,7 +231,6 @@ impl UsedIpsByNetwork {
     }
 
     fn apply_change(&mut self, change: &RecordChange<'_>) {
-        // Only address records matter, and only their state after the change.
         let RecordChange::Address(name, ip, RecordBeforeAndAfter { now, .. }) = change else {
             return;
         };
@@ -268,8 +248,6 @@ impl UsedIpsByNetwork {
 
         // A record that exists takes its address, even if it cannot be decoded.
         space.used.insert(*ip);
-        // The address is reserved by a container engine of this host if no interface owns it, and
-        // its note has this host's prefix.
         if let Some(record) = now.get()
             && record.owner.is_none()
             && let Some(note) = &record.note
@@ -286,7 +264,6 @@ impl UsedIpsByNetwork {
             .flat_map(|space| space.used.iter().copied())
     }
 
-    /// Returns the networks in which at least one address of `subnet` is in use.
     pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
         // The addresses are sorted, so it is enough to check the first one at or after the subnet's
         // start.

@@ -36,8 +36,7 @@ pub struct ComposeServiceRecord {
     /// The kernel's ID of the host's boot, within which `host_cookie` and a bridge's `index` are
     /// valid.
     pub boot_id: String,
-    /// The cookie of the host's network namespace, which is the kernel's ID for it within one boot.
-    /// Zero if unknown.
+    /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
     /// The service's options as written, as sorted `option=value` strings.
@@ -54,11 +53,9 @@ pub struct ComposeServiceRecord {
     pub tunnel: Option<TunnelClaim>,
 }
 
-/// A service's use of a bridge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeClaim {
     pub name: IfName,
-    /// Whether the bridge is an Open vSwitch bridge.
     #[serde(default)]
     pub ovs: bool,
     /// Whether the bridge was created for this service.
@@ -70,7 +67,6 @@ pub struct BridgeClaim {
     pub index: u32,
 }
 
-/// A service's use of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkClaim {
     pub name: NetworkName,
@@ -82,7 +78,6 @@ pub struct NetworkClaim {
     pub created: bool,
 }
 
-/// A service's use of a tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelClaim {
     pub name: IfName,
@@ -178,13 +173,11 @@ impl ComposeServiceRecord {
         }
     }
 
-    /// Returns whether the address has a reservation note of this service.
     fn has_reserved(&self, address_record: &AddressRecord) -> bool {
         self.reservation_label(address_record).is_some()
     }
 }
 
-/// An address, with the network in which it is reserved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkAndIp {
     pub network: NetworkName,
@@ -276,8 +269,6 @@ impl Registry<'_> {
         to_reserve: &[(NetworkAndIp, String)],
         to_free: &[NetworkAndIp],
     ) -> Result<bool> {
-        // The transaction starts as a plain write of the record. Each call below adds operations to
-        // its `success` list, or conditions to its `compares`.
         let guard = RecordGuard::new(before.key(), before)?;
         let mut txn = Txn::unconditional([Op::put(after.key(), encode(after)?)]);
         let new_ips = self.add_compose_reserve_ops(after, to_reserve, &mut txn)?;
@@ -312,7 +303,6 @@ impl Registry<'_> {
             txn.success
                 .push(Op::put(key.clone(), encode(&reservation)?));
 
-            // Either the service's reservation must be unchanged, or the address must be free.
             if let Some(own_reservation) = own_reservation {
                 txn.compares.push(own_reservation.unchanged_guard());
             } else {
@@ -326,7 +316,6 @@ impl Registry<'_> {
         Ok(new_ips)
     }
 
-    /// Extends `txn` to end those reservations in `to_free` that `service` still has.
     fn add_compose_free_ops(
         &self,
         service: &ComposeServiceRecord,
@@ -390,7 +379,6 @@ fn build_ip_reservation_record(
 ) -> AddressRecord {
     let address_record = AddressRecord::new_reservation(Some(note.to_owned()));
     match existing.and_then(|existing| existing.record.owner.as_ref()) {
-        // An attachment is using the reserved address, and goes on doing so.
         Some(owner) => address_record.with_borrower(owner),
         None => address_record,
     }

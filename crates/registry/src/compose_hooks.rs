@@ -1,14 +1,10 @@
-//! What netpipe remembers about the *hooks* of a Compose project on one host.
+//! The record of a Compose project's *hooks* on one host: the netpipe commands in the `post_start`
+//! list of a helper container, the *sidecar*. Compose executes them at each start of the sidecar, a
+//! *run*.
 //!
-//! Users can put commands such as `netpipe attach web br0 10.0.0.5/24` into the `post_start` list
-//! of a helper container, the *sidecar*. Compose executes these hooks one by one each time that the
-//! sidecar starts, which is called a *run*.
-//!
-//! netpipe treats the list as a description of what should exist. A later container of `web` gets
-//! the link too, and if the user deletes a hook from the file, its link is removed. Both need a
-//! memory of earlier runs. So the record has each hook's command, the latest run that included it,
-//! and the interfaces that it has been applied to. It also lists the *host objects* that hooks use,
-//! such as bridges and tunnels.
+//! The list describes what should exist: a later container gets its link too, and a deleted hook's
+//! link is removed. So the record has each hook's command, the latest run that included it, and its
+//! interfaces.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -55,9 +51,7 @@ pub struct ProjectHooksRecord {
 pub struct RecordedHook {
     /// The most recent start of the sidecar container in which Compose ran this hook.
     pub run: SidecarRun,
-    /// The command that the hook runs.
     pub request: HookCommand,
-    /// The interfaces that the hook has been applied to.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub links: Vec<HookedInterface>,
     /// Whether a later run has replaced this hook, or has ended without it.
@@ -79,7 +73,6 @@ pub struct SidecarRun {
     pub config_hash: String,
 }
 
-/// The netpipe command that a hook runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HookCommand {
@@ -121,7 +114,6 @@ pub enum HookTarget {
     Single(Target),
 }
 
-/// An interface to which a hook has been applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HookedInterface {
     pub target: Target,
@@ -133,7 +125,6 @@ pub struct HookedInterface {
     pub stale: bool,
 }
 
-/// Identifies a host object that a hook's command can add.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HookHostObjectId {

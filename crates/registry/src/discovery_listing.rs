@@ -1,13 +1,8 @@
 //! The data that netpipe's discovery API shows about a container, called its *listing*.
 //!
-//! A reverse proxy such as Traefik needs to know which containers there are, with their labels and
-//! ports. With the label `netpipe.discovery=true`, it can ask netpipe for the containers in its
-//! networks, including those on other hosts. So each host copies those details from its container
-//! engine into netpipe's database.
-//!
-//! The listing is a field of the *attachment* record, which describes the container's interface,
-//! and is filled in while any container in the network uses discovery. It is therefore saved,
-//! republished and deleted with that record. `docs/design/discovery.md` has the reasons.
+//! Each host copies these details from its engine into the attachment record, while any container
+//! in the network uses discovery. The listing is therefore saved, republished and deleted with that
+//! record. `docs/design/discovery.md` has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +17,6 @@ use netpipe_base::Result;
 use netpipe_spec::BackendHealth;
 use netpipe_spec::labels::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL};
 
-/// What the discovery API shows about a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerDiscoveryRecord {
     pub container: Arc<ContainerDescription>,
@@ -38,7 +32,6 @@ pub struct ContainerDiscoveryRecord {
 }
 
 impl ContainerDiscoveryRecord {
-    /// Returns the container followed by its sidecars, each with its health.
     pub fn container_and_sidecars(
         &self,
     ) -> impl Iterator<Item = (&Arc<ContainerDescription>, BackendHealth)> {
@@ -64,7 +57,6 @@ pub struct ContainerDescription {
     pub created: i64,
     /// The container's start time, in seconds since 1970.
     pub started: i64,
-    /// Whether the container has a health check.
     pub has_check: bool,
     pub labels: BTreeMap<String, String>,
     /// The exposed ports, each with its protocol.
@@ -75,7 +67,6 @@ pub struct ContainerDescription {
 }
 
 impl ContainerDescription {
-    /// The maximum size of a description's JSON, in bytes.
     pub const MAX_JSON_BYTES: usize = 64 << 10;
 
     /// The length to which the name of an oversized description is cut.
@@ -141,9 +132,8 @@ impl AttachmentRecord {
         self.network.is_some() && self.short_container_id().is_some()
     }
 
-    /// Returns whether the record allows discovery clients to see the container. The record does
-    /// not show whether the container's host is unreachable, or drained (taken out of service for
-    /// maintenance).
+    /// Returns whether the record allows discovery clients to see the container. Its host may still
+    /// be unreachable or drained.
     pub fn is_discoverable(&self) -> bool {
         let is_ready = |listing: &ContainerDiscoveryRecord| {
             listing.health == BackendHealth::Healthy && !listing.container.is_too_large

@@ -1,14 +1,10 @@
 //! What netpipe remembers about a Docker network that has netpipe as its driver.
 //!
-//! Docker passes the options of `docker network create -d netpipe` just once, at creation. When a
-//! container connects later, Docker names the network by its ID alone. So the options are stored in
-//! a `DockerNetworkRecord`, in the form of arguments for `netpipe attach`, together with any bridge
-//! or tunnel that was created for the network.
+//! Docker passes a network's options only at its creation, and later names it by its ID alone. So
+//! the record has the options, as arguments for `netpipe attach`.
 //!
-//! With `-o tenant=acme`, the Docker network also *declares* a network of netpipe's own, the
-//! *tenant network*. A tenant is an isolated group of such networks with its own router. Docker
-//! networks on several hosts can declare the same tenant network, so its record lists each of them
-//! in `users`, as `docker:<HOST>/<ID>`.
+//! With `-o tenant`, the Docker network also *declares* a tenant network. Docker networks on several
+//! hosts can declare the same one, whose record lists each in `users`, as `docker:<HOST>/<ID>`.
 
 use std::net::IpAddr;
 
@@ -35,17 +31,14 @@ const SHORT_ID_DIGITS: usize = 12;
 /// The placeholder for a tenant network's name, used until Docker has reported the real name.
 pub const PLACEHOLDER_NETWORK_NAME: &str = "@";
 
-/// One Docker network on one host that uses netpipe's driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerNetworkRecord {
     pub version: u32,
     pub host: String,
-    /// Docker's ID of the network.
     pub id: String,
     /// The arguments for `netpipe attach`: the LINK, followed by the options.
     #[serde(rename = "words")]
     pub attach_args: Vec<String>,
-    /// Whether the Docker network is `--internal`.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
     #[serde(default)]
@@ -150,7 +143,6 @@ impl DockerNetworkRecord {
         self.attach_args.first().map_or("", String::as_str).parse()
     }
 
-    /// Parses the options that follow the LINK in `attach_args`.
     pub fn link_config(&self) -> Result<AttachLinkOptions> {
         let mut driver_options =
             DriverOptions::from_args(self.attach_args.get(1..).unwrap_or_default());
@@ -165,7 +157,6 @@ impl KeyedRecord for DockerNetworkRecord {
     }
 }
 
-/// The tenant network that a Docker network with the option `tenant` declares.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantNetworkDeclaration {
     pub tenant: TenantName,
@@ -226,7 +217,6 @@ impl NetworkRecord {
 }
 
 impl AttachmentRecord {
-    /// Returns whether the attachment is an endpoint of a Docker network.
     pub fn is_docker_endpoint(&self) -> bool {
         let network = self.engine_network.as_ref();
         network.is_some_and(EngineNetworkMembership::is_docker)

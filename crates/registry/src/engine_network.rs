@@ -1,11 +1,7 @@
 //! Notes that a container got its interface by joining a network of Docker, Podman or CNI.
 //!
-//! With `docker run --network lan`, it is the engine that calls netpipe, rather than a user with
-//! `netpipe attach`. The interface's record (an `AttachmentRecord`) then has an
-//! `EngineNetworkMembership`. That matters because such an engine decides when the interface goes
-//! away, and Docker also sets the addresses and routes itself.
-//!
-//! A *tenant* is an isolated group of netpipe's networks, which has a router on each host.
+//! Such an engine decides when the interface goes away, and Docker also sets the addresses and
+//! routes itself.
 
 use std::fmt;
 

@@ -1,12 +1,5 @@
-//! The records of a *fabric*: a group of hosts that netpipe has joined with tunnels and a shared
-//! database (the *store*).
-//!
-//! `netpipe fabric init` on `h1` writes the `FabricRecord`, with the settings that all hosts share.
-//! `h1` is then a *manager*, a host that admits others. When `h2` runs `netpipe fabric join` with a
-//! token (`JoinTokenRecord`), it gets two records. Its `NodeRecord` is written by a manager, and
-//! says who the host is. Its `VtepRecord` says how to reach its tunnel endpoint (VTEP), and the
-//! host keeps that one up to date itself. The process that keeps a host in its fabric is called its
-//! *controller*.
+//! The records of a fabric. A host has two: a manager writes its `NodeRecord`, which says who the
+//! host is, and the host itself keeps its `VtepRecord` up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,7 +37,6 @@ pub struct FabricRecord {
     pub generation: u64,
 }
 
-/// The position of the epoch within `FabricRecord::generation`.
 const EPOCH_SHIFT: u32 = 32;
 
 impl FabricRecord {
@@ -100,7 +92,6 @@ impl FabricRecord {
     }
 }
 
-/// A host's enrolment in the fabric.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     pub version: u32,
@@ -228,7 +219,6 @@ impl FabricHosts {
         Self(hosts)
     }
 
-    /// Returns the name and node record of the host whose public key has the digest `key`.
     pub fn find_by_key_digest(&self, key: HexBytes32) -> Option<(&str, &NodeRecord)> {
         self.0
             .iter()

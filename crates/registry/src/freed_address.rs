@@ -1,19 +1,10 @@
 //! Remembers who last had a freed IP address, until all hosts have heard that it was freed.
 //!
-//! Suppose the container `api` on host `h1` has `10.1.0.5`, and the firewall rule (*access list*)
-//! of `db` on `h2` lets `api` in. When `api` is removed, `h2` needs a moment to learn of it. If
-//! another container got `10.1.0.5` in that moment, `h2` would still take it for `api`. This
-//! concerns a *fabric*, where several hosts share a database and carry the same *tenants* (isolated
-//! sets of networks).
-//!
-//! So releasing the address leaves a freed-address record, written when the owner's record is
-//! deleted or afterwards. A host that has applied the database's changes up to that record's
-//! revision has therefore forgotten the owner. Once all hosts have, netpipe's daemon deletes the
-//! record.
-//!
-//! The record has the previous owner's host and names. A restarted `api` on `h1` has the same
-//! rights anyway, and `is_previous_owner` recognises it. An *attachment* is a container's
-//! interface.
+//! A host that has not yet learnt of a container's removal would apply that container's access
+//! rights to the next owner of its address. So in a fabric, releasing an address leaves a
+//! freed-address record, written when the owner's record is deleted or afterwards. A host that has
+//! applied the store's changes up to that record's revision has forgotten the owner. Once all hosts
+//! have, the agent deletes the record.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -51,7 +42,6 @@ fn is_short_container_id(name: &str) -> bool {
 }
 
 impl FreedIpPreviousOwners {
-    /// Returns the record of an address whose previous owners are unknown.
     fn unknown() -> Self {
         Self {
             version: RECORD_VERSION,

@@ -1,13 +1,6 @@
-//! Writes to netpipe's database only if the records that the caller read are still unchanged.
-//!
-//! Several processes and hosts share the database, so a record can change between being read and
-//! being written. The caller therefore passes the record as it read it, in a `RecordGuard`. That
-//! record is encoded again, and the transaction requires the stored JSON to be the same.
-//!
-//! There is a catch. A record that another release of netpipe wrote may have a field that this
-//! release does not know, so that its JSON differs although nobody has changed it. When the first
-//! attempt fails, `commit_if_unchanged` therefore reads the records again. If they decode to what
-//! the caller expected, it retries with a comparison of their revisions.
+//! Writes to the store only if the records that the caller read are still unchanged. A
+//! `RecordGuard` encodes such a record again, and the transaction requires the stored JSON to be
+//! the same.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -52,7 +45,6 @@ pub(super) enum DiskSyncMode {
 }
 
 impl Registry<'_> {
-    /// Commits a transaction, and returns whether its comparisons held.
     pub(super) fn commit_txn(&self, txn: &Txn, sync_mode: DiskSyncMode) -> Result<bool> {
         let response = match sync_mode {
             DiskSyncMode::Now => self.kv.txn(txn),

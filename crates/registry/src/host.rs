@@ -1,14 +1,8 @@
-//! Records which machine is behind each host name, and on which hosts netpipe's daemon (the
-//! *agent*) runs.
+//! Records which machine is behind each host name, and on which hosts the agent runs.
 //!
-//! Hosts that share a database, the *store*, keep their records apart by host name. If two machines
-//! both called themselves `h1`, each would mistake the other's records for its own, garbage-collect
-//! them, and reallocate their addresses. So the store notes a machine ID for each name.
-//!
-//! The opposite is allowed: one machine may run under several host names, which then share its
-//! links. To tell whether any container is still plugged into `br0`, it is then not enough to look
-//! under one name. `link_users_on_machine` uses the machine IDs to find those containers'
-//! interfaces (*attachments*) under all names that may be this machine's.
+//! Two machines with one name would garbage-collect each other's records, so the store notes a
+//! machine ID for each name. One machine may run under several host names, which then share its
+//! links, so a link's users are searched under all names that may be this machine's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,7 +95,6 @@ pub fn build_running_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>,
     Ok((keys::running_agent_key(host), encode(&record)?))
 }
 
-/// Returns the running agents by host name.
 pub fn list_running_agents(kv: &dyn Kv) -> Result<BTreeMap<String, AgentRecord>> {
     let pairs = kv.get_prefix(&keys::running_agents_prefix())?.into_iter();
     let agents = pairs.filter_map(|pair| {
@@ -132,7 +125,6 @@ pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
     Ok(names)
 }
 
-/// Where a host with a recorded machine ID runs.
 enum HostLocation {
     ThisMachine { host: String },
     OtherMachine,
@@ -230,7 +222,6 @@ impl Registry<'_> {
         Ok(self.link_is_used(link)? || !self.link_users_on_machine(link)?.is_empty())
     }
 
-    /// Returns the ID of the machine that has claimed the name `host`.
     pub fn machine_id_of_host(&self, host: &str) -> Result<Option<String>> {
         let stored = self.kv.get(&keys::host_machine_id_key(host))?;
         let record =

@@ -1,13 +1,10 @@
 //! Keeps containers from being given an address that a host has on one of its own links.
 //!
-//! After `netpipe bridge add br0 --address 10.0.0.1/24`, that address is listed in the bridge's
-//! record. But the code that allocates addresses looks at address records, not at bridges. So the
-//! address also gets an *entry* among the addresses of its layer 2 *segment*, which changes in the
-//! same transaction as the bridge's record. Tunnels and bridge ports are treated alike.
-//!
-//! The entry's key ends with the host and the link, as in `br0@/10.0.0.1/h1/br0`. That is because
-//! two hosts may each have a `br0` with `10.0.0.1`, which is fine while nothing connects the
-//! bridges. `are_connected_by_tunnel` helps to tell whether something does.
+//! The allocator looks at address records, not at bridges, ports or tunnels. So such an address
+//! also gets an *entry* among the addresses of its segment, which changes in the same transaction
+//! as the link's record. The entry's key ends with the host and the link, as in
+//! `br0@/10.0.0.1/h1/br0`, because two hosts may have the same address on bridges that nothing
+//! connects.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,7 +23,6 @@ use netpipe_base::{Result, command};
 use netpipe_spec::{IfName, NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Txn};
 
-/// The kind of host link whose record lists an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HostLinkKind {
@@ -51,7 +47,6 @@ impl HostLinkKind {
 pub struct HostLinkId {
     pub host: String,
     pub kind: HostLinkKind,
-    /// The name of the bridge, port or tunnel.
     pub name: IfName,
     /// The link on which the addresses are configured: the bridge for a port, and otherwise the
     /// same as `name`.
@@ -83,7 +78,6 @@ impl HostLinkId {
         }
     }
 
-    /// Pairs each of `ips` with this link, without prefix lengths.
     pub(super) fn to_host_addresses(
         &self,
         ips: impl IntoIterator<Item = IpNetwork>,
@@ -127,7 +121,6 @@ impl fmt::Display for HostLinkId {
     }
 }
 
-/// An address that a host has on one of its bridges or tunnels.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostAddress {
     pub owner: HostLinkId,
@@ -178,7 +171,6 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
 }
 
 impl Registry<'_> {
-    /// Returns the addresses that this host's bridge, port and tunnel records list.
     pub fn host_addresses(&self) -> Result<Vec<HostAddress>> {
         let prefix_builders = [
             keys::one_host_bridges_prefix,
@@ -207,7 +199,6 @@ impl Registry<'_> {
             return Ok(true);
         }
 
-        // Delete the entry only if the link's record is still as it was found.
         let txn = Txn::when([still_stale]).then([Op::delete(entry.key())]);
         Ok(self.kv.txn(&txn)?.succeeded)
     }
@@ -233,7 +224,6 @@ impl Registry<'_> {
         )))
     }
 
-    /// Returns the recorded tunnels of the link's host that carry the link's segment.
     fn tunnels_on_segment(&self, link_id: &HostLinkId) -> Result<Vec<TunnelRecord>> {
         let records =
             self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&link_id.host))?;
@@ -243,7 +233,6 @@ impl Registry<'_> {
             self.canonical_segment(&Segment::new(link, tunnel.vlan))
                 == self.canonical_segment(&link_id.segment())
         };
-        // `flatten` skips the records that cannot be read.
         Ok(records
             .into_iter()
             .flatten()
@@ -251,7 +240,6 @@ impl Registry<'_> {
             .collect())
     }
 
-    /// Returns whether recorded tunnels connect the links of two hosts.
     pub fn are_connected_by_tunnel(&self, a: &HostLinkId, b: &HostLinkId) -> Result<bool> {
         let a_tunnels = self.tunnels_on_segment(a)?;
         if a_tunnels.is_empty() {

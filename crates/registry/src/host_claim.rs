@@ -1,17 +1,9 @@
-//! Makes sure that no two machines use the same host name in a shared database (the *store*).
+//! Makes sure that no two machines use the same host name in a shared store, where they would
+//! remove each other's records. `claim_host_name` registers a name with the machine's ID.
 //!
-//! Records are filed by host name, so two machines named `h1` would remove each other's records. A
-//! host therefore starts by reading its `StoredHostRegistration`, which also says how far the store
-//! has the host's changes. If the name is free, `claim_host_name` registers it with the machine's
-//! ID, and if another machine has it, that is an error.
-//!
-//! A cloned virtual machine can have the same ID, though. It gives itself away by its boot ID.
-//! netpipe's daemon, the *agent*, keeps a key in the store with an etcd lease, and that key names
-//! its boot. A key from another boot means either that this machine has just rebooted, or that the
-//! original is still running. To find out which, the newcomer sets a flag in that key, and waits
-//! 1.5 seconds for a live agent to rewrite it. Without an answer, it deletes the key.
-//!
-//! Start reading at `claim_host_name`.
+//! A cloned virtual machine has the same ID, but another boot ID. An agent's key from another boot
+//! means that this machine has just rebooted, or that the original is still running;
+//! `evict_agent_unless_alive` finds out which.
 
 use std::time::{Duration, Instant};
 
@@ -31,12 +23,10 @@ const AGENT_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const AGENT_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// The machine and boot that want to use a host name.
 pub struct HostNameClaimant<'a> {
     pub host: &'a str,
     /// The machine's ID from `sys::boot::hashed_machine_id`. `None` if the machine has no ID.
     pub machine: Option<String>,
-    /// The kernel's ID of the current boot.
     pub boot: &'a str,
     /// The prefix of all of netpipe's keys in the store (`--kv-prefix`).
     pub prefix: &'a str,
@@ -70,7 +60,6 @@ impl StoredHostRegistration {
         let mut responses = responses.into_iter();
         let mut next_pair = || responses.next()?.kvs.into_iter().next();
 
-        // The responses come in the order of `keys`.
         let machine = next_pair();
         let agent = next_pair();
         let last_write = next_pair();
@@ -117,7 +106,6 @@ impl StoredHostRegistration {
         Ok(!needs_claim && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
     }
 
-    /// Finds out who owns the name, and fails if another machine does.
     fn check_name_ownership(&self, claimant: &HostNameClaimant<'_>) -> Result<NameOwnership> {
         let Some(machine_id) = &claimant.machine else {
             return Ok(NameOwnership::ClaimantHasNoId);
@@ -141,17 +129,12 @@ impl StoredHostRegistration {
     /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
         let ownership = self.check_name_ownership(claimant)?;
-        // An agent of another boot may have this name. Its key is either left over from before a
-        // reboot, or belongs to the running machine that this one was cloned from. Delete a
-        // leftover key, and fail for a running agent.
         if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
             && evict_agent_unless_alive(kv, pair, agent, claimant)? == AgentStatus::Alive
         {
             return Err(cloned_machine_error(claimant.host));
         }
 
-        // Two cases leave nothing to register: this machine owns the name already, or has no ID to
-        // register the name with.
         if ownership != NameOwnership::Unclaimed {
             return Ok(());
         }
@@ -159,7 +142,6 @@ impl StoredHostRegistration {
             return Ok(());
         };
 
-        // Register the name, provided that it is still free at the moment of the write.
         let key = keys::host_machine_id_key(claimant.host);
         let version = RECORD_VERSION;
         let value = encode(&HostMachineIdRecord { version, machine })?;
@@ -181,7 +163,6 @@ enum NameOwnership {
     ClaimantHasNoId,
 }
 
-/// Builds the error for a name that another machine has claimed with the record at `machine_key`.
 fn name_taken_error(claimant: &HostNameClaimant<'_>, machine_key: &[u8]) -> Error {
     let HostNameClaimant { host, prefix, .. } = claimant;
     let key = format!("{prefix}{}", String::from_utf8_lossy(machine_key));
@@ -267,14 +248,12 @@ fn evict_agent_unless_alive(
     await_answer_or_evict(kv, &agent_pair.key, &probe, claimant)
 }
 
-/// The wait for an agent's sign of life.
 struct Probe {
     /// The revision of the agent's key before any answer.
     revision: Revision,
     deadline: Instant,
 }
 
-/// Returns whether the lease of the agent's key has been renewed recently.
 fn is_lease_fresh(kv: &dyn Kv, agent_pair: &KeyValue) -> Result<bool> {
     let with_keys = false;
     let lease = kv.lease_time_to_live(agent_pair.lease, with_keys)?;
@@ -318,7 +297,6 @@ fn await_answer_or_evict(
 ) -> Result<AgentStatus> {
     loop {
         let stored = kv.get(key)?;
-        // The wait is over if the key no longer holds the record of an agent from another boot.
         let Some((current, agent)) = decode_other_boot_agent(stored.as_ref(), claimant) else {
             return Ok(AgentStatus::Gone);
         };

@@ -1,16 +1,9 @@
-//! Reads the part of a shared database (the *store*) that a host copies to its own disk.
+//! Reads the part of a shared store that a host keeps as its local copy: its own records, and all
+//! networks and services.
 //!
-//! A host may reboot while the store is unreachable, and still has to restore its own links. For
-//! that it keeps a *local copy* of its own records, such as those of its containers' interfaces
-//! (*attachments*), and of all networks and services. `read_records_for_local_copy` reads all of
-//! that, and `LocalCopyDelta::read` just what has changed since the last time.
-//!
-//! Two things make this awkward. Most of the copy consists of whole key ranges (`host_key_ranges`),
-//! but the range of a network's addresses mixes those of all hosts. So addresses are read key by
-//! key, going by the records that use them.
-//!
-//! Also, asking for the keys written since some revision does not reveal deletions. So each kind of
-//! change reaches the copy in its own way:
+//! Most of the copy consists of whole key ranges (`host_key_ranges`). Addresses are read key by
+//! key, because their ranges mix those of all hosts. A query by revision does not reveal deletions,
+//! so each kind of change reaches the copy in its own way:
 //!
 //! - A key in the ranges was written, as when another host adds a network. The query by revision
 //!   finds it.
@@ -34,10 +27,8 @@ use netpipe_store::{
     KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
 };
 
-/// A map from store keys to their values.
 pub type KeyValueMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Reads a local copy of a host's part of a shared store.
 pub trait LocalCopyReader {
     /// Returns the copy's attachments, and the revision up to which they are complete. Returns
     /// `None` if the copy is unusable.
@@ -161,7 +152,6 @@ fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
     key == range.key || (&*range.key..&*range.range_end).contains(&key)
 }
 
-/// Returns whether a record belongs in the local copy of `host`.
 pub fn belongs_in_local_copy(host: &str, key: &[u8], value: &[u8]) -> bool {
     let is_in_copied_range = host_key_ranges(host)
         .iter()
@@ -199,7 +189,6 @@ pub struct LocalCopyDelta {
     range_counts: Vec<RangeKeyCount>,
 }
 
-/// The number of keys that the shared store has in a range.
 struct RangeKeyCount {
     range: RangeRequest,
     count: i64,
@@ -228,8 +217,6 @@ impl LocalCopyDelta {
             return Ok(None);
         };
 
-        // Collect the copy's version of every record that was written or touched, which is its
-        // state before the change.
         let mut old_pairs = read_from_copy(copy, shared_changes.pairs.iter().map(|pair| &pair.key));
         old_pairs.extend(touched_in_copy);
 
@@ -288,8 +275,6 @@ impl LocalCopyDelta {
                 .filter(|(key, _)| range_contains_key(range, key))
                 .map(|(_, delta)| delta)
                 .sum();
-            // Compare the number of keys that the copy will have after the update with the number
-            // in the shared store.
             if copy.range(&request)?.count + range_growth != *shared_count {
                 ranges.push(range.clone());
             }
@@ -359,7 +344,6 @@ fn read_from_copy<'k>(
         .collect()
 }
 
-/// Returns the address keys among `touched` that the copy lacks.
 fn find_address_keys_missing_from(copy: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
     touched
         .iter()
@@ -431,16 +415,12 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 /// key maps to itself.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     let address_record = decode::<AddressRecord>(key, value).ok();
-    // Case 1: an address of one of the host's own bridges, ports or tunnels belongs to the record
-    // of that link.
     if let Some(address_record) = &address_record
         && let Some(link) = &address_record.host_link
     {
         return link.record_key();
     }
 
-    // Case 2: an attachment's record and its index entry name the attachment in their key, and its
-    // addresses name it in their value.
     let owner_in_key = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
     let owner_in_value = address_record.and_then(|record| record.owner);
     match owner_in_key.or(owner_in_value) {

@@ -1,13 +1,7 @@
-//! The database side of `netpipe host del h3`, which forgets a host that is gone for good.
+//! The store's side of `netpipe host del`, which forgets a host that is gone for good.
 //!
-//! Several hosts share one database, the *store*, and each normally cleans up its own records. If
-//! `h3` has died, nobody does, and its containers' addresses stay taken. So the user runs this
-//! command on another host. `records_of_stopped_host` lists what `h3` has, and
-//! `delete_host_records` deletes it.
-//!
-//! Doing that to a live host would free addresses that are in use. A host counts as running while
-//! netpipe's daemon there, the *agent*, holds a lease in the store, and the deletion is conditional
-//! on the agent's key being absent.
+//! Doing that to a live host would free addresses that are in use, so the deletion is conditional
+//! on the key of its agent being absent.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,16 +12,13 @@ use netpipe_base::{Error, Result, command};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, Op, Txn};
 
-/// The maximum number of hosts for which one error suggests `netpipe host del`.
 const MAX_HOST_DEL_HINTS: usize = 3;
 
-/// The records and addresses that the store has for one host.
 #[derive(Debug, Default)]
 pub struct HostRecordsToRemove {
     /// The kind and the name of each record.
     pub records: Vec<(String, String)>,
     pub addresses: BTreeSet<(NetworkName, IpAddr)>,
-    /// The store keys of `addresses`.
     address_keys: Vec<Vec<u8>>,
     /// Whether the store has a key that ties the host's name to a machine ID.
     pub has_name: bool,
@@ -49,7 +40,6 @@ fn host_running_error(host: &str) -> Error {
         ))
 }
 
-/// Returns the hint that suggests `netpipe host del` for a resource that another host owns.
 pub fn host_del_hint(host: &str) -> String {
     let name = escape_and_truncate(host);
     format!(
@@ -101,8 +91,6 @@ impl Registry<'_> {
         Ok(to_remove)
     }
 
-    /// Adds the host's addresses to `to_remove`, and also its drain record, which is stored under
-    /// the same prefix. A drain record stops new connections to the host's service backends.
     fn add_addresses_and_drain(
         &self,
         host: &str,
@@ -148,8 +136,8 @@ impl Registry<'_> {
             return Err(host_running_error(host));
         }
 
-        // If the hosts are joined by tunnels (a *fabric*), some may still associate an address with
-        // its previous owner, so each address is also recorded as freed.
+        // In a fabric, some hosts may still associate an address with its previous owner, so each
+        // address is also recorded as freed.
         let is_fabric = self.kv.get(&keys::fabric_settings_key())?.is_some();
         let tracking_registry = self.with_freed_address_tracking(is_fabric);
         for key in &to_remove.address_keys {

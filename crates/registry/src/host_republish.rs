@@ -1,18 +1,10 @@
-//! Writes a host's records back into a shared database (the *store*) that has lost them.
+//! Writes a host's records back into a shared store that has lost them: the host *republishes* its
+//! local copy, the *snapshot*. For records that belong to one host, the snapshot wins.
 //!
-//! Suppose `h1` gives `10.0.0.5` to the container `web`, and an older backup of the store is then
-//! restored. `web` keeps running, but the store no longer knows of it. Each host has a copy of its
-//! own records, the *snapshot*, and *republishes* that copy when it notices the loss. For records
-//! that belong to one host, the snapshot simply wins.
-//!
-//! Addresses are harder, because the store may by now say that `db` on `h2` has `10.0.0.5`. The
-//! snapshot's `position` helps to judge such an entry. One written up to that revision predates the
-//! loss, and may be outdated. A later one was written after the loss, by a host that may not have
-//! known of `web`, so that both containers really use the address.
-//!
-//! An address can therefore have several owners. Each host restores just its own, and leaves those
-//! of other hosts alone unless they are known to be outdated, or merely keep the address for a
-//! stopped container. Start reading at `republish_host_records`.
+//! The store may by now have another owner for an address. An entry written up to the snapshot's
+//! `position` predates the loss, and may be outdated. With a later one, both containers really use
+//! the address. So each host restores just its own owners, and leaves those of other hosts alone
+//! unless they are known to be outdated, or merely keep the address for a stopped container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +20,6 @@ use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 #[derive(Clone, Copy)]
 pub struct LocalRecordSnapshot<'a> {
     pub host: &'a str,
-    /// The records that the host has locally, by key.
     pub pairs: &'a KeyValueMap,
     /// Whether the host has seen all of its own records in the store. If so, a stored record that
     /// is missing from `pairs` has been deleted by the host.
@@ -40,20 +31,17 @@ pub struct LocalRecordSnapshot<'a> {
     pub restored: Option<BackupFreshness>,
 }
 
-/// How a restored backup compares in age with what the host knows.
 #[derive(Clone, Copy)]
 pub struct BackupFreshness {
     /// Whether the backup is older than the host's last read of the store.
     pub is_outdated: bool,
 }
 
-/// What the shared store holds at the moment, by key, with the revision of each value.
 type StoredKeyValues = BTreeMap<Vec<u8>, KeyValue>;
 
 /// Each write comes with a comparison, so a batch takes only half of a transaction's limit.
 const MAX_WRITES_PER_BATCH: usize = MAX_TXN_OPS / 2;
 
-/// A put or delete, with the key that it changes.
 struct PlannedWrite {
     key: Vec<u8>,
     op: Op,
@@ -63,8 +51,6 @@ struct PlannedWrite {
 /// the number of changed keys.
 pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
     let mut changed_count = 0;
-    // Each round reads the store, plans the writes that are still needed, and commits each batch by
-    // compare-and-swap (CAS).
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = read_addresses_and_host_records(kv, snapshot.host)?;
 
@@ -103,7 +89,6 @@ fn commit_batch(kv: &dyn Kv, batch: &[PlannedWrite], stored: &StoredKeyValues) -
     Ok(kv.txn(&txn)?.succeeded)
 }
 
-/// Reads the addresses of all hosts, and the records of `host`.
 fn read_addresses_and_host_records(kv: &dyn Kv, host: &str) -> Result<StoredKeyValues> {
     let prefixes =
         std::iter::once(keys::all_addresses_prefix()).chain(keys::host_record_prefixes(host));
@@ -137,7 +122,6 @@ impl LocalRecordSnapshot<'_> {
         for key in all_keys {
             let local_value = self.pairs.get(key);
             let stored_pair = stored.get(key);
-            // Skip a key on which the snapshot and the store agree.
             if local_value == stored_pair.map(|pair| &pair.value) {
                 continue;
             }
@@ -212,8 +196,6 @@ impl LocalRecordSnapshot<'_> {
         mut stored: Vec<AddressRecord>,
         predates_data_loss: bool,
     ) -> Vec<AddressRecord> {
-        // If the snapshot has no owner of the address on this host, this host has no owner to write
-        // back.
         if !local.iter().any(|owner| self.is_own(owner)) {
             return self.owners_of_address_unused_here(local, stored);
         }
@@ -281,7 +263,6 @@ impl LocalRecordSnapshot<'_> {
         stored
     }
 
-    /// Returns whether `owner` is on the snapshot's host.
     fn is_own(&self, owner: &AddressRecord) -> bool {
         owner.owner_host() == Some(self.host)
     }
@@ -298,7 +279,6 @@ impl LocalRecordSnapshot<'_> {
         mut local: Vec<AddressRecord>,
         stored: Vec<AddressRecord>,
     ) -> Vec<AddressRecord> {
-        // The store has no record of the address at all.
         if stored.is_empty() {
             // Restore the reservations that belong to no host. Skip service addresses: they are
             // republished only together with the service's record.
@@ -321,7 +301,6 @@ impl LocalRecordSnapshot<'_> {
     }
 }
 
-/// Decodes an address record into one entry per owner. A missing `value` gives no owners.
 fn decode_address_owners(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<AddressRecord>> {
     match value {
         Some(value) => Ok(decode::<AddressRecord>(key, value)?.into_owners()),

@@ -1,13 +1,6 @@
 //! Remembers which of an interface's settings came from its network, so that they can follow when
-//! the network changes.
-//!
-//! Suppose `web` was attached to `net:lan` and got its default route from the network's gateway,
-//! while `db` was attached with a `--gateway` of its own. If the network's gateway changes, `web`
-//! should follow and `db` should not. The interfaces (*attachments*) look alike afterwards, so each
-//! one's record keeps the network's settings as they were, and notes what the request specified
-//! itself.
-//!
-//! `auto` is the address argument that lets netpipe choose an address from the network's subnets.
+//! the network changes. An inherited gateway and one from `--gateway` look alike afterwards, so the
+//! record keeps the network's settings as they were, and notes what the request specified itself.
 
 use std::net::IpAddr;
 use std::ops::Not;
@@ -79,7 +72,6 @@ impl AttachmentRecord {
         Some(self.inherited.as_ref()?.settings.mtu?.0)
     }
 
-    /// Returns the DNS servers that the attachment has inherited from its network.
     pub fn network_dns_servers(&self) -> &[IpAddr] {
         self.inherited
             .as_ref()
@@ -88,13 +80,10 @@ impl AttachmentRecord {
 }
 
 impl InheritedNetworkSettings {
-    /// Returns the bridge, or the parent card.
     pub fn host_link(&self) -> Option<&IfName> {
         self.bridge.as_ref().or(self.parent.as_ref())
     }
 
-    /// Returns a copy of `spec` with its subnets and gateways replaced by the inherited subnets and
-    /// gateways.
     pub fn spec_with_addressing(&self, spec: &NetworkSpec) -> NetworkSpec {
         NetworkSpec {
             subnets: self.subnets.clone(),
@@ -105,8 +94,6 @@ impl InheritedNetworkSettings {
     }
 }
 
-/// The network settings that an attachment last inherited, and the settings that the attachment
-/// specified itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InheritedAndOwnSettings {

@@ -1,12 +1,8 @@
 //! What netpipe remembers about addresses that a container got from a DHCP server or a router.
 //!
-//! With `netpipe attach web eth0 dhcp`, netpipe's own client obtains the address, and the command
-//! then exits. Some other process has to renew the lease later, usually netpipe's daemon (the
-//! *agent*). So the record of the container's interface (the *attachment*) keeps all that is needed
-//! for that: the server, the client's identity, and the lease's timers.
-//!
-//! Addresses from router advertisements (`slaac`) are recorded as leases too, but the kernel keeps
-//! those alive itself.
+//! The command that obtains a lease exits, and another process, usually the agent, renews it. So the
+//! attachment's record keeps the server, the client's identity and the timers. Addresses from router
+//! advertisements are recorded as leases too, but the kernel keeps those alive itself.
 
 use std::net::IpAddr;
 
@@ -48,7 +44,6 @@ impl LeaseKind {
         self == Self::Dhcp
     }
 
-    /// Returns whether the lease comes from a DHCP or DHCPv6 server.
     fn is_from_server(self) -> bool {
         self != Self::Slaac
     }
@@ -102,7 +97,6 @@ pub struct AddressLease {
     pub mtu: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub dns: Vec<IpAddr>,
-    /// The DNS search domains.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub search: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -132,16 +126,13 @@ impl AddressLease {
     }
 }
 
-/// The leases that an attachment requests, its DHCP options, and the leases that it has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpConfigAndLeases {
-    /// The kinds of lease that the attachment requests.
     #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty", default)]
     pub requested_kinds: Vec<LeaseKind>,
     /// The kinds of lease that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<LeaseKind>,
-    /// The DHCP options that the user gave.
     #[serde(
         rename = "told",
         skip_serializing_if = "DhcpOptions::is_default",
@@ -231,7 +222,6 @@ impl AttachmentRecord {
         leased_mtu.map_or(self.mtu, |mtu| mtu.min(self.mtu))
     }
 
-    /// Returns the attachment's static and `auto` addresses, followed by its leased addresses.
     pub fn static_and_leased_addresses(&self) -> Vec<IpNetwork> {
         let leased = self.leasing.addresses();
         self.addresses.iter().chain(leased).copied().collect()

@@ -3,15 +3,13 @@
 //! written by compare-and-swap. This crate defines their JSON, and must not know how records become
 //! links, routes or rules.
 //!
-//! Take `netpipe attach web br0 10.0.0.5/24`. The new interface is called an *attachment*, and
-//! `br0` is its *parent link*. Before the kernel is changed, one transaction writes the
-//! attachment's record as pending and claims `10.0.0.5`, so that of two commands that want the
-//! address, one fails cleanly. Once the interface works, the record is activated. A crash in
-//! between leaves a pending record that says what to clean up.
+//! Before `netpipe attach` changes the kernel, one transaction writes the attachment's record as pending
+//! and claims its addresses, so that of two commands that want an address, one fails cleanly. Once the
+//! interface works, the record is activated. A crash in between leaves a pending record that says what to
+//! clean up.
 //!
-//! Addresses are filed under the name of a network, which makes an *address space*. One layer 2
-//! *segment* can have several, such as the networks `lan` and `lab` on `br0`, so the transaction
-//! also requires the address to be free in the others.
+//! Addresses are filed under the name of a network, which makes an *address space*. One segment can have
+//! several, so the transaction also requires an address to be free in the others.
 //!
 //! The word *reserve* has two uses here:
 //!
@@ -188,7 +186,6 @@ impl<'a> Registry<'a> {
         let mut responses = Vec::new();
         for batch in requests.chunks(batch_size) {
             match batch {
-                // A lone request is a plain read, without a transaction.
                 [request] => responses.push(self.kv.range(request)?),
                 batched_requests => {
                     let (_, ranges) =
@@ -213,7 +210,6 @@ impl<'a> Registry<'a> {
             .collect()
     }
 
-    /// Returns the record of one attachment, or `None` if the store has none.
     pub fn attachment(&self, id: &AttachmentId) -> Result<Option<AttachmentRecord>> {
         self.get_decoded(&keys::attachment_key(id))
     }
@@ -237,7 +233,6 @@ impl<'a> Registry<'a> {
         Ok(owners.collect())
     }
 
-    /// Returns whether no attachment other than `owners` uses `link`.
     pub fn are_only_link_users(&self, owners: &[&AttachmentId], link: &IfName) -> Result<bool> {
         // One more entry than there are `owners` is enough to show whether anybody else uses the
         // link.

@@ -1,16 +1,9 @@
 //! The phases that a recorded object goes through, which make it possible to recover from a crash.
 //!
-//! Creating a tunnel takes several kernel calls, and netpipe can be killed between any two. So it
-//! first writes the tunnel's record as `Pending`, then changes the kernel, and then marks the
-//! record as `Active`. Whoever later finds a record in an unfinished phase knows what to do: a
-//! half-made object is rolled back, and a half-removed one is removed completely.
-//!
-//! A *repair*, which recreates an object from its record, has a phase of its own. Treating it as
-//! pending would delete the record, and with it the user's configuration.
-//!
-//! The phases apply to *attachments* (containers' interfaces), *ports* (host NICs in a bridge),
-//! *direct routes* (to containers on other hosts), tunnels and Compose services, although their
-//! records encode them in different fields.
+//! A record is written as `Pending`, then the kernel is changed, and then the record becomes
+//! `Active`. Whoever finds an unfinished record rolls back a half-made object, and completes the
+//! removal of a half-removed one. Attachments, ports, direct routes, tunnels and Compose services
+//! have these phases, but encode them in different fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +16,6 @@ pub enum RecordState {
     Active,
 }
 
-/// The phase of an object, derived from its record's state and progress fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecyclePhase {
     /// The object is recorded, and may exist in the kernel fully, partly or not at all. Crash
@@ -61,15 +53,13 @@ impl LifecyclePhase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordLifecycle {
     pub state: RecordState,
-    /// Whether the object is being removed.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
-    /// Whether a repair is recreating the object.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub restoring: bool,
     /// The kernel's ID of the boot in which the object was last created.
     pub boot_id: String,
-    /// The cookie (the kernel's ID) of the host's network namespace. Zero if unknown.
+    /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
 }
@@ -120,8 +110,6 @@ impl RecordLifecycle {
         })
     }
 
-    /// Returns whether both objects were created in the same boot and the same host network
-    /// namespace.
     pub fn is_same_boot_and_netns(&self, other: &Self) -> bool {
         self.boot_id == other.boot_id && self.host_cookie == other.host_cookie
     }

@@ -1,14 +1,9 @@
-//! Extra record fields for two special kinds of *attachment*, an interface that netpipe has put
-//! into a container or namespace (the *target*).
+//! The record fields for a veth pair between two targets, and for a NIC that has moved into a
+//! target.
 //!
-//! `netpipe attach web veth:db 10.0.0.1/30` joins two targets with a veth pair. There is just one
-//! record, which belongs to `web`, and `VethPeerRecord` describes the end in `db`. `peer_view`
-//! turns the record around, for code that works on `db`.
-//!
-//! `netpipe attach web phys:eth1 10.0.0.5/24` moves the host's NIC into the container, where it may
-//! get another name and loses its addresses and routes. `OriginalNicState` saves what is needed to
-//! give it back. The old name also goes into the link's alias, after the *owner mark* by which
-//! netpipe recognises its links, as in `netpipe:… was eth1`.
+//! A veth pair has one record, which belongs to one end; `peer_view` turns it around. A moved NIC
+//! loses its addresses and routes, which `OriginalNicState` saves. Its old name also goes into its
+//! alias, after the owner mark, as in `netpipe:… was eth1`.
 
 use std::path::PathBuf;
 
@@ -37,13 +32,11 @@ pub struct VethPeerRecord {
     /// engine.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sandbox: Option<Target>,
-    /// The socket of the engine that runs the peer's container.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine: Option<String>,
     /// The path at which the peer's engine stores its containers' metadata.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
-    /// The cookie (the kernel's ID) of the peer's network namespace.
     pub netns_cookie: u64,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
@@ -59,7 +52,6 @@ pub struct VethPeerRecord {
 }
 
 impl VethPeerRecord {
-    /// Returns the ID that identifies the peer end as an attachment on `host`.
     pub fn attachment_id(&self, host: &str) -> AttachmentId {
         AttachmentId {
             host: host.to_owned(),
@@ -145,7 +137,6 @@ impl AttachmentRecord {
         };
 
         Some(Self {
-            // The peer's own fields, with this end as its peer.
             owner: peer.attachment_id(&self.owner.host),
             container: peer.container.clone(),
             sandbox: peer.sandbox.clone(),
@@ -201,20 +192,17 @@ impl AttachmentRecord {
     }
 }
 
-/// The text between netpipe's label (`netpipe:…`) and the original name in the alias of a NIC
-/// that has moved into a container.
+/// The text between the owner mark and the original name in a moved NIC's alias.
 pub const OLD_NAME_SEPARATOR: &str = " was ";
 
-/// Builds the alias of a host NIC that has moved into a target, from `mark` (the `netpipe:…`
-/// label that names the link's owner) and the NIC's original name. `mark` is shortened if both
-/// do not fit.
+/// Builds a moved NIC's alias. `mark` is shortened if it does not fit together with the original
+/// name.
 pub fn format_alias_with_owner_and_old_name(mark: &str, name: &IfName) -> String {
     let suffix = format!("{OLD_NAME_SEPARATOR}{name}");
     let owner = truncate_with_digest(mark.to_owned(), MAX_OWNER_MARK_BYTES - suffix.len());
     format!("{owner}{suffix}")
 }
 
-/// Extracts a moved NIC's original name from its alias.
 pub fn parse_original_nic_name(alias: &str) -> Option<IfName> {
     let (_, name) = alias
         .strip_prefix(OWNER_MARK_PREFIX)?

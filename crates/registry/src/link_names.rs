@@ -1,14 +1,9 @@
-//! Recognises different spellings of the same layer 2 *segment*, so that an address is not given
-//! out twice on it.
+//! Recognises different spellings of the same segment, so that an address is not given out twice on
+//! it.
 //!
-//! A segment is a link and a VLAN. Addresses are recorded under a network name, called an *address
-//! space*, which by default is derived from what the user typed: `br0` for the bridge, or `br0.10`
-//! for its VLAN 10. But a NIC can have alternative names, so that `eth0` and `enp3s0` may be the
-//! same link. And `br0` with `--vlan 1` is the same as plain `br0` if 1 is the bridge's default
-//! VLAN.
-//!
-//! Telling that takes facts from the kernel. Callers pass the links that they look up to
-//! `insert_link`, and the cache then maps each spelling to one canonical form.
+//! A NIC can have alternative names, and `br0` with `--vlan 1` is plain `br0` if 1 is the bridge's
+//! default VLAN. Telling that takes facts from the kernel, so callers pass the links that they look
+//! up to `insert_link`.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -29,9 +24,7 @@ pub struct LinkAltnameCache {
 
 #[derive(Debug, Default)]
 struct LinkNameMaps {
-    /// Each link's alternative names and default VLAN, by the link's primary name.
     by_primary_name: HashMap<IfName, AltnamesAndPvid>,
-    /// The primary name of each alternative name.
     primary_by_altname: HashMap<IfName, IfName>,
 }
 

@@ -15,7 +15,6 @@ use netpipe_spec::{HexBytes32, NetworkName};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Revision, Txn};
 
-/// A host's claim to a DNS name in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameClaimRecord {
     pub version: u32,
@@ -78,7 +77,6 @@ impl Registry<'_> {
             .collect()
     }
 
-    /// Returns this host's readable claims.
     pub fn list_own_name_claims(&self) -> Result<Vec<NameClaimRecord>> {
         let pairs = self
             .kv

@@ -1,24 +1,10 @@
 //! Reads and writes the records of networks, and of the addresses that are reserved in them.
 //!
-//! The first half is about *reservations*. `netpipe ip reserve lab 10.1.0.2 --note printer` keeps
-//! that address from being given to a container, and the note says whom it is for. netpipe reserves
-//! addresses in the same way for Docker containers and Compose services, with notes of its own. A
-//! container's interface (an *attachment*) may borrow a reservation, which is called *unused* until
-//! then. Four methods change an existing reservation:
+//! A reservation keeps an address from being allocated, and its note says whom it is for. It is
+//! *unused* until an attachment borrows it. A new one has to be free in all address spaces of its
+//! segment.
 //!
-//! - `replace_reservation_note` swaps one known note for another, if the reservation is unused.
-//! - `edit_reservation_note` computes the new note from the old one, used or not.
-//! - `free_reservation_with_note` frees an unused reservation that has a known note.
-//! - `free_reservation` ends a reservation, used or not, unless it is a service's address.
-//!
-//! Addresses are recorded under a network's name, which makes an *address space*. One layer 2
-//! segment, such as a bridge, can have several spaces, and a new reservation has to be free in all
-//! of them.
-//!
-//! The second half is about the networks themselves, as created by `netpipe network add`. Its main
-//! concern is not to pull a network away from under its containers: a network with addresses in use
-//! cannot be deleted, nor lose the subnets that they are in. A *tenant* is an isolated group of
-//! networks, and has a number that is stored along with them.
+//! A network with addresses in use cannot be deleted, nor lose the subnets that they are in.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -46,8 +32,6 @@ use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 pub(super) struct NetworkDecodeCache(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
 impl NetworkDecodeCache {
-    /// Returns the cached record if `pair` is at the revision that was decoded last. Otherwise
-    /// calls `decode_record`, and caches a successful result.
     fn get_or_decode(
         &self,
         pair: &KeyValue,
@@ -75,8 +59,6 @@ fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSyncMode {
     }
 }
 
-/// Builds the transaction that deletes networks, on the condition that none of them has an address
-/// in use.
 pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
     let has_no_addresses = |name: &&NetworkName| {
         let address_prefix = keys::network_addresses_prefix(name);
@@ -175,8 +157,6 @@ impl Registry<'_> {
         let record = AddressRecord::new_reservation(note.map(Into::into));
         let key = keys::address_key(network, ip);
 
-        // The address must be free in this network's own address space, and in the other spaces of
-        // its segment (the *siblings*).
         let mut spaces = self.sibling_address_spaces(network)?;
         // A reservation from `netpipe ip reserve` may overlap with an address of a host's link, so
         // the spaces of those addresses are not checked.
@@ -307,12 +287,10 @@ impl Registry<'_> {
     }
 }
 
-/// Returns whether `record` has exactly this `note`, and no attachment is using the address.
 fn is_unused_reservation_with_note(record: &AddressRecord, note: &str) -> bool {
     record.owner.is_none() && record.note.as_deref() == Some(note)
 }
 
-/// Returns the note that `change` makes of the record's note, unless the note stays the same.
 fn changed_note(
     record: &AddressRecord,
     change: &impl Fn(&str) -> Option<String>,
@@ -334,7 +312,6 @@ impl Registry<'_> {
         networks.map(Rc::unwrap_or_clone)
     }
 
-    /// Returns all networks like [`Registry::networks`], but with their whole records.
     pub fn network_records(&self) -> Result<Vec<(NetworkName, NetworkRecord)>> {
         self.network_record_results()?
             .into_iter()
@@ -372,8 +349,6 @@ impl Registry<'_> {
         }
     }
 
-    /// Returns a network's settings, or `None` if there is no such network. `network_record`
-    /// returns the whole record.
     pub fn network(&self, name: &NetworkName) -> Result<Option<NetworkSpec>> {
         Ok(self.network_record(name)?.map(|record| record.spec))
     }
@@ -415,7 +390,6 @@ impl Registry<'_> {
         self.commit_txn(&txn.then(ops), DiskSyncMode::Now)
     }
 
-    /// Returns the oldest of the networks that have `subnet`.
     pub fn oldest_network_with_subnet(&self, subnet: IpNetwork) -> Result<Option<NetworkName>> {
         let mut pairs = self.kv.get_prefix(&keys::networks_prefix())?;
         pairs.sort_by_key(|pair| pair.create_revision);
@@ -504,7 +478,6 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Fails with a conflict that names the first of the networks that still has an address in use.
     pub(super) fn require_no_used_addresses(&self, names: &[&NetworkName]) -> Result<()> {
         for name in names {
             let used_count = self.used_addresses(Some(name))?.len();

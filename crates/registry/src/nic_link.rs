@@ -1,14 +1,9 @@
 //! The record of a container's macvlan or ipvlan on a host NIC, and the *host shim* that lets the
 //! host reach it.
 //!
-//! After `netpipe attach web macvlan:eth0 dhcp`, the whole LAN can reach `web`, but the host itself
-//! cannot. That is because the kernel passes no traffic between a NIC and its subinterfaces.
-//! `--host-shim` works around it with one more subinterface of `eth0`, which stays on the host.
-//!
-//! The containers on a NIC share one shim, which has no record of its own. Its name and MAC are
-//! computed from the host, the NIC and the ID of netpipe's database, so each container's record (an
-//! *attachment*) arrives at the same shim. The shim's alias is an *owner mark*, by which netpipe
-//! recognises the link as its own.
+//! The kernel passes no traffic between a NIC and its subinterfaces, so the shim is one more
+//! subinterface, which stays on the host. The containers on a NIC share one shim, which has no
+//! record: its name and MAC are computed from the host, the NIC and the store's ID.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,10 +12,8 @@ use netpipe_base::Result;
 use netpipe_spec::{IfName, Mac, NicSubinterfaceMode, OWNER_MARK_PREFIX, StoreId, VlanId};
 use netpipe_sys::link::Link;
 
-/// The number of hash bytes in a shim's name, each written as two hex digits.
 const SHIM_NAME_HASH_BYTES: usize = 6;
 
-/// The part of an attachment's record that is specific to a macvlan or an ipvlan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MacvlanOrIpvlanRecord {
     pub mode: NicSubinterfaceMode,
@@ -86,7 +79,6 @@ pub struct HostShim {
     pub mode: NicSubinterfaceMode,
     /// The shim's MAC. `None` if the mode uses the NIC's MAC.
     pub mac: Option<Mac>,
-    /// The owner mark: the alias by which netpipe recognises the shim as its own.
     pub mark: String,
 }
 

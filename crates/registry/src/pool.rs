@@ -1,15 +1,9 @@
-//! Chooses free addresses for a container that is attached with `auto`, as in
-//! `netpipe attach web net:lab auto`.
+//! Chooses free addresses for `auto`, which must be free in all address spaces of the segment. The
+//! caller reserves them, and asks again if another host was faster.
 //!
-//! The addresses in use are keys in netpipe's database (the *store*), filed under a network's name,
-//! which makes an *address space*. One layer 2 segment, such as a bridge, can have several spaces,
-//! and the address must be free in all of them. Nothing is reserved here. The caller does that, and
-//! asks again if another host took the address first.
-//!
-//! The lowest free address would be the natural choice, but finding it in a /16 could mean reading
-//! tens of thousands of keys for each container. So if `10.0.0.1` to `10.0.2.88` are taken, netpipe
-//! just counts them, guesses that `10.0.2.89` is free, and looks that one up. The price is that a
-//! gap further down may stay unused.
+//! Finding the lowest free address of a /16 could mean reading tens of thousands of keys. So netpipe
+//! counts the used addresses, guesses that the next one is free, and looks that one up. A gap
+//! further down may therefore stay unused.
 //!
 //! `AddressPool::find_free_addresses` reads as little of the store as it can:
 //!
@@ -70,7 +64,6 @@ pub struct AddressPool<'a> {
     pub from_top: bool,
 }
 
-/// The used addresses that have been read so far.
 #[derive(Default)]
 struct KnownUsedAddresses<'a> {
     /// The addresses that are known to be taken. An address that is missing here may still be taken
@@ -80,7 +73,6 @@ struct KnownUsedAddresses<'a> {
     unread_spaces: Vec<UnreadSpace<'a>>,
 }
 
-/// An address space that was too large to read in full.
 #[derive(Clone, Copy)]
 struct UnreadSpace<'a> {
     name: &'a NetworkName,
@@ -88,7 +80,6 @@ struct UnreadSpace<'a> {
 }
 
 impl KnownUsedAddresses<'_> {
-    /// Returns the number of used addresses that have not been read.
     fn unread_count(&self) -> usize {
         let count: i64 = self
             .unread_spaces
@@ -165,8 +156,6 @@ impl<'a> AddressPool<'a> {
             );
         }
 
-        // Collect what is known to be taken: the addresses that the caller has named, the gateways,
-        // and the contents of each address space that is small enough to read.
         let mut known_used = KnownUsedAddresses::default();
         known_used
             .ips
@@ -198,7 +187,6 @@ impl<'a> AddressPool<'a> {
         Ok(chosen)
     }
 
-    /// Chooses a free address in one subnet. Returns `None` if the subnet is full.
     fn find_free_in_subnet(
         &self,
         registry: &Registry<'_>,
@@ -293,8 +281,6 @@ impl<'a> AddressPool<'a> {
             });
             return Ok(());
         }
-        // The space is small enough to read. If the limit has cut the response short, read the
-        // space again in full.
         if response.more {
             response = registry.kv.range(&request)?;
         }
@@ -325,7 +311,6 @@ impl<'a> AddressPool<'a> {
             .collect()
     }
 
-    /// Returns whether the address record belongs to `reusing_owner`, and is no reservation.
     fn is_reusable(&self, pair: &KeyValue) -> bool {
         let Some(owner) = self.reusing_owner else {
             return false;
@@ -369,7 +354,6 @@ impl<'a> AddressPool<'a> {
             return Ok(Some(free));
         }
 
-        // Then try random candidates, a few in each round.
         for _ in 0..MAX_LOOKUP_ROUNDS {
             let sample: Vec<_> = (0..LOOKUPS_PER_ROUND)
                 .filter_map(|_| pick_at_random(&candidates))
@@ -381,8 +365,6 @@ impl<'a> AddressPool<'a> {
         Ok(None)
     }
 
-    /// Returns the addresses that `reusing_owner` has now. The list is empty if there is no such
-    /// attachment.
     fn addresses_of_reusing_owner(&self, registry: &Registry<'_>) -> Result<Vec<IpNetwork>> {
         let Some(owner) = self.reusing_owner else {
             return Ok(Vec::new());
@@ -392,7 +374,6 @@ impl<'a> AddressPool<'a> {
             .map_or_default(|record| record.addresses))
     }
 
-    /// Looks up `addresses` in the unread address spaces, and returns the first that is free in all.
     fn look_up_first_free(
         &self,
         registry: &Registry<'_>,
@@ -426,12 +407,10 @@ impl<'a> AddressPool<'a> {
     }
 }
 
-/// Returns a random element of `addresses`, or `None` if there is none.
 fn pick_at_random(addresses: &[IpNetwork]) -> Option<IpNetwork> {
     // Each `RandomState` has different random keys, so hashing `()` with a new one gives a random
     // number.
     let random = RandomState::new().hash_one(()) as usize;
-    // `checked_rem` returns `None` for an empty list, where `%` would panic.
     let index = random.checked_rem(addresses.len())?;
     Some(addresses[index])
 }
@@ -443,8 +422,6 @@ fn allocatable_addresses(
     ranges: &[AddressRange],
     exclude: &[AddressRange],
 ) -> impl DoubleEndedIterator<Item = IpAddr> {
-    // `ranges` has the ranges of all of the network's subnets. Keep those that start in this
-    // subnet.
     let subnet_ranges: Vec<_> = ranges
         .iter()
         .filter(|range| subnet.contains(range.first))

@@ -1,16 +1,8 @@
 //! The records of a host NIC that netpipe has put into a bridge, and of a direct route to another
 //! host's containers.
 //!
-//! `netpipe bridge port add br0 eth0 --take-address` puts the host's NIC into a bridge. A bridge
-//! port cannot use IP addresses itself, so the NIC's addresses and routes move to the bridge.
-//! `NicPortRecord` keeps what was moved and how both links were set up before, so that the move can
-//! be undone.
-//!
-//! `netpipe direct-route add 10.2.0.0/24 via 192.0.2.20` adds a route to the containers of another
-//! host, without a tunnel. `DirectRouteRecord` keeps the route, and the sysctls and firewall rules
-//! that go with it.
-//!
-//! A *topology* is a file for `netpipe apply`, which can declare such a port too.
+//! A bridge port cannot use IP addresses itself, so with `--take-address` the NIC's addresses and
+//! routes move to the bridge. `NicPortRecord` keeps what is needed to undo that.
 
 use std::net::IpAddr;
 
@@ -112,7 +104,6 @@ pub struct DirectRouteRecord {
     pub subnet: IpNetwork,
     pub via: IpAddr,
     pub dev: IfName,
-    /// Whether the user specified `dev` explicitly.
     #[serde(default)]
     pub pinned: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -130,7 +121,6 @@ pub struct DirectRouteRecord {
     /// Whether netpipe may add firewall rules that accept the route's traffic.
     #[serde(default)]
     pub firewall: bool,
-    /// The firewall rules that accept the route's traffic.
     #[serde(default, with = "stored_format")]
     pub rules: Vec<RouteAcceptRule>,
 }

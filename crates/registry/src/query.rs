@@ -1,14 +1,9 @@
 //! Finds records by their contents, such as all interfaces that publish a port or have a given MAC.
 //!
-//! The record of an *attachment* (an interface that netpipe gave to a container) is a JSON value,
-//! which the database can look up by key but not by content. A host may have thousands of them, and
-//! decoding one costs far more than searching its text. So each `AttachmentFilter` comes with a
-//! substring that every match must contain, such as `"publish":`. Just the records with that
-//! substring are decoded and properly checked.
-//!
-//! If the database is shared over the network, even fetching all records is expensive. The host
-//! then searches its *local copy* on disk first, and fetches just the likely matches and the
-//! records that are newer than the copy.
+//! A host may have thousands of attachments, and decoding one costs far more than searching its
+//! text. So each `AttachmentFilter` has a substring that every match must contain, and only the
+//! records with it are decoded. With a shared store, the host searches its local copy first, and
+//! fetches just the likely matches and the records that are newer than the copy.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -24,25 +19,19 @@ use netpipe_spec::{IfName, Mac, NetworkName, Target, TenantName};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// A property by which attachments are selected.
 #[derive(Debug, Clone, Copy)]
 pub enum AttachmentFilter<'a> {
     /// The attachment is a service backend, or replaces an attachment that is.
     Services,
-    /// The attachment is listed in the discovery API.
     Listing,
     Network(&'a NetworkName),
     PublishedPorts,
     /// The attachment publishes ports on every host of the fabric.
     FabricPorts,
-    /// The attachment has its own inbound access list.
     InboundList,
-    /// The attachment has its own outbound access list.
     OutboundList,
-    /// The attachment belongs to some tenant, which is an isolated group of networks.
     AnyTenant,
     Tenant(&'a TenantName),
-    /// The attachment is an endpoint of a Docker network.
     DockerNetwork,
     /// The container has this [`AttachmentRecord::short_container_id`].
     ShortId(&'a str),
@@ -56,8 +45,7 @@ pub enum AttachmentFilter<'a> {
     AnyId(&'a str),
     /// The engine passed this network namespace for the container.
     Sandbox(&'a Target),
-    /// The attachment is in the network namespace with this boot ID and cookie, which is the
-    /// kernel's ID of a namespace within one boot.
+    /// The attachment is in the network namespace with this boot ID and cookie.
     Netns(&'a str, u64),
     Mac(Mac),
     /// The attachment's veth end on the host or in a router has this name.
@@ -77,8 +65,6 @@ impl AttachmentFilter<'_> {
             .engine_network
             .as_ref()
             .map(|network| &*network.container);
-        // The end of the veth pair outside the container is either on the host or in a tenant's
-        // router.
         let mut host_ends = record.host_ifname.iter().chain(&record.router_port);
 
         match self {
@@ -118,7 +104,6 @@ impl AttachmentFilter<'_> {
             // A fabric-wide port is stored as text that starts with `fabric:`. The port numbers
             // follow, so the search text has no closing quote.
             Self::FabricPorts => "\"fabric:".into(),
-            // The field `inbound` is stored under the name `in`.
             Self::InboundList => "\"in\":".into(),
             Self::OutboundList => "\"out\":".into(),
             Self::AnyTenant => "\"tenant\":".into(),
@@ -147,7 +132,6 @@ impl AttachmentFilter<'_> {
     }
 }
 
-/// Returns the IDs and names of an attachment's container, and the ID of its veth peer's container.
 fn container_ids_and_names(record: &AttachmentRecord) -> impl Iterator<Item = &str> {
     let engine_id = record
         .engine_network
@@ -263,7 +247,6 @@ impl Registry<'_> {
         Ok(!first.is_empty())
     }
 
-    /// Returns this host's attachments that publish ports.
     pub fn attachments_publishing_ports(&self) -> Result<Vec<AttachmentRecord>> {
         self.find_attachments(&[AttachmentFilter::PublishedPorts])
     }
@@ -290,8 +273,6 @@ impl Registry<'_> {
         &self,
         network: &NetworkName,
     ) -> Result<Vec<AttachmentRecord>> {
-        // Learn from the network's address records which attachments to read. One address can have
-        // several owners.
         let mut owners = BTreeSet::new();
         for (_, _, address_record) in self.used_addresses(Some(network))? {
             owners.extend(
@@ -339,7 +320,6 @@ impl Registry<'_> {
         Ok(members)
     }
 
-    /// Returns the attachments from [`Registry::attachments_on_link`] that satisfy `predicate`.
     pub fn find_attachments_on_link(
         &self,
         link: &IfName,

@@ -1,19 +1,9 @@
 //! How netpipe's records are encoded, the records of addresses and networks, and owner marks.
 //!
-//! A record is a JSON value in a key-value database, the *store*, which hosts with different
-//! releases of netpipe may share. `decode` ignores unknown fields, so that an older release can
-//! read a newer record. That would be dangerous where the new field is a protection, such as a
-//! network's firewall rules (*access lists*). Such a network is written with a higher `version`,
-//! which older releases refuse.
-//!
-//! An `AddressRecord` says who has one IP address. That is usually an *attachment*, an interface
-//! that netpipe has added to a *target* such as a container. It can also be a *reservation*, which
-//! just keeps the address from being allocated. The address records under one network's name form
-//! an *address space*. A `NetworkRecord` has a network's settings, and those of its *tenant*, an
-//! isolated group of networks with its own router.
-//!
-//! An *owner mark* is the way back from the kernel to the store. It is an interface alias such as
-//! `netpipe:0123abcd/h1/web/eth1`, by which netpipe recognises a link as its own.
+//! A record is a JSON value, which hosts with different releases may share. `decode` ignores unknown
+//! fields, so that an older release can read a newer record. That would be dangerous where the new
+//! field is a protection, such as an access list, so such a record has a higher `version`, which
+//! older releases refuse.
 
 use std::net::IpAddr;
 
@@ -84,7 +74,6 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
     serde_json::from_slice(value).map_err(|cause| unreadable_record_error(key, cause))
 }
 
-/// Returns a record's `version` without decoding its other fields. `key` is for the error message.
 fn read_version(key: &[u8], value: &[u8]) -> Result<u32> {
     #[derive(Deserialize)]
     struct VersionField {
@@ -101,7 +90,6 @@ fn read_version(key: &[u8], value: &[u8]) -> Result<u32> {
     Ok(field.version)
 }
 
-/// Fails if `version` is higher than this release supports for the kind of record at `key`.
 fn check_version_is_supported(key: &[u8], version: u32) -> Result<()> {
     if version <= RECORD_VERSION {
         return Ok(());
@@ -250,7 +238,6 @@ pub struct NetworkRecord {
     /// Who has set each guard. A tenant's exit may have its entry in any of the tenant's networks.
     #[serde(skip_serializing_if = "GuardSetters::is_empty", default)]
     pub guard_setters: GuardSetters,
-    /// The topology that declares the network, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     #[serde(flatten, with = "crate::migrate::network_sharing_serde")]
@@ -361,7 +348,6 @@ pub fn auto_bridge_owner_mark(store_id: Option<StoreId>) -> String {
     }
 }
 
-/// Returns whether `alias` is the owner mark of an automatically created bridge, from any store.
 pub fn is_auto_bridge_mark(alias: &str) -> bool {
     alias
         .strip_prefix(auto_bridge_owner_mark(None).as_str())
@@ -370,8 +356,6 @@ pub fn is_auto_bridge_mark(alias: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
-/// Builds the owner mark of an attachment's link from the store's ID and the attachment's ID as
-/// text.
 pub fn format_owner_mark(store_id: Option<StoreId>, attachment_id: &str) -> String {
     let alias = match store_id {
         Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{attachment_id}"),

@@ -1,15 +1,7 @@
-//! Turns a changed key in netpipe's database into a typed event, such as "this network has
-//! changed".
+//! Turns a changed key of the agent's cache into a typed event.
 //!
-//! netpipe's daemon, the *agent*, keeps an in-memory copy of the database (the *cache*), and
-//! several parts of the daemon subscribe to its changes. `RecordChange::new` works out from the key
-//! which kind of record is concerned. Most subscribers ignore most changes, so the old and new
-//! values stay raw JSON until one of them asks, and are then decoded once for all.
-//!
-//! For example, a subscriber may care about just those container interfaces (*attachments*) that
-//! are *backends* of a load-balanced service, or that have a *listing* in the discovery API.
-//! `get_if_backend` and `get_if_has_listing` rule out the others with a text search. A *fabric* is
-//! a group of hosts joined by tunnels.
+//! Most subscribers ignore most changes, so the old and new values stay raw JSON until one of them
+//! asks, and are then decoded once for all.
 
 use std::cell::OnceCell;
 use std::net::IpAddr;
@@ -35,10 +27,8 @@ pub enum RecordCacheEvent<'a> {
     Resumed,
 }
 
-/// The change of one key, classified by the kind of record.
 pub enum RecordChange<'a> {
     OwnAttachment(RecordBeforeAndAfter<'a, AttachmentRecord>),
-    /// An attachment of another host.
     OtherAttachment(RecordBeforeAndAfter<'a, AttachmentRecord>),
     Address(NetworkName, IpAddr, RecordBeforeAndAfter<'a, AddressRecord>),
     Network(NetworkName, RecordBeforeAndAfter<'a, NetworkRecord>),
@@ -54,7 +44,6 @@ pub enum RecordChange<'a> {
     Other(RecordBeforeAndAfter<'a, ()>),
 }
 
-/// A record before and after a change.
 pub struct RecordBeforeAndAfter<'a, T> {
     pub before: LazyRecord<'a, T>,
     pub now: LazyRecord<'a, T>,
@@ -69,7 +58,6 @@ pub struct LazyRecord<'a, T> {
 }
 
 impl<'a> RecordChange<'a> {
-    /// Classifies the change of `key` from `before` to `now`, from the point of view of `own_host`.
     pub fn new(
         own_host: &str,
         key: &'a [u8],
@@ -119,7 +107,6 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
         Self { before, now }
     }
 
-    /// Returns the same raw values, to be decoded as records of type `U`.
     fn with_record_type<U: DeserializeOwned>(&self) -> RecordBeforeAndAfter<'a, U> {
         RecordBeforeAndAfter::new(self.now.key, self.before.bytes, self.now.bytes, decode)
     }
@@ -156,8 +143,6 @@ impl<T> LazyRecord<'_, T> {
 }
 
 impl LazyRecord<'_, AttachmentRecord> {
-    /// Returns the attachment if it is a service backend. A text search rules out most other
-    /// attachments without decoding them.
     pub fn get_if_backend(&self) -> Option<&AttachmentRecord> {
         if !self.bytes.is_some_and(may_be_service_backend) {
             return None;

@@ -1,14 +1,8 @@
 //! Parses and formats the notes that say whom a reserved address is for.
 //!
-//! A user's note is free text, as in `netpipe ip reserve lab 10.1.0.2 --note printer`. netpipe
-//! reserves addresses too, and uses the same field to remember why, with the prefix `netpipe:`.
-//! `netpipe:service api` is the address of a load-balanced service, and
-//! `netpipe:compose h1/shop/db` was reserved by the service `db` of the Compose project `shop` on
-//! the host `h1`.
-//!
-//! A Docker container's note has several fields. `netpipe:h1/docker/web/4f/7f` names the host, the
-//! container's name and ID, and a token for the Docker network. When the container stops, `docker`
-//! becomes `docker-stopped`, and the address is kept for its next start.
+//! A user's note is free text. netpipe's own have the prefix `netpipe:`, as in `netpipe:service
+//! api`, `netpipe:compose h1/shop/db` and `netpipe:h1/docker/web/4f/7f`. When a Docker container
+//! stops, `docker` becomes `docker-stopped`, and the address is kept for its next start.
 
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, ServiceName};
 
@@ -42,7 +36,6 @@ impl<'a> ReservationNote<'a> {
         format!("{OWNER_MARK_PREFIX}service {name}")
     }
 
-    /// Parses a note after its `netpipe:` prefix. Returns `None` for an unknown form.
     fn parse_netpipe_note(text: &'a str) -> Option<Self> {
         if let Some(name) = text
             .strip_prefix("service ")
@@ -132,7 +125,6 @@ impl DockerContainerReservation {
         }
     }
 
-    /// Returns a copy with `in_use` set to the given value.
     pub fn with_in_use(&self, in_use: bool) -> Self {
         Self {
             in_use,
@@ -144,7 +136,6 @@ impl DockerContainerReservation {
         !self.id.is_empty() || !self.name.is_empty()
     }
 
-    /// Returns whether the two reservations have the same container ID or the same container name.
     pub fn is_same_container(&self, other: &Self) -> bool {
         let is_same = |a: &str, b: &str| !a.is_empty() && a == b;
         is_same(&self.id, &other.id) || is_same(&self.name, &other.name)

@@ -3,10 +3,8 @@
 use crate::AddressConflict;
 use netpipe_base::Result;
 
-/// The result of an operation that begins by reserving addresses in the store.
 #[must_use]
 pub enum ReservationOutcome<T> {
-    /// The addresses were reserved, and the operation produced this value.
     Reserved(T),
     /// An address is already in use, so nothing has changed. The caller may retry with another
     /// address.

@@ -1,17 +1,9 @@
-//! The last step of `netpipe fabric restore`, which tells all hosts that their database comes from
-//! a backup.
+//! The last step of `netpipe fabric restore`. Each host that sees a new `RestoreRecord` republishes
+//! its records from its local copy.
 //!
-//! A *fabric* is a group of hosts that share one database, the *store*. After a restore, the store
-//! lacks whatever happened since the backup, although those containers are still running. So a
-//! `RestoreRecord` is written. Each host that sees a new one *republishes* its records, which means
-//! that it writes them back from its local copy.
-//!
-//! A host then needs to know whether its copy is newer than the backup. Revision numbers alone
-//! cannot tell, because a restored store starts with low ones again. A moment in the fabric's
-//! history is therefore a pair: the time of the last restore, and a revision.
-//!
-//! The backup also lacks any *tenants* (isolated groups of networks) that were added later. Their
-//! numbers may still be in use on some host, so the restore skips ahead in the numbering.
+//! A restored store starts with low revisions again, so a moment in the fabric's history is a pair:
+//! the time of the last restore, and a revision. The numbers of tenants that were added after the
+//! backup may still be in use on some host, so the restore skips ahead in the numbering.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +17,6 @@ use netpipe_store::{KeyValue, Kv, Op, Revision, Txn};
 /// numbers.
 const MIN_SKIPPED_TENANT_NUMBERS: u64 = 1024;
 
-/// When the store was last restored, and from which backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRecord {
     pub version: u32,
@@ -48,7 +39,6 @@ pub struct RestoreRecord {
 }
 
 impl RestoreRecord {
-    /// Decodes a restore record. Returns `None` if the value is unreadable.
     pub fn decode(value: &[u8]) -> Option<Self> {
         decode(&keys::last_restore_key(), value).ok()
     }
@@ -120,7 +110,6 @@ fn skip_tenant_numbers(kv: &dyn Kv, restored_at: u64) -> Result<()> {
     Ok(())
 }
 
-/// Deletes, one by one, the hosts' bookkeeping keys (`marks`) and the keys of their running agents.
 fn delete_host_marks_and_agents(kv: &dyn Kv) -> Result<()> {
     // The restoring client has the name `@managers`. It may write its last-write key in any
     // transaction, and a transaction must not both write and delete a key. So that key stays.

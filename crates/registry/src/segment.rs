@@ -1,9 +1,8 @@
 //! Keeps two containers on the same layer 2 network from getting the same address.
 //!
 //! An address is claimed by creating a key such as `addresses/lan/10.0.0.5`, and the keys under one
-//! network's name form an *address space*. That alone is not enough, because several spaces can
-//! share one *segment*, which is a link or one VLAN of a link. The spaces of the bridge `br0`
-//! include:
+//! network's name form an *address space*. Several spaces can share one segment. Those of the bridge
+//! `br0` include:
 //!
 //! - `lan` and `lab`, if these networks are both on `br0`.
 //! - `br0`, the *default space*, for containers that are attached without naming a network.
@@ -13,17 +12,11 @@
 //! So the transaction that claims `10.0.0.5` in `lan` also requires it to be absent from the
 //! segment's other spaces.
 //!
-//! A container's interface (an *attachment*) may also name a network that belongs to another
-//! segment. Its neighbours on the link would not look for addresses there. Its addresses therefore
-//! get an *extra entry* in the link's space for this host, such as `br0@h1`.
+//! An attachment may also name a network that belongs to another segment, where its neighbours would
+//! not look. Its addresses then get an *extra entry* in the per-host space.
 //!
 //! A transaction has room for just 128 comparisons. If there are too many addresses and spaces, it
 //! requires instead that each whole space is unchanged since it was read.
-//!
-//! `segment_address_spaces` lists a segment's spaces, and the other `*_address_spaces` methods
-//! start from a link or a network instead. `build_uniqueness_guards` turns the spaces into
-//! conditions for attachments, and `build_absence_guards` for a reservation such as
-//! `netpipe ip reserve` makes.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -147,7 +140,6 @@ impl AddressUniquenessCheck<'_> {
     }
 }
 
-/// What it takes to keep the new addresses of several attachments unique.
 enum UniquenessPlan<'r> {
     Checks(Vec<AddressUniquenessCheck<'r>>),
     /// Two of the attachments would have the same address on one segment.
@@ -163,10 +155,8 @@ pub(super) struct AddressUniquenessGuards {
     pub ops: Vec<Op>,
 }
 
-/// The registered networks, each with its name.
 pub type NamedNetworkSpecs = [(NetworkName, NetworkSpec)];
 
-/// The attachment records that are reserved together, each with its new addresses.
 pub(super) type RecordsWithNewAddresses<'r> = [(&'r AttachmentRecord, &'r [IpAddr])];
 
 impl<'a> Registry<'a> {
@@ -212,8 +202,6 @@ impl<'a> Registry<'a> {
         networks: &NamedNetworkSpecs,
     ) -> Vec<NetworkName> {
         let segment = self.canonical_segment(segment);
-        // Start with the spaces that are named after the link, such as `br0` and `br0@h1`. Then add
-        // the registered networks on the segment.
         let mut spaces = match self.altname_cache {
             Some(names) => names.link_address_spaces(&segment, self.host),
             None => LinkAltnameCache::default().link_address_spaces(&segment, self.host),
@@ -255,7 +243,6 @@ impl<'a> Registry<'a> {
             .collect()
     }
 
-    /// Returns the address spaces of the segment formed by `link` and `vlan`.
     pub fn link_address_spaces(
         &self,
         link: &IfName,
@@ -360,7 +347,6 @@ impl<'a> Registry<'a> {
             .map(|conflict| (conflict.network, conflict.existing)))
     }
 
-    /// Returns the address spaces of a network's segment, except the network itself.
     pub(super) fn sibling_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
         let mut spaces = self.network_address_spaces(network)?;
         spaces.retain(|space| space != network);
@@ -399,7 +385,6 @@ impl<'a> Registry<'a> {
     /// Returns whether an attachment's network does not belong to the segment of the attachment's
     /// link.
     pub(super) fn is_network_on_other_segment(&self, record: &AttachmentRecord) -> Result<bool> {
-        // Without a network or without a segment, there is nothing that could disagree.
         let (Some(network), Some(default_space)) =
             (&record.network, default_space_of_attachment(record))
         else {
@@ -432,7 +417,6 @@ impl<'a> Registry<'a> {
         let mut seen_addresses = HashSet::new();
         let mut checks = Vec::new();
         for &(record, ips) in new_addresses {
-            // Skip an attachment that is on no segment, or whose addresses are not registered.
             let (Some(record_segment), Some(network)) =
                 (Segment::from_attachment(record), &record.network)
             else {
@@ -558,8 +542,6 @@ impl<'a> Registry<'a> {
             if check.space != *space || !used_ips.contains(&check.ip) {
                 continue;
             }
-            // The address has an entry in this space. That is acceptable if the entry is the
-            // attachment's own, or a reservation that it may use.
             let existing = self.read_versioned_address(&check.key())?;
             let is_compatible =
                 existing.is_some_and(|existing| check.is_compatible_with(&existing.record));
@@ -610,8 +592,6 @@ fn find_space_for_extra_entries<'s>(
         .find(|space| record_spaces.contains(*space))
 }
 
-/// Returns the default address space of the attachment's segment, such as `br0`. Returns `None` if
-/// the attachment is on no segment.
 fn default_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName> {
     Segment::from_attachment(record).map(|segment| segment.default_address_space())
 }

@@ -1,15 +1,10 @@
 //! Defines the JSON in which netpipe's records store kernel state, such as routes, addresses and
 //! firewall rules.
 //!
-//! When netpipe moves a NIC into a container, for example, it saves the NIC's routes so that it can
-//! restore them later. That may be after an upgrade, so the stored format must not change. But the
-//! Rust types belong to `netpipe_sys`, where someone could rename a field without thinking of old
-//! records.
-//!
-//! So each type has a `Stored…` mirror here, which serde's `remote` attribute uses to read and
-//! write it. A rename in `netpipe_sys` then breaks the build in this file, and the stored name
-//! should be kept with `#[serde(rename)]`. A record stores a list of such values with
-//! `#[serde(with = "stored_format")]`.
+//! The stored format must not change, but the Rust types belong to `netpipe_sys`. So each has a
+//! `Stored…` mirror here, for serde's `remote` attribute. A rename in `netpipe_sys` then breaks the
+//! build in this file; keep the stored name with `#[serde(rename)]`. A record stores a list of such
+//! values with `#[serde(with = "stored_format")]`.
 
 use std::net::IpAddr;
 
@@ -221,7 +216,6 @@ pub trait StoredFormat: Sized {
     fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
 }
 
-/// Implements `StoredFormat` for each `Type as Mirror`, by forwarding to the mirror.
 macro_rules! impl_stored_format {
     ($($adapter:ty as $format:ident),+ $(,)?) => {$(
         impl StoredFormat for $adapter {
@@ -260,12 +254,10 @@ impl<'de, T: StoredFormat> Deserialize<'de> for SerdeAdapter<T> {
     }
 }
 
-/// Serialises a list in its stored format, for use with `#[serde(with = "stored_format")]`.
 pub fn serialize<T: StoredFormat, S: Serializer>(items: &[T], out: S) -> Result<S::Ok, S::Error> {
     out.collect_seq(items.iter().map(SerdeAdapter))
 }
 
-/// Deserialises a list from its stored format, for use with `#[serde(with = "stored_format")]`.
 pub fn deserialize<'de, T: StoredFormat, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Vec<T>, D::Error> {

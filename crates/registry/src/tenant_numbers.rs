@@ -1,10 +1,7 @@
 //! Keeps the number of a removed tenant from being given to a new tenant too early.
 //!
-//! A *tenant* is an isolated set of networks, and a *fabric* is the group of hosts whose VXLAN
-//! tunnels carry them. Each tenant has a number from 1 to 8191, which determines its VNIs. Suppose
-//! tenant 7 is removed while the host `h2` is cut off from the shared database (the *store*). `h2`
-//! still has that tenant's containers, so a new tenant with the number 7 would receive their
-//! packets.
+//! A tenant's number determines its VNIs. A host that is cut off from the store still has a removed
+//! tenant's containers, so a new tenant with the same number would receive their packets.
 //!
 //! Numbers therefore stay `spent` after their tenant is gone. Once more than half of all numbers
 //! are spent, those without a tenant start `cooling`. They become free after 15 minutes, provided
@@ -19,7 +16,6 @@ use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
-/// The highest valid tenant number.
 pub const MAX_TENANT_NUMBER: u16 = 8191;
 
 /// How many seconds to wait before a removed tenant's number is reused.
@@ -60,9 +56,6 @@ impl From<NumberSet> for Vec<(u16, u16)> {
 }
 
 /// The record of the tenant numbers that are taken.
-///
-/// A number enters `spent` when a tenant gets it. When numbers run short, those of removed tenants
-/// also enter `cooling`, and leave both sets after a delay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedOrRetiredTenantNumbers {
     version: u32,
@@ -91,7 +84,6 @@ impl UsedOrRetiredTenantNumbers {
         self.spent.0.contains(&number)
     }
 
-    /// Records that tenants have these numbers.
     pub fn mark_used(&mut self, used: impl IntoIterator<Item = u16>) {
         for number in used
             .into_iter()
@@ -130,8 +122,6 @@ impl UsedOrRetiredTenantNumbers {
         Ok(())
     }
 
-    /// Frees the numbers in `cooling`, if their waiting period is over and `all_hosts_follow`
-    /// confirms that every host receives the store's changes.
     fn free_cooled_numbers(
         &mut self,
         now: u64,
@@ -146,8 +136,6 @@ impl UsedOrRetiredTenantNumbers {
         Ok(())
     }
 
-    /// Starts a waiting period for the spent numbers that are not in `used`, if more than half of
-    /// all numbers are spent and no numbers are waiting yet.
     fn start_cooling_if_running_out(&mut self, used: &BTreeSet<u16>, now: u64) {
         let is_running_out = self.spent.0.len() > usize::from(MAX_TENANT_NUMBER / 2);
         if self.cooling.0.is_empty() && is_running_out {

@@ -1,13 +1,8 @@
-//! The records with which a *fabric*, a group of hosts that share a database, shuts out a removed
-//! host.
+//! The records with which a fabric shuts out a removed host.
 //!
-//! A host is identified by its key, for which it has a certificate from the fabric's own CA. After
-//! `netpipe host del h3`, that certificate is still validly signed, so `RemovedHosts` lists the key
-//! as one to refuse.
-//!
-//! That is not enough if `h3` was a *manager*, a host that admits others. Managers have the CA's
-//! private key, and could issue themselves a new certificate. `CaRecord` therefore tracks who may
-//! have that key, and whether the CA is due to be replaced.
+//! The host's certificate is still validly signed, so `RemovedHosts` lists its key as one to
+//! refuse. A manager also has the CA's private key, and could issue itself a new certificate.
+//! `CaRecord` therefore tracks who may have that key, and whether the CA is due to be replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -72,7 +67,6 @@ impl RemovedHosts {
     }
 }
 
-/// The state of the fabric's CA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRecord {
     pub version: u32,
@@ -83,7 +77,6 @@ pub struct CaRecord {
     /// The key digests of the hosts that may have this CA's private key: every host that has been a
     /// manager since the CA was created.
     pub holders: BTreeSet<HexBytes32>,
-    /// Whether the CA is due to be replaced.
     pub due: bool,
 }
 

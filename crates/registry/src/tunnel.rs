@@ -1,16 +1,8 @@
 //! What netpipe remembers about a tunnel from `netpipe tunnel add`, so that it can recreate or
 //! remove it.
 //!
-//! One record can stand for several links. A kernel VXLAN link reaches any number of hosts, but a
-//! GRE link reaches just one. So `netpipe tunnel add gretap wan --remote 192.0.2.2 --remote
-//! 192.0.2.3 --bridge br0` makes a *mesh*, with one bridge port for each remote host.
-//! `per_link_records` derives the names and MACs of those links.
-//!
-//! A tunnel leaves less room for packets, so it may lower its bridge's MTU. The record keeps the
-//! old value, and `delete_tunnel` hands that on if another tunnel stays on the bridge.
-//!
-//! netpipe recognises its links by an alias, the *owner mark*. A tunnel's is
-//! `netpipe:STORE/HOST/tunnel:NAME`, whereas a container's interface (an *attachment*) has
+//! One record can stand for several links: a GRE link reaches just one host, so a mesh has one bridge port
+//! for each. A tunnel's owner mark is `netpipe:STORE/HOST/tunnel:NAME`, whereas an attachment's is
 //! `netpipe:STORE/HOST/TARGET/IFNAME`.
 
 use std::collections::BTreeSet;
@@ -46,7 +38,6 @@ const CREATION_GROUP_BASE: u32 = 0x6e74_0000;
 /// six hex digits, that makes the 15 bytes that Linux allows.
 const PEER_LINK_PREFIX_BYTES: usize = 8;
 
-/// The stored state of one tunnel on one host: everything needed to recreate or remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRecord {
     pub version: u32,
@@ -153,7 +144,6 @@ impl PeerPath {
 }
 
 impl TunnelRecord {
-    /// Returns the MTU of the tunnel's link.
     pub fn port_mtu(&self) -> u32 {
         self.mtu.max(self.least_port_mtu.unwrap_or(0))
     }
@@ -314,7 +304,6 @@ impl TunnelRecord {
         Some(link)
     }
 
-    /// Returns this record and, during a change, the record that it replaces.
     pub fn current_and_replaced(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.replaces.as_deref())
     }
@@ -387,7 +376,6 @@ impl TunnelRecord {
         self.as_lifecycle().phase().label("removing")
     }
 
-    /// Returns whether the tunnel's record is still pending, or its removal has begun.
     pub fn is_unfinished(&self) -> bool {
         !self.as_lifecycle().is_active()
     }
@@ -407,8 +395,6 @@ impl KeyedRecord for TunnelRecord {
 /// Returns the name of the link to `peer`, for a tunnel that has one link per remote host.
 pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
     let [a, b, c, ..]: [u8; 16] = Md5::digest(format!("{tunnel} {peer}")).into();
-    // The name is the start of the tunnel's name, a dash, and the first six hex digits of the
-    // digest.
     format!(
         "{}-{a:02x}{b:02x}{c:02x}",
         &tunnel[..tunnel.floor_char_boundary(PEER_LINK_PREFIX_BYTES)]

@@ -1,9 +1,7 @@
 //! An index that finds a veth pair between two containers from its far end.
 //!
-//! `netpipe attach web veth:db 10.0.0.1/30` gives an interface to both containers, but writes just
-//! one record (an *attachment*), which is filed under its *target* `web`. A command on `db` would
-//! not find that record without reading all of them. So the end in `db`, the *peer*, gets an index
-//! entry such as `peers/h1/db/eth1`, whose value names the attachment of `web`.
+//! Such a pair has one record, filed under one target. The other end, the *peer*, gets an index
+//! entry such as `peers/h1/db/eth1`, whose value names the attachment.
 
 use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 use crate::{Registry, keys};
@@ -22,7 +20,6 @@ pub(super) fn peer_index_key(record: &AttachmentRecord) -> Option<Vec<u8>> {
     ))
 }
 
-/// Builds the operations that update the index when the record `before` becomes `after`.
 pub(super) fn build_update_ops(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,

@@ -26,8 +26,6 @@ pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<
     const MAX_IPV4_OCTETS: usize = 3;
     const MAX_IPV6_GROUPS: usize = 7;
 
-    // Keep the octets (8 bits each) or groups (16 bits each) that lie entirely within the subnet's
-    // prefix length.
     let prefix_len = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
         IpAddr::V4(ip) => {
@@ -83,8 +81,7 @@ pub fn is_host_own_interface_ip_key(key: &[u8]) -> bool {
 /// Extracts the address space and the IP address from an [`address_key`] or a
 /// [`host_own_interface_ip_key`].
 pub fn parse_network_and_ip(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
-    // After `addresses`, a key has either two parts, `<SPACE>/<IP>`, or four,
-    // `<SPACE>/<IP>/<HOST>/<LINK>`. The pattern on the left of each split selects the count.
+    // After `addresses`, a key has either `<SPACE>/<IP>` or `<SPACE>/<IP>/<HOST>/<LINK>`.
     let split_host_address_key =
         || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
     let [network, ip] = split_key(key, "addresses").or_else(split_host_address_key)?;
@@ -145,7 +142,6 @@ pub fn parse_tenant_and_service_name(key: &[u8]) -> Option<(TenantName, ServiceN
     Some((tenant.parse().ok()?, name.parse().ok()?))
 }
 
-/// Returns the key of the record of ports that are published on every host of the fabric.
 pub fn fabric_ports_key() -> Vec<u8> {
     build_service_port_or_drain_key("fabric", ["ports", "all"])
 }

@@ -1,19 +1,8 @@
-//! Builds and parses the keys of netpipe's key-value database, the *store*.
-//!
-//! After `netpipe attach web br0 10.0.0.5/24` on the host `h1`, the new interface has a record
-//! under a key such as `/netpipe/v1/attachments/h1/web/eth1`, and its address has one under
-//! `/netpipe/v1/addresses/br0/10.0.0.5`. The parts go from general to specific, so that one read of
-//! a prefix finds, say, all interfaces of `web`.
+//! Builds and parses the store's keys. Their parts go from general to specific, so that one read of
+//! a prefix finds, say, all interfaces of a container.
 //!
 //! A few keys are in surprising places, such as services under `addresses`, and stay there. A new
 //! kind of record gets its own prefix, which a fabric's managers grant when they start.
-//!
-//! The end of a function's name tells what it does:
-//!
-//! - `*_key` builds the key of one record.
-//! - `*_prefix` builds the start that a group of keys shares, so that one read finds them all.
-//!
-//! A `parse_*` function goes the other way, and takes a key apart.
 //!
 //! All keys start with `/netpipe/v1/`. These are the main groups:
 //!
@@ -31,9 +20,6 @@
 //! | `peers/HOST/:names/NETWORK/NAME` | a host's claims to the DNS names of stateful containers |
 //! | `bridges`, `ports`, `routes`, `tunnels` | a host's own links and routes, under `HOST` |
 //! | `compose`, `docker` | a host's Compose services and Docker networks, under `HOST` |
-//!
-//! A VTEP is a host's end of the fabric's VXLAN tunnels. A drained host's containers get no new
-//! connections from services.
 
 mod addresses;
 
@@ -58,7 +44,6 @@ fn build_key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
     key.into_bytes()
 }
 
-/// Reverses the escaping of one part in `build_key`.
 fn unescape_key_part(part: &str) -> String {
     part.replace("%2F", "/").replace("%25", "%")
 }
@@ -76,8 +61,6 @@ fn split_key<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
     parts.try_into().ok()
 }
 
-/// Builds the ID of a container's interface from the last parts of a key, such as `h1`, `web` and
-/// `eth1`. Returns `None` if the target or the interface name is invalid.
 fn parts_to_attachment_id([host, target, ifname]: [String; 3]) -> Option<AttachmentId> {
     Some(AttachmentId {
         host,
@@ -215,8 +198,8 @@ pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
 
 /// Returns the prefixes of the keys that a host's agent caches in memory.
 pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
-    // The agent, netpipe's daemon, caches the shared keys and the records of all hosts. Of the
-    // index entries, it caches only its own host's.
+    // The agent caches the shared keys and the records of all hosts, but only its own host's index
+    // entries.
     let shared = [
         all_addresses_prefix(),
         running_agents_prefix(),
@@ -258,7 +241,6 @@ pub fn host_machine_id_key(host: &str) -> Vec<u8> {
     build_key(["hosts", host])
 }
 
-/// Returns the prefix of the running agents' keys, for all hosts of a shared store.
 pub fn running_agents_prefix() -> Vec<u8> {
     build_key(["agents", ""])
 }
@@ -272,7 +254,6 @@ pub fn parse_agent_key_host(key: &[u8]) -> Option<String> {
     Some(host)
 }
 
-/// Returns the prefix of all of netpipe's keys.
 pub fn root_prefix() -> Vec<u8> {
     build_key([""])
 }
@@ -298,12 +279,10 @@ pub fn fabric_settings_key() -> Vec<u8> {
     build_key(["fabric", "settings"])
 }
 
-/// Returns the key that records when the store was last restored, and from which backup.
 pub fn last_restore_key() -> Vec<u8> {
     build_key(["fabric", "restored"])
 }
 
-/// Returns the key that records the administrator's last `fabric backup`.
 pub fn last_backup_key() -> Vec<u8> {
     build_key(["fabric", "backup"])
 }
@@ -312,7 +291,6 @@ pub fn node_enrolments_prefix() -> Vec<u8> {
     build_key(["fabric", NODES_KEY_PART, ""])
 }
 
-/// Returns the key of the record that makes `host` a member of the fabric, its *node record*.
 pub fn node_enrolment_key(host: &str) -> Vec<u8> {
     build_key(["fabric", NODES_KEY_PART, host])
 }
@@ -321,7 +299,6 @@ pub fn vtep_key(host: &str) -> Vec<u8> {
     build_key(["fabric", VTEPS_KEY_PART, host])
 }
 
-/// Returns the key that stores the state of the fabric's CA.
 pub fn ca_record_key() -> Vec<u8> {
     build_key(["fabric", "ca"])
 }
@@ -422,7 +399,6 @@ pub fn all_link_users_prefix() -> Vec<u8> {
     build_key(["users", ""])
 }
 
-/// Returns the prefix of the index entries for all links of a host.
 pub fn host_link_users_prefix(host: &str) -> Vec<u8> {
     build_key(["users", host, ""])
 }
@@ -433,8 +409,6 @@ pub fn link_users_prefix(host: &str, link: &IfName) -> Vec<u8> {
     build_key(["users", host, link.as_str(), ""])
 }
 
-/// Returns the key of the index entry that says that the attachment `id` uses the host's `link`,
-/// such as a bridge.
 pub fn link_user_key(id: &AttachmentId, link: &IfName) -> Vec<u8> {
     let target = id.target.to_stored_text();
     build_key([
@@ -450,7 +424,6 @@ pub fn is_user_key_of_link(key: &[u8], link: &IfName) -> bool {
     split_key::<4>(key, "users").is_some_and(|[_, key_link, ..]| key_link == link.as_str())
 }
 
-/// Extracts the attachment from a `link_user_key`, leaving out the link.
 pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
     let [host, _, target, ifname] = split_key(key, "users")?;
     parts_to_attachment_id([host, target, ifname])
@@ -475,7 +448,6 @@ pub fn bridge_port_key(host: &str, bridge: &IfName, nic: &IfName) -> Vec<u8> {
     build_key(["ports", host, bridge.as_str(), nic.as_str()])
 }
 
-/// Returns the prefix of a host's direct routes to containers on other hosts.
 pub fn direct_routes_prefix(host: &str) -> Vec<u8> {
     build_key(["routes", host, ""])
 }
@@ -488,7 +460,6 @@ pub fn all_bridges_prefix() -> Vec<u8> {
     build_key(["bridges", ""])
 }
 
-/// Returns the prefix of one host's bridge records.
 pub fn one_host_bridges_prefix(host: &str) -> Vec<u8> {
     build_key(["bridges", host, ""])
 }
@@ -532,7 +503,6 @@ pub fn compose_hooks_key(host: &str, project: &ComposeName) -> Vec<u8> {
     build_key(["compose", host, project.as_str(), COMPOSE_HOOKS_KEY_PART])
 }
 
-/// Extracts the project from a [`compose_hooks_key`] that belongs to `host`.
 pub fn parse_compose_hooks(host: &str, key: &[u8]) -> Option<ComposeName> {
     let [key_host, project, service] = split_key(key, "compose")?;
     if key_host != host || service != COMPOSE_HOOKS_KEY_PART {

@@ -1,15 +1,8 @@
 //! Collects all load-balanced services with their backends, and decides which backends get new
 //! connections.
 //!
-//! A *service* such as `api` is a virtual address whose connections are spread over containers, its
-//! *backends*. The service's own record does not list them. Each container's interface (its
-//! *attachment*) names its services instead, so `ServiceCatalog` goes through all attachment
-//! records to put the picture together.
-//!
-//! A backend gets connections if everything is in order: its container is healthy, its interface is
-//! fully set up, and its host is reachable and has not been taken out of service with
-//! `netpipe host drain`. `BackendState` boils that down to one word, which is `healthy` or the most
-//! important reason why not.
+//! A service's record does not list its backends. Each attachment names its services instead, so
+//! the catalog goes through all attachment records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +75,6 @@ impl BackendState {
     }
 }
 
-/// One service with its backends on all hosts.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceWithBackends {
     /// The service's record. `None` if the store has lost the record and no backend's host has

@@ -1,16 +1,7 @@
 //! The records of load-balanced services.
 //!
-//! Suppose three containers are attached with `--service api`. The *service* `api` then has a
-//! virtual address (VIP), and connections to it are spread over the three, which are its
-//! *backends*. The service belongs to a *tenant*, an isolated set of networks.
-//!
-//! The `ServiceRecord` has the address, but no list of backends. Instead, the record of each
-//! container's interface (its *attachment*) has a `BackendRecord`, so that a backend can come and
-//! go without writing to a shared key.
-//!
-//! Two more records matter when several hosts are joined into a *fabric*. `FabricPortsRecord` lists
-//! the ports that every host opens for a service, as with `-p fabric:443:8000`. `HostDrainRecord`
-//! is written by `netpipe host drain h2`, after which the backends on `h2` get no new connections.
+//! A `ServiceRecord` has the virtual addresses (VIPs), but no list of backends. Each attachment has
+//! a `BackendRecord` instead, so that a backend can come and go without writing to a shared key.
 //! `docs/design/records.md` explains the design.
 
 mod catalog;
@@ -55,7 +46,6 @@ pub struct ServiceNameAndVips {
     pub addresses: Vec<IpAddr>,
 }
 
-/// The part of an attachment's record that makes the attachment a service backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
     /// The backend's services, never empty. The attachment's published ports belong to the first
@@ -80,7 +70,6 @@ impl BackendRecord {
 }
 
 impl AttachmentRecord {
-    /// Returns the services for which the attachment is a backend.
     pub fn services(&self) -> impl Iterator<Item = &ServiceNameAndVips> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
@@ -117,7 +106,6 @@ impl AttachmentRecord {
         self.backend = Some(Box::new(backend));
     }
 
-    /// Returns the backend's health, or `None` if the attachment is not a backend.
     pub fn backend_health(&self) -> Option<BackendHealth> {
         self.backend.as_ref().map(|backend| backend.health)
     }

@@ -1,13 +1,8 @@
 //! Tracks which service has each of the ports that are published on every host.
 //!
-//! A *service* is a virtual address whose connections are spread over containers, its *backends*.
-//! If a backend of `api` is attached with `-p fabric:443:8000`, then port 443 of every host in the
-//! group (the *fabric*) leads to `api`. More backends of `api` may ask for the same port, but
-//! another service may not, on whichever host it runs.
-//!
-//! All such *claims* are therefore kept in one record that is changed by compare-and-swap, so that
-//! of two services that race for a port, one loses. In memory there is one claim per port, while
-//! the record joins consecutive ports into ranges.
+//! More backends of one service may ask for the same port, but another service may not. All such
+//! *claims* are therefore kept in one record that is changed by compare-and-swap, so that of two
+//! services that race for a port, one loses.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +13,6 @@ use netpipe_base::Result;
 use netpipe_spec::{PortMapping, PortProtocol, TenantName};
 use netpipe_store::{Compare, Op, Txn};
 
-/// The service that has claimed each port published on every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FabricPortClaims(pub BTreeMap<(PortProtocol, u16), ServiceId>);
 
@@ -27,7 +21,6 @@ impl FabricPortClaims {
     /// backend, in a router on every host.
     pub const MAX_PORTS: usize = 1024;
 
-    /// Returns the claims of `service` for the `fabric:` ports among `ports`.
     pub fn from_published_ports(service: &ServiceId, ports: &[PortMapping]) -> Self {
         let single_ports = |mapping: &PortMapping| {
             let protocol = mapping.protocol;
@@ -94,7 +87,6 @@ impl FabricPortClaims {
         }
     }
 
-    /// Adds the claims of `other` for ports that are not claimed yet.
     pub fn add_unclaimed(&mut self, other: Self) {
         for (port, service) in other.0 {
             self.0.entry(port).or_insert(service);
@@ -119,7 +111,6 @@ impl FabricPortClaims {
             .any(|(claim_tenant, _)| claim_tenant == tenant)
     }
 
-    /// Returns whether any claimed port is among the host ports of `publish`.
     pub fn overlaps(&self, publish: &PortMapping) -> bool {
         let (first, last) = publish.host_ports().into_inner();
         let range = (publish.protocol, first)..=(publish.protocol, last);

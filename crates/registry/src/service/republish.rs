@@ -33,7 +33,6 @@ impl StoredService {
 
 type AddressesByService = BTreeMap<ServiceId, Vec<IpAddr>>;
 
-/// The services that a host's snapshot of its records knows of.
 #[derive(Default)]
 struct SnapshotServices {
     /// The services of the host's own backends.
@@ -113,7 +112,6 @@ impl Registry<'_> {
         Ok(change_count)
     }
 
-    /// Adds those of `services` that the store lacks, and returns how many were added.
     fn add_missing_services(&self, services: SnapshotServices) -> Result<usize> {
         let SnapshotServices {
             of_backends,
@@ -130,8 +128,6 @@ impl Registry<'_> {
         // records disagree with them.
         for (id, addresses) in of_backends.into_iter().chain(recorded) {
             let (tenant, _) = &id;
-            // Add the service if the store lacks it, one of the tenant's networks still fits its
-            // addresses, and those addresses are free.
             if !stored_services.contains_key(&id)
                 && let Some(record) = ServiceRecord::from_addresses(&networks, tenant, &addresses)
                 && self.add_service(&id, &record)?
@@ -173,8 +169,6 @@ impl Registry<'_> {
         Ok(ops.len())
     }
 
-    /// Returns whether `host` is a member of the fabric whose agent, netpipe's daemon, is not
-    /// registered as running.
     fn is_enrolled_without_agent(&self, host: &str) -> Result<bool> {
         Ok(self.kv.get(&keys::running_agent_key(host))?.is_none()
             && self.kv.get(&keys::node_enrolment_key(host))?.is_some())

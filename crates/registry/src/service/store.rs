@@ -1,13 +1,8 @@
-//! Creates and removes load-balanced services in netpipe's database, the *store*.
+//! Creates and removes load-balanced services. A service's record and the reservations of its
+//! addresses change in one transaction.
 //!
-//! The first container that is attached with `--service api` brings the service `api` into being.
-//! It gets an address such as `10.1.0.254` in the container's *tenant* (an isolated set of
-//! networks). The service's record and the reservation of that address change in one transaction.
-//!
-//! The containers behind a service are its *backends*, and each says so in the record of its
-//! interface (its *attachment*). A service without backends can be removed, but a new backend might
-//! appear on another host at that very moment. So the removal is conditional on no attachment
-//! having been written since the backends were counted.
+//! A new backend might appear on another host while a service is being removed. So the removal is
+//! conditional on no attachment having been written since the backends were counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,7 +23,6 @@ use netpipe_spec::{NetworkName, ServiceName, TenantName};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 
-/// A service's tenant and name.
 pub type ServiceId = (TenantName, ServiceName);
 
 /// The maximum number of services removed in one transaction. Each service has a record and up to
@@ -62,8 +56,6 @@ impl ServiceRecord {
         tenant: &TenantName,
         addresses: &[IpAddr],
     ) -> Option<Self> {
-        // Find a network of this tenant whose subnets contain every address. A network whose
-        // traffic bypasses the tenant's router does not qualify.
         let (network, _) = networks.iter().find(|(_, spec)| {
             let contains_ip = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
             spec.tenant.as_ref() == Some(tenant)
@@ -84,7 +76,6 @@ impl AddressRecord {
         Self::new_reservation(Some(ReservationNote::format_for_service(name)))
     }
 
-    /// Returns the name of the service that the address is reserved for, if any.
     pub fn service_name(&self) -> Option<&str> {
         match ReservationNote::from(self.note.as_deref()?) {
             ReservationNote::Service(name) if self.owner.is_none() => Some(name),
@@ -140,7 +131,6 @@ impl Registry<'_> {
         Ok(backends.collect())
     }
 
-    /// Returns the drain records by host name.
     pub fn drained_hosts(&self) -> Result<BTreeMap<String, HostDrainRecord>> {
         let drains =
             self.list_readable_records(&keys::drained_hosts_prefix(), keys::parse_drained_host)?;
@@ -183,8 +173,6 @@ impl Registry<'_> {
         let mut txn = Txn::when([Compare::key_missing(key.clone()), network_exists]);
         txn.success.push(Op::put(key, encode(record)?));
 
-        // Reserve each address under the service's name. An address that has any other owner makes
-        // the whole attempt fail.
         for ip in &record.addresses {
             let key = keys::address_key(&record.network, *ip);
             match self.read_versioned_address(&key)? {
@@ -225,8 +213,6 @@ impl Registry<'_> {
                 return Ok(removed);
             }
 
-            // Keep the services whose backends are all among `removed_backends`. That includes a
-            // service with no backend at all.
             let backends = self.backends_by_service()?;
             services.retain(|service| {
                 backends
@@ -281,8 +267,6 @@ impl Registry<'_> {
                 .push(Compare::mod_revision_equals(key.clone(), service.revision));
             txn.success.push(Op::delete(key));
 
-            // Free the service's addresses, but skip any that is no longer reserved for a service
-            // of this name.
             for ip in &service.record.addresses {
                 let entry =
                     self.read_versioned_address(&keys::address_key(&service.record.network, *ip))?;
@@ -307,8 +291,6 @@ impl Registry<'_> {
         let claims = ServiceAddressClaims::from_pairs(&response.kvs);
 
         let mut freed = Vec::new();
-        // Go through the addresses of all networks (`None`). `flatten` skips the unreadable
-        // records.
         for (network, ip, reservation) in self.used_address_results(None)?.into_iter().flatten() {
             let Some(name) = reservation.service_name() else {
                 continue;
