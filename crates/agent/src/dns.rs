@@ -1,5 +1,4 @@
-//! Starts netpipe's DNS server on behalf of the *agent*, netpipe's daemon. Start at
-//! `start_or_stop_server`.
+//! Starts netpipe's DNS server for the agent.
 //!
 //! Containers must be able to resolve names while the agent is restarted, so the DNS server is a
 //! separate process that outlives it. A starting agent compares its own `DnsLaunchConfig` with that
@@ -39,14 +38,12 @@ use netpipe_sys::mounts::is_same_file;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch, watchdog};
 
-/// The minimum time between two starts of the DNS server.
 const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A function that writes one JSON log line to stdout. `None` if the log format is text, which goes
 /// to stderr.
 type JsonLogWriter = Option<fn(&serde_json::Value)>;
 
-/// Whether this host runs the DNS server.
 #[derive(Clone, Copy)]
 pub enum DnsServerMode {
     Off,
@@ -96,7 +93,6 @@ pub struct DnsLaunchConfig {
 /// The global options that are not passed to the DNS server as arguments.
 const OPTIONS_NOT_PASSED: [&str; 3] = ["engine", "ovs-db", "kv-user"];
 
-/// Formats an option as `--KEY=VALUE`. The values of a list are separated by commas.
 fn format_option_arg(key: &str, value: serde_json::Value) -> String {
     let values = match value {
         serde_json::Value::Array(values) => values,
@@ -113,7 +109,6 @@ fn format_option_arg(key: &str, value: serde_json::Value) -> String {
 impl DnsLaunchConfig {
     /// Returns the configuration that a server would have if this process started it now.
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
-        // Repeat the global options that are set, so that the server finds the same records.
         let mut args = Vec::new();
         for (key, value) in options.name_value_pairs() {
             if let Some(value) = value
@@ -210,7 +205,6 @@ fn supervise_server(
     interrupt: &Interrupt,
 ) {
     while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
-        // Watch a server that already runs, such as the previous agent's, or else start one.
         let pid = match agent::dns_server_pid(state_dir) {
             Some(pid) => Ok(pid),
             None => spawn_server(args, kv_user, json_log),
@@ -252,7 +246,6 @@ fn stop_or_restart_outdated_server(state_dir: &Path, desired: &DnsLaunchConfig) 
 const STDOUT_FD: u8 = 1;
 const STDERR_FD: u8 = 2;
 
-/// Starts the DNS server as a child process with the global options `args`, and returns its PID.
 fn spawn_server(
     args: &[String],
     kv_user: Option<&str>,

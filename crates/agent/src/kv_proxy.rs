@@ -1,8 +1,5 @@
-//! Keeps a local proxy for the shared store running, for `netpipe agent --kv-proxy`.
-//!
-//! The store is netpipe's database, and a shared one runs on other hosts. The proxy makes it
-//! available on a Unix socket of this host. It is the ordinary command `netpipe kv proxy`, which
-//! the agent runs as a child process and restarts whenever it exits.
+//! Runs `netpipe kv proxy` as a child process for `netpipe agent --kv-proxy`, and restarts it
+//! whenever it exits.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,7 +10,6 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::shared_config::SharedStoreConfig;
 use netpipe_store::MemberEndpointUrl;
 
-/// The delay before restarting a proxy that has exited.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Starts a store proxy that listens on `socket`, and restarts it for as long as this process runs.

@@ -1,12 +1,7 @@
-//! The HTTP server on which the *agent*, netpipe's daemon, offers metrics to Prometheus at
-//! `/metrics`.
+//! The HTTP server on which the agent offers metrics to Prometheus at `/metrics`.
 //!
-//! Most metrics are collected afresh for each scrape. The exception are the *findings* of netpipe's
-//! health check, because that check can take longer than a scrape may. A separate thread repeats it
-//! every 20 seconds, and each scrape appends the latest result.
-//!
-//! The port may be reachable by anyone, and the agent has more important work to do. So both the
-//! connections and the concurrent scrapes are limited.
+//! Metrics are collected afresh for each scrape, except the health check's findings. The port may
+//! be reachable by anyone, so both the connections and the concurrent scrapes are limited.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
@@ -32,7 +27,6 @@ use netpipe_sys::signal::Interrupt;
 /// The maximum number of concurrent scrapes. Further scrapes wait.
 const MAX_CONCURRENT_SCRAPES: usize = 2;
 
-/// How long a client may take to send a request's headers.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after a failed `accept`, and before the first health check.
@@ -74,7 +68,6 @@ pub fn start_server(
     Ok(())
 }
 
-/// Refreshes `CACHED_FINDING_METRICS` for as long as the process runs.
 fn run_health_checks(settings: &ResolvedHostOptions) {
     // Delay the first health check, because the agent's status socket is not up yet.
     std::thread::sleep(RETRY_DELAY);
@@ -87,7 +80,6 @@ fn run_health_checks(settings: &ResolvedHostOptions) {
     }
 }
 
-/// Returns the metrics of the latest health check, or an empty string if there is no recent check.
 fn recent_finding_metrics() -> String {
     match &*lock_ignoring_poison(&CACHED_FINDING_METRICS) {
         Some((checked_at, text)) if checked_at.elapsed() < MAX_FINDINGS_AGE => text.clone(),

@@ -1,10 +1,7 @@
-//! The work queue of the *agent*, netpipe's daemon. Start at `WorkQueue`, whose caller loops over
-//! `start_next` and `finish_run`.
+//! The agent's work queue, whose caller loops over `start_next` and `finish_run`.
 //!
-//! The queue holds *keys*, each of which names something to check, such as the bridge `br0`. A
-//! *run* is one execution of that check, and repairs whatever it finds. Deleting `br0` causes a
-//! burst of kernel events, so the queue merges duplicate keys. It also makes the containers on
-//! `br0` wait for the bridge, because keys run in the order of their *rank*.
+//! A *key* names something to check, and a *run* checks it and repairs what it finds. Duplicate keys are
+//! merged, and keys run in the order of their *rank*, so that containers wait for their bridge.
 //!
 //! The rest of the file keeps the agent from spinning. What follows a run depends on its outcome:
 //!
@@ -39,7 +36,6 @@ const DEFAULT_MAX_CONCURRENT_RUNS: usize = 128;
 /// The reduced limit on concurrent runs after a slow run has ended. A slow run that finishes was
 /// not hung, so more parallel runs would only compete for the same resource.
 const MAX_RUNS_AFTER_SLOW_RUN: usize = 16;
-/// How long the reduced limit applies.
 const SLOW_RUN_COOLDOWN: Duration = Duration::from_secs(3);
 
 /// The maximum time that a key waits for keys of a lower rank.
@@ -55,14 +51,12 @@ impl Backoff {
     /// More doublings than this would only risk an overflow.
     const MAX_DOUBLINGS: u32 = 16;
 
-    /// Returns the delay after `count` occurrences in a row.
     fn delay(&self, count: u32) -> Duration {
         let doublings = count.saturating_sub(1).min(Self::MAX_DOUBLINGS);
         self.max.min(self.min * (1 << doublings))
     }
 }
 
-/// The delay after a failure.
 const FAILURE_BACKOFF: Backoff = Backoff {
     min: Duration::from_secs(1),
     max: Duration::from_mins(1),
@@ -72,8 +66,7 @@ const FAILURE_BACKOFF: Backoff = Backoff {
 /// own rollback probably caused them. A container engine's events are never ignored.
 const SELF_CAUSED_EVENT_WINDOW: Duration = Duration::from_millis(250);
 
-/// A key counts as contested, meaning that another program keeps undoing its repair, after this
-/// many identical repairs in a row.
+/// A key counts as contested after this many identical repairs in a row.
 const CONTESTED_IDENTICAL_REPAIRS: u32 = 10;
 /// A key also counts as contested after this many repairs of any kind.
 const CONTESTED_TOTAL_REPAIRS: u32 = 50;
@@ -94,7 +87,6 @@ const IDLE_RUNS_BEFORE_THROTTLE: u32 = 5;
 /// The minimum time between two runs of a throttled key.
 const THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A key of a `WorkQueue`.
 pub trait RankedWorkKey: Ord + Clone {
     const MAX_CONCURRENT_RUNS: usize = DEFAULT_MAX_CONCURRENT_RUNS;
 
@@ -115,7 +107,6 @@ pub enum WorkPriority {
     Background,
 }
 
-/// The result of running a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WorkOutcome {
     Done,
@@ -144,7 +135,6 @@ pub struct WorkQueue<K> {
     slow_end: Option<Instant>,
 }
 
-/// What the queue wants its caller to do next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NextWork<K> {
     Run(K),
@@ -206,7 +196,6 @@ impl<K: RankedWorkKey> WorkQueue<K> {
         NextWork::Run(key)
     }
 
-    /// Returns the keys that are scheduled and not running.
     fn waiting_keys(&self) -> impl Iterator<Item = (&K, Due)> {
         self.entries
             .iter()
@@ -226,13 +215,10 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             let has_turn = key.rank() <= active_rank || now >= due.at + RANK_ORDER_TIMEOUT;
             due.at <= now && has_turn && slots.has_room_for(due.priority)
         });
-        // Among the ready keys, prefer the most urgent, then the lowest rank, then the longest
-        // overdue.
         let (key, _) = ready.min_by_key(|(key, due)| (due.priority, key.rank(), due.at))?;
         Some(key)
     }
 
-    /// Counts the runs in progress, and picks the limit that applies at `now`.
     fn count_slots(&self, now: Instant) -> RunSlots {
         let start_times = self.entries.values().filter_map(|entry| entry.started);
         let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
@@ -314,7 +300,6 @@ impl RepairHistory {
         self.quiet_since + REPAIR_HISTORY_EXPIRY
     }
 
-    /// Counts a repair of `differences`, which may make the key contested.
     fn count_repair(&mut self, differences: String) {
         if differences != self.differences {
             self.identical_in_a_row = 0;
@@ -332,14 +317,12 @@ impl RepairHistory {
     }
 }
 
-/// When a key should run next, and with which priority.
 #[derive(Clone, Copy)]
 struct Due {
     at: Instant,
     priority: WorkPriority,
 }
 
-/// A key's recent runs that found nothing to do.
 #[derive(Clone, Copy)]
 struct IdleRuns {
     count: u32,
@@ -378,7 +361,6 @@ impl QueueEntry {
             at = at.max(idle_runs.last_end + THROTTLE_INTERVAL);
         }
 
-        // Keep an earlier time and a more urgent priority that are already set.
         if let Some(due) = self.due {
             at = at.min(due.at);
             priority = priority.min(due.priority);
@@ -454,7 +436,6 @@ impl QueueEntry {
         is_queued || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
     }
 
-    /// Adds a repair to the key's history, and starts a backoff if the key is contested.
     fn record_repair(&mut self, now: Instant, differences: String) {
         self.idle_runs = None;
         let mut history = match self.repairs.take() {
@@ -480,10 +461,8 @@ impl QueueEntry {
         self.schedule(now + EVENT_COALESCE_DELAY, WorkPriority::Event);
     }
 
-    /// Forgets the key's repair history if it has expired.
-    ///
-    /// If the key still counts as contested, meaning that another program keeps undoing its repair,
-    /// this schedules a run for the time of expiry and returns `Contested`.
+    /// Forgets the key's repair history if it has expired. If the key is still contested, schedules a
+    /// run for the time of expiry and returns `Contested`.
     fn update_contested_state(&mut self, now: Instant) -> Option<WorkHealthChange> {
         self.repairs.take_if(|history| now >= history.expiry());
         let history = self.repairs.as_ref()?;
@@ -516,13 +495,11 @@ impl QueueEntry {
                 return Some(WorkHealthChange::Failed(reason));
             }
         }
-        // The run did not fail, which ends a series of failures.
         self.failures = 0;
         self.update_contested_state(now)
     }
 }
 
-/// The runs that are in progress, and their current limit.
 struct RunSlots {
     running: usize,
     /// The runs that are not yet assumed to be blocked.

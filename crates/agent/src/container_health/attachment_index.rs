@@ -1,9 +1,6 @@
-//! Finds the records of a container's interfaces, its *attachments*, by the container's ID.
-//!
-//! An engine's event names a container by its ID, whereas netpipe stores the records under the
-//! container's name. Without an index, the health tracker would have to search all records for each
-//! event. This index follows the agent's cache of the records, and falls back on that search
-//! whenever it cannot be trusted.
+//! Finds a container's attachments by the container's ID, which is how an engine's event names it.
+//! The index follows the agent's cache, and falls back on a search of all records whenever it
+//! cannot be trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -73,8 +70,6 @@ impl AttachmentsByContainerId {
         }
     }
 
-    /// Returns the name of the container with the short ID `id`, or `None` if it has no indexed
-    /// attachment.
     pub(super) fn container_name(&self, id: &str) -> Option<String> {
         Some(
             lock_ignoring_poison(&self.0)
@@ -85,8 +80,6 @@ impl AttachmentsByContainerId {
         )
     }
 
-    /// Returns the attachments of the container with the short ID `id`, through the index if
-    /// possible.
     pub(super) fn find_records(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
         let registry = ctx.registry()?;
         let owners = lock_ignoring_poison(&self.0)

@@ -43,7 +43,6 @@ impl HealthTracker {
             self.enqueue(HealthJob::Ask(sidecar), Duration::ZERO);
         }
 
-        // Ask the running engines in turn, until one knows the container.
         let mut is_unknown_to_engine = false;
         for socket in self.engines_to_ask(record) {
             if !engine_status::is_engine_running(&socket) {
@@ -145,8 +144,6 @@ impl HealthTracker {
     /// Schedules the next resync.
     pub(super) fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
         let reader = self.shared.open_read_context(None)?;
-        // Run again when some containers' discovery entries may have to be removed, or else after
-        // the usual interval.
         let next_resync = self
             .shared
             .discovery
@@ -174,7 +171,6 @@ impl HealthTracker {
         Ok(WorkOutcome::Again(next_resync))
     }
 
-    /// Queues the engine query for one tracked container, unless it can wait for a later resync.
     fn queue_resync_of_container(&self, id: &str, record: &AttachmentRecord) {
         // Remove an unneeded discovery entry right away, even while the container's engine is
         // unreachable.
@@ -188,8 +184,6 @@ impl HealthTracker {
         let is_awaited = needs_listing
             && (record.listing.is_none() || self.shared.discovery.is_client_attachment(record));
         let is_only_listed = needs_listing && record.backend.is_none();
-        // A container that is listed but is no backend, and for which no client waits, is queried
-        // when its turn comes. A backend is queried in each resync.
         if !is_awaited && is_only_listed && !self.is_resync_due(id, record) {
             return;
         }

@@ -14,11 +14,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
 
 impl HealthTracker {
-    /// Queues the queries that a change in the cached records calls for.
     pub(super) fn handle_cache_event(&self, event: &RecordCacheEvent<'_>) {
         match event {
-            // The record of an interface on this host has changed. It concerns the tracker if the
-            // container is a backend, or is listed by the discovery API.
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(change)) => {
                 let discovery = &self.shared.discovery;
                 if let Some(backend) = change.now.get_if_backend() {
@@ -30,8 +27,6 @@ impl HealthTracker {
                     self.queue_query_if_record_differs(record);
                 }
             }
-            // The cache has loaded the records afresh or resumed watching them, so review all
-            // containers.
             RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
                 self.enqueue(HealthJob::Review, Duration::ZERO);
             }
@@ -64,7 +59,6 @@ impl HealthTracker {
         }
     }
 
-    /// Applies an engine event to the tracked state, and queues the jobs that follow from it.
     fn update_tracked_health(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Connected => {
@@ -102,7 +96,6 @@ impl HealthTracker {
             } => {
                 self.apply_health_event(id, *health_event);
             }
-            // The event does not say how the health has changed. `Unclear` causes an engine query.
             EngineEvent::Changed { id } => {
                 self.apply_health_event(id, ContainerHealthEvent::Unclear);
             }

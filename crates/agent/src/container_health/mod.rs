@@ -1,9 +1,6 @@
-//! Follows the health of this host's containers, and writes it to netpipe's records.
-//! This file has the tracker and its queues. `events` queues `HealthJob`s, and `dispatch` names the
-//! method that runs each, in `record_writes` or `engine_queries`.
-//!
-//! The *engine* is Docker or Podman. What the tracker knows about a container is its *tracked
-//! state*, which is kept in memory. The jobs move that knowledge along:
+//! Follows the health of this host's containers, and writes it to their attachment records, by
+//! which the routers choose backends. What the tracker has in memory about a container is its
+//! *tracked state*. `events` queues these jobs:
 //!
 //! - `Ask` fills the tracked state from the engine, as after a container's start, and queues a
 //!   `Write`.
@@ -13,19 +10,10 @@
 //! - `Review`, `Poll` and `Sidecars` look for what the events leave out: dropped events, stopping
 //!   Podman containers, and sidecars. All three lead to more `Ask`s.
 //!
-//! Suppose three containers are the *backends* of a service, and share its connections. When one of
-//! them fails its health check or is told to stop, it should get no new connections. The routers go
-//! by the record of the container's interface, its *attachment*, so this tracker listens to the
-//! engine's events and updates that record.
+//! A stopping container gets new connections until its record changes. Record writes therefore have
+//! their own queue, and never wait for an engine, which may have the container locked.
 //!
-//! Speed matters, because a stopping container gets new connections until its record changes.
-//! Record writes therefore have their own queue, and never wait for an engine, which may have the
-//! container locked. Engine queries use a second queue.
-//!
-//! The same tracker feeds the *discovery API*, a read-only Docker API through which a container,
-//! the *discovery client*, sees the others in its networks. For that, each record holds a
-//! *listing*, a description of its container. A *sidecar*, which shares the network namespace of a
-//! *main* container, has no record of its own, and appears in the main container's listing.
+//! The tracker also writes the *listings* of the discovery API; see `crate::discovery`.
 
 mod attachment_index;
 mod engine_queries;
@@ -52,7 +40,6 @@ use netpipe_context::agent::{self, UnrepairedProblemReport};
 use netpipe_registry::record::AttachmentRecord;
 use state::ContainerHealthState;
 
-/// The delay before retrying a job whose engine or store did not respond.
 const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A job in one of the health tracker's queues. Containers are identified by their short IDs.
@@ -107,7 +94,6 @@ pub struct HealthTracker {
     queries: UnboundedSender<WorkQueueMessage<HealthJob>>,
 }
 
-/// Starts the tracker's two queues in a thread, and subscribes the tracker to the record cache.
 pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
     let (writes, write_rx) = unbounded_channel();
     let (queries, query_rx) = unbounded_channel();
@@ -134,7 +120,6 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         });
     });
 
-    // Let the discovery server request a review of all containers.
     let queries = tracker.queries.clone();
     let review = move || {
         let message =
@@ -147,8 +132,6 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         .request_review
         .set(Box::new(review));
 
-    // Learn which host this is. The argument of `open_read_context` selects an engine, and `None`
-    // keeps the one in the agent's settings.
     let host = tracker.shared.open_read_context(None)?.host;
     let weak = Arc::downgrade(&tracker);
     tracker.shared.cache.subscribe(move |event, contents| {

@@ -73,8 +73,6 @@ impl HealthTracker {
             .map(|_| WorkOutcome::Done)
     }
 
-    /// Returns whether `record` differs from its container's tracked state, or that state is
-    /// unknown.
     pub(super) fn differs_from_tracked_state(&self, record: &AttachmentRecord) -> bool {
         let current = self.record_with_current_health(record, &record.boot_id);
         current.as_ref() != Some(record)
@@ -91,7 +89,6 @@ impl HealthTracker {
         let mut updated = record.clone();
         let needs_listing = discovery.needs_listing(record);
         let is_client = discovery.is_client_attachment(record);
-        // The container is neither listed nor a backend, so just drop any leftover listing.
         if !needs_listing && record.backend.is_none() {
             updated.listing = None;
             return Some(updated);
@@ -138,8 +135,6 @@ impl HealthTracker {
     }
 }
 
-/// Warns about each container or sidecar whose description is too large for the discovery API, if
-/// the attachment's discovery entry has changed.
 fn warn_if_too_large_for_discovery(
     ctx: &Context,
     before: &AttachmentRecord,

@@ -1,9 +1,6 @@
 //! Describes a container's *sidecars*, the containers that share its network namespace, as with
-//! `docker run --network container:web`.
-//!
-//! The discovery API, through which containers see each other, is served from a description in the
-//! record of each container's interface, called its *listing*. A sidecar has no interface of its
-//! own, and so no record. It is therefore described in the listing of its main container.
+//! `docker run --network container:web`. A sidecar has no attachment record, so it is described in
+//! the discovery listing of its main container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

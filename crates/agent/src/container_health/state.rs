@@ -1,13 +1,8 @@
-//! Derives a container's health from its engine's events and from the answers to queries. The
-//! health decides whether the container gets new connections as a *backend* of a load-balanced
-//! service.
+//! Derives a container's health from its engine's events and from the answers to queries.
 //!
-//! The engine's own view is not enough. After `docker stop web`, for example, Docker goes on
-//! reporting `web` as running until its process has exited, but it should get no new connections in
-//! that time. So the state also tracks the signals that the container was sent.
-//!
-//! Those are known completely only if no event since the container's start has been missed. If some
-//! may have been, `effective_health` gives more weight to the health that is on record.
+//! After `docker stop`, Docker reports a container as running until its process has exited, so the
+//! state also tracks the signals that it was sent. If an event since the container's start may have
+//! been missed, `effective_health` gives more weight to the recorded health.
 
 use std::sync::Arc;
 
@@ -16,7 +11,6 @@ use netpipe_containers::health::{ContainerHealthAndSignals, SentSignals};
 use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::BackendHealth;
 
-/// What the agent knows about one container's health.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ContainerHealthState {
     /// The health that the engine reported, in an event or in response to a query. `None` until it
@@ -27,7 +21,7 @@ pub(super) struct ContainerHealthState {
     stop_signals: Option<Vec<i32>>,
     /// The signals that were sent to the container in its current run, as far as they are known.
     signals: SentSignals,
-    /// The kernel's ID of the container's network namespace, as of the engine's latest response.
+    /// The cookie of the container's network namespace, as of the engine's latest response.
     cookie: Option<u64>,
     pub description: Option<Arc<ContainerDescription>>,
     /// The number of events seen, used to detect a query response that is older than the latest

@@ -1,18 +1,8 @@
 //! Works out which containers each discovery client on this host should see. It does no I/O.
 //!
-//! A *client* is a container, such as a reverse proxy, that asks netpipe's Docker-like API for the
-//! other containers. Its *view* has the containers in its own networks, on any host. They come from
-//! *listings*, descriptions that each host writes into the records of its containers' interfaces. A
-//! *sidecar*, which shares the network namespace of a main container, is described in that
-//! container's listing.
-//!
-//! A host writes listings only once a network has a client. So when the first proxy starts in the
-//! network `shop`, the other containers there have none yet. An answer at that moment would tell
-//! the proxy that it is alone. The new view therefore waits for the listings of the records that it
-//! expects, and is *complete*, or *settled*, once it no longer waits.
-//!
-//! `reload_records` and `apply_record_change` feed the index. `try_mark_view_complete` reads a
-//! view.
+//! A host writes listings only once a network has a client. An immediate answer would therefore
+//! tell the first client that it is alone. So a new view waits for the listings of the records that
+//! it expects, and is *complete*, or *settled*, once it no longer waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,7 +39,6 @@ struct ListingEntry {
     is_local_client: bool,
 }
 
-/// Which containers count as visible.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Visibility {
     ReadyOnly,
@@ -77,13 +66,11 @@ impl ListingEntry {
     }
 }
 
-/// The container whose entry was added or removed.
 struct TouchedContainer {
     key: HostContainerKey,
     is_client: bool,
 }
 
-/// Whether a network has a discovery client.
 #[derive(Debug, Clone, Copy)]
 enum ClientPresence {
     Present,
@@ -115,9 +102,7 @@ pub struct ContainerDiscoveryIndex {
     pub in_fabric: bool,
     /// Whether the records of the other hosts have been read, from the store or from the disk.
     pub is_loaded: bool,
-    /// The entries of each container, keyed by the store key of their attachment record. An
-    /// *attachment* is one interface of a container, so a container in two networks has two
-    /// entries.
+    /// The entries of each container, keyed by the store key of their attachment record.
     containers: BTreeMap<HostContainerKey, BTreeMap<Vec<u8>, ListingEntry>>,
     /// The container that each attachment's store key belongs to.
     by_key: BTreeMap<Vec<u8>, HostContainerKey>,
@@ -155,7 +140,6 @@ impl ContainerDiscoveryIndex {
         self.containers.is_empty()
     }
 
-    /// Returns the hosts that have at least one container in the index.
     pub fn hosts(&self) -> BTreeSet<&String> {
         self.containers.keys().map(|(host, _)| host).collect()
     }
@@ -194,8 +178,6 @@ impl ContainerDiscoveryIndex {
         listed_record: Option<&AttachmentRecord>,
         exists: bool,
     ) {
-        // Stop clients from waiting for this attachment's discovery entry, if the entry has arrived
-        // or the record was deleted.
         if listed_record.is_some() || !exists {
             for view in self.views.values_mut() {
                 if view.awaited.remove(key).is_some() {
@@ -224,7 +206,6 @@ impl ContainerDiscoveryIndex {
         stored_pairs: impl Fn() -> I,
         keeps_host: impl Fn(&str) -> bool,
     ) {
-        // Drop the old entries of the hosts that are being reloaded.
         let replaced = self
             .by_key
             .iter()
@@ -233,7 +214,6 @@ impl ContainerDiscoveryIndex {
             self.remove(&key);
         }
 
-        // Add their current records, decoding just those that have a listing.
         let records = stored_pairs().filter_map(|(key, value)| {
             AttachmentFilter::Listing.decode_if_matches(key, value.as_ref())
         });
@@ -253,7 +233,6 @@ impl ContainerDiscoveryIndex {
         stored_pairs: impl Fn() -> I,
     ) {
         for (client_id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
-            // The records of interest are those in the client's networks, and the client's own.
             let networks = view
                 .networks
                 .keys()
@@ -266,7 +245,6 @@ impl ContainerDiscoveryIndex {
                     .iter()
                     .find_map(|filter| filter.decode_if_matches(key, value.as_ref()));
                 let Some(record) = decoded else { continue };
-                // Wait for a record that should get a listing, but has no entry in the index yet.
                 let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
                 if needs_listing && !self.by_key.contains_key(key) {
                     awaited.insert(key.to_vec(), record.owner.host);
@@ -282,8 +260,6 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// Sets the hosts whose containers are hidden from clients, and updates the views if that is a
-    /// change.
     pub fn set_excluded_hosts(&mut self, hosts: BTreeSet<String>) {
         if self.excluded_hosts != hosts {
             self.excluded_hosts = hosts;
@@ -336,7 +312,6 @@ impl ContainerDiscoveryIndex {
         Ok(view)
     }
 
-    /// Removes the entry at the store key `key`, if there is one.
     fn remove(&mut self, key: &[u8]) -> Option<TouchedContainer> {
         let container_key = self.by_key.remove(key)?;
         let entries = self.containers.get_mut(&container_key)?;
@@ -350,13 +325,10 @@ impl ContainerDiscoveryIndex {
         })
     }
 
-    /// Adds `record` to the index, if it has a listing and a network.
     fn insert(&mut self, key: &[u8], record: &AttachmentRecord) -> Option<TouchedContainer> {
         let listing = record.listing.clone()?;
         let network = attachment_tenant_network_key(record)?;
         let network_name = record.network.as_ref()?.as_str();
-        // Show the network under the name that the container engine uses for it, or else under
-        // netpipe's name.
         let engine_network = record.engine_network.as_ref();
         let name = engine_network.and_then(|membership| membership.engine_and_name());
         let link = DiscoveredLink {
@@ -447,8 +419,6 @@ impl ContainerDiscoveryIndex {
         self.client_networks
             .retain(|_, presence| presence.counts_at(now));
 
-        // Record the current networks. In a network that has just gained a client, this host may
-        // now have to describe its containers.
         for network in current {
             let is_new = self
                 .client_networks
@@ -481,7 +451,6 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// Updates one container and its sidecars in all views.
     fn refresh_container_in_views(&mut self, key: &HostContainerKey) {
         let sidecar_ids = self.update_sidecars(key);
         let entries = Vec::from_iter(
@@ -580,7 +549,6 @@ fn build_visible_container<'e>(
         let container = container.get_or_insert_with(|| DiscoveredContainer {
             description: Arc::clone(description),
             health,
-            // A sidecar names its main container. For the main container itself, `main` is `None`.
             main: Some(listing.container.id.clone()).filter(|main_id| *main_id != description.id),
             links: BTreeMap::new(),
         });

@@ -1,14 +1,9 @@
-//! The sockets on which the discovery API, netpipe's read-only Docker API, listens inside each
-//! container that uses it.
+//! The sockets on which the discovery API listens: `127.0.0.11:2375` in each client's network
+//! namespace. Each client gets a thread of its own, so that none can block another.
 //!
-//! The agent enters the container's network namespace, and binds `127.0.0.11:2375` there. The
-//! socket on which a request arrives thus tells which container is asking. Each container gets a
-//! thread of its own, so that none can block another.
-//!
-//! A socket keeps its namespace alive, so it has to be closed when the container exits. The thread
-//! watches the container's process through a pidfd for that. Both descriptors are also kept in
-//! systemd's file descriptor store, so that the port stays open while the agent restarts. A
-//! namespace is identified by its *cookie*, the kernel's ID for it.
+//! A socket keeps its namespace alive, so the thread watches the container's process through a
+//! pidfd, and closes the socket when it exits. Both descriptors are also kept in systemd's file
+//! descriptor store, so that the port stays open while the agent restarts.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::os::fd::{AsFd as _, OwnedFd};

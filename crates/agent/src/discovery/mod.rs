@@ -1,16 +1,10 @@
 //! *Discovery* serves the read-only part of Docker's API, with the containers of all hosts, inside
 //! each container that requests it. See docs/design/discovery.md for the rationale.
 //!
-//! A reverse proxy such as Traefik finds its targets by asking Docker for the containers and their
-//! labels, but Docker knows only one host. With the label `netpipe.discovery`, the proxy becomes a
-//! discovery *client*, and can ask netpipe instead. It then sees the containers in its own
-//! networks, wherever they run.
-//!
-//! The answers come from netpipe's database, the *store*. The health tracker of each host writes a
-//! description of its containers, called a *listing*, into the records of their interfaces. This
-//! module reads the listings of all hosts into the `ContainerDiscoveryIndex`, from which `api`
-//! answers requests. It hides the containers of hosts that do not respond, or that the user has
-//! *drained* so that they get no new connections.
+//! A container with the label `netpipe.discovery` is a *client*, and its *view* has the containers
+//! in its own networks. Each host's health tracker writes a description of its containers, a
+//! *listing*, into their attachment records. This module reads all listings into the index from
+//! which `api` answers, and hides the containers of hosts that are drained or do not respond.
 //!
 //! A proxy drops the routes to any container that disappears from the list, so the list must
 //! survive trouble with the store. The cases are:
@@ -18,9 +12,8 @@
 //! - The store works. Each changed record reaches the index through `apply_cache_event`.
 //! - The store is unreachable. This host's records come from its local copy instead
 //!   (`uses_local_copy`), and those of other hosts stay as they were.
-//! - The store was wiped or restored from a backup. In a *fabric*, a group of hosts that share the
-//!   store and probe each other, the index keeps the records that the store lacks
-//!   (`is_ahead_of_store`).
+//! - The store was wiped or restored from a backup. In a fabric, the index keeps the records that
+//!   the store lacks (`is_ahead_of_store`).
 //! - The agent has just started in a fabric. `preload_from_disk` fills the index from saved files
 //!   before the store is read.
 
@@ -57,8 +50,6 @@ use netpipe_store::{CacheContents, KeyValue, Kv as _};
 use netpipe_sys::netns::other_netns;
 use netpipe_tenants::mesh::{self, unreachable_hosts};
 
-/// The discovery service of this host: the index of containers, and the API ports that are open in
-/// its clients.
 pub struct DiscoveryServer {
     state: Mutex<DiscoveryState>,
     /// Wakes the requests that wait for a change.
@@ -100,7 +91,6 @@ impl DiscoveryState {
             && !is_store_complete_for_host(&self.index.host, host, has_key)
     }
 
-    /// Reloads the index, the drained hosts and the running agents from the cached store contents.
     fn reload_from_store(&mut self, contents: &CacheContents) {
         // Keep the indexed records of hosts whose records the store may have lost.
         let hosts = self.index.hosts().into_iter().cloned();
@@ -120,8 +110,6 @@ impl DiscoveryState {
         );
         index.is_loaded = true;
 
-        // Drained hosts and running agents each have one key per host, from which the host's name
-        // is parsed.
         let hosts_under = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
             BTreeSet::from_iter(
                 contents
@@ -169,8 +157,6 @@ impl DiscoveryState {
         self.update_excluded_hosts();
     }
 
-    /// Applies a written or deleted *attachment*, the record of one container interface, to the
-    /// index.
     fn apply_attachment_change(
         &mut self,
         key: &[u8],
@@ -243,7 +229,6 @@ impl DiscoveryServer {
     /// The store may have been wiped or restored while the agent was down, and would then lack
     /// containers that are still running.
     fn preload_from_disk(&self, ctx: &Context) {
-        // Outside a fabric, or if no saved record has a listing, there is nothing to preload.
         if ctx.fabric_overlay().is_none()
             || mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
         {
@@ -274,8 +259,6 @@ impl DiscoveryServer {
         self.changed.send_replace(());
     }
 
-    /// Updates `state` for one event of the record cache, the agent's in-memory mirror of the
-    /// store.
     fn apply_cache_event(
         self: &Arc<Self>,
         state: &mut DiscoveryState,
@@ -284,7 +267,6 @@ impl DiscoveryServer {
     ) {
         let (key, change) = match event {
             RecordCacheEvent::Changed(key, change) => (key, change),
-            // The cache has read the whole store again.
             RecordCacheEvent::Listed => return state.reload_from_store(contents),
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => return,
         };
@@ -296,8 +278,6 @@ impl DiscoveryServer {
             RecordChange::OwnAttachment(_) if state.uses_local_copy => {
                 self.inbox.add(WorkKey::Discovery, Duration::ZERO);
             }
-            // An interface on this host has changed. If it belongs to a client that is starting,
-            // that client also needs its API port.
             RecordChange::OwnAttachment(record) => {
                 state.apply_attachment_change(key, &record.now, contents);
                 if let Some(listed) = record.now.get_if_has_listing() {
@@ -382,8 +362,6 @@ impl DiscoveryServer {
     /// Loads this host's records into the index from `own_records`. If the index was never loaded,
     /// also loads the other hosts' records from disk, if they were saved there.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
-        // The *mesh* is what this host has saved on disk about the fabric's other hosts. Read it
-        // just for an index that knows nothing about them yet.
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
         let saved_mesh = if is_loaded {
             None
@@ -426,7 +404,6 @@ impl DiscoveryServer {
         });
     }
 
-    /// Registers the container with this ID as a discovery client.
     pub fn add_client(&self, id: &str) {
         let is_new = lock_ignoring_poison(&self.clients).insert(short_container_id(id).into());
         if is_new && let Some(review) = self.request_review.get() {
@@ -529,8 +506,6 @@ impl DiscoveryServer {
         // Ignore any failure: the health tracker opens the port again once the container runs, and
         // reports errors.
         let _ = std::thread::Builder::new().spawn(move || {
-            // Use the namespace path from the record, or else search for the namespace by its
-            // kernel ID.
             let path = recorded_path
                 .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()));
             if let Some(path) = path {
@@ -561,7 +536,6 @@ impl DiscoveryServer {
     }
 }
 
-/// Returns the short form of a container ID, or all of `id` if it is shorter than that.
 pub fn short_container_id(id: &str) -> &str {
     id.get(..SHORT_ID_LEN).unwrap_or(id)
 }

@@ -1,16 +1,6 @@
-//! Keeps what one user of netpipe's read-only Docker API is allowed to see, and how that has
-//! changed recently.
-//!
-//! A reverse proxy such as Traefik finds its backends by listing Docker's containers and then
-//! following Docker's events. When the proxy's container has the label `netpipe.discovery`, the
-//! agent (netpipe's daemon) answers those requests instead, a feature called *discovery*. The proxy
-//! is then a *client*, and its *view* consists of the containers that share a network with it, on
-//! any host.
-//!
-//! Suppose the container `web` starts in the proxy's network. While its health check has not
-//! passed, `web` is kept in `unready`, without addresses. Once it is healthy it moves to `listed`,
-//! and a `Joined` change is added to the history. Changes are numbered consecutively, so each open
-//! event stream just remembers the number of the next change that it has to send.
+//! One discovery client's view: the containers that share a network with it, and their recent
+//! changes. Changes are numbered consecutively, so each open event stream just remembers the next
+//! number to send.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -39,7 +29,6 @@ pub type TenantNetworkKey = (Option<TenantName>, NetworkName);
 /// have the same IDs.
 pub type HostContainerKey = (String, String);
 
-/// A container's link to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscoveredLink {
     pub network: TenantNetworkKey,
@@ -101,7 +90,6 @@ impl ContainerChangeKind {
             (Some(Healthy), Some(Healthy)) => Some(Self::Changed),
             (_, Some(Healthy)) => Some(Self::Joined),
             (_, Some(Unhealthy)) if old != new => Some(Self::Failed),
-            // The container was healthy and no longer is, or it has disappeared from the view.
             (Some(Healthy), _) | (_, None) => Some(Self::Left),
             _ => None,
         }
@@ -182,7 +170,6 @@ impl DiscoveryClientView {
         }
     }
 
-    /// Adds the change from `previous` to `current` to the history, if clients are told about it.
     fn record_change(
         &mut self,
         previous: Option<Arc<DiscoveredContainer>>,
@@ -197,7 +184,6 @@ impl DiscoveryClientView {
         }
     }
 
-    /// Appends a change to the history, and drops the oldest change if the history is full.
     fn push_change(&mut self, kind: ContainerChangeKind, container: Arc<DiscoveredContainer>) {
         if self.history.len() == MAX_CHANGE_HISTORY {
             self.history.pop_front();

@@ -1,12 +1,8 @@
-//! Runs the work that is queued in the agent, netpipe's daemon.
+//! Runs the agent's queued work.
 //!
-//! When something happens, such as a container starting, the thread that notices does not act on
-//! it. It sends the loop a *key*, a small value that names what has to be checked. The loop puts
-//! the key in a `WorkQueue`, which decides when each key may run, and hands the keys that are due
-//! to a `WorkRunner`.
-//!
+//! A thread that notices an event does not act on it, but sends a *key* that names what to check.
 //! Keys run concurrently and independently, so a slow or failing check of one container does not
-//! hold up the others. The outcome of each run goes back to the queue, which schedules any retry.
+//! hold up the others.
 
 use std::time::Duration;
 
@@ -51,7 +47,6 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
     let mut received = Vec::new();
 
     let result = 'run: loop {
-        // Queue the messages that have arrived.
         for message in received.drain(..) {
             match message {
                 WorkQueueMessage::Add(key, delay, priority) => {
@@ -61,7 +56,6 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
             }
         }
 
-        // Start every key that is ready.
         let wake_at = loop {
             match queue.start_next(Instant::now()) {
                 NextWork::Run(key) => {
@@ -71,7 +65,6 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
             }
         };
 
-        // Wait for a run to end, a message to arrive, or the next key to become due.
         tokio::select! {
             biased;
             Some(((subject, outcome), key)) = running.next() => {

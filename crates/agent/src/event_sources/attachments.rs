@@ -1,12 +1,9 @@
-//! Tells from changes in netpipe's database when a container has gained or lost an interface.
+//! Tells from changes of attachment records when a container has gained or lost an interface, which
+//! is often the work of another process.
 //!
-//! The agent (netpipe's daemon) reports such events, but the work is often done by another process,
-//! such as a `netpipe` command in a terminal. What the agent can see is the *attachment record*
-//! that netpipe stores for each interface, or *link*, that it gives to a container.
-//!
-//! A command marks the record as *unfinished* while it works on the link, and as *active*
-//! afterwards. A single change does not show what the command did, so the tracker remembers which
-//! network namespace the link was in before the command began. The typical sequences are:
+//! A record is *unfinished* while a command works on the link. A single change does not show what
+//! the command did, so the tracker remembers which namespace the link was in before. The typical
+//! sequences are:
 //!
 //! - No record, unfinished, active: a new link. The event is `Attached`.
 //! - Active, unfinished, active in another namespace: the container has restarted. The event is
@@ -34,12 +31,10 @@ pub struct AttachEventTracker {
     last_created: Option<CreatedRecord>,
 }
 
-/// The network namespace that a link is in.
 #[derive(PartialEq, Eq)]
 struct LinkLocation {
     /// Identifies the host's boot, because `netns_cookie` is unique only within one boot.
     boot_id: String,
-    /// The kernel's ID of the network namespace.
     netns_cookie: u64,
 }
 
@@ -115,8 +110,6 @@ impl AttachEventTracker {
     }
 }
 
-/// Builds an event whose detail is the attachment's network, or else what it is attached to, such
-/// as a bridge.
 fn build_event(kind: AgentEventKind, record: &AttachmentRecord) -> AgentEvent {
     let network = record.network.as_ref().map(ToString::to_string);
     let detail = network.unwrap_or_else(|| record.link.to_string());

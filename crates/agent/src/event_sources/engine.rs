@@ -1,15 +1,8 @@
 //! Decides what the agent has to check when Docker or Podman reports an event.
 //!
-//! The agent, netpipe's daemon, follows the event stream of each container *engine* on a thread of
-//! its own. That thread does not repair anything. It queues *work keys*, each of which names
-//! something to check, and the agent's event loop runs them.
-//!
-//! For example, after `docker restart web` the container has a new network namespace, without the
-//! interfaces that netpipe gave it. The `Started` event queues every key that has subscribed to the
-//! name `web` or to the container's ID, and those keys put the interfaces back. Less urgent checks
-//! are queued with a delay, so that a burst of events leads to one run.
-//!
-//! Start at `queue_work_for_event`.
+//! Each engine's thread only queues work keys. A container's start queues every key that has
+//! subscribed to its name or ID. Less urgent checks are queued with a delay, so that a burst of
+//! events leads to one run.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -72,8 +65,6 @@ pub fn spawn_watcher(
     });
 }
 
-/// Queues the checks that depend on containers' labels: services, ineffective labels and Compose
-/// hooks.
 fn queue_service_label_and_hook_checks(socket: &Path, event: &EngineEvent, inbox: &WorkInbox) {
     inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
 
@@ -92,7 +83,6 @@ fn queue_service_label_and_hook_checks(socket: &Path, event: &EngineEvent, inbox
     }
 }
 
-/// Returns the Compose project of a container that has started, stopped or been removed.
 fn project_of_lifecycle_event(event: &EngineEvent) -> Option<&ComposeName> {
     match event {
         EngineEvent::Started { project, .. }

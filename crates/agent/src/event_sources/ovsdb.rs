@@ -11,7 +11,6 @@ use netpipe_spec::OvsdbRemote;
 use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
 
-/// The Open vSwitch databases that are being watched.
 #[derive(Default)]
 pub struct OvsdbWatchers(Arc<Mutex<BTreeSet<OvsdbRemote>>>);
 

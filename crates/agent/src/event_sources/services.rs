@@ -1,12 +1,5 @@
-//! Tells from changes in netpipe's database when a load-balanced service gains or loses capacity.
-//!
-//! A *service* spreads connections over containers, its *backends*, which may run on any host. Each
-//! backend's state is stored in its attachment record, the record of the container's interface.
-//! When a paused container's record changes, for example, comparing the record before and after
-//! yields the event "is paused in service api", which the agent reports.
-//!
-//! A whole host can also be *drained*, so that its backends get no new connections. That is one
-//! event for the host, not one for each backend.
+//! Tells from changes of attachment records when a service gains or loses a backend. A drained host
+//! is one event, not one for each backend.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +9,8 @@ use netpipe_registry::record_change::RecordBeforeAndAfter;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::ServiceName;
 
-/// The state reported for a backend that has left its service.
 const REMOVED_BACKEND_STATE: &str = "removed";
 
-/// Returns the event for a host whose drain begins or ends.
 pub fn host_drain_change_to_event(
     host: &str,
     drain: &RecordBeforeAndAfter<'_, ()>,
@@ -97,7 +88,6 @@ mod tests {
     use netpipe_registry::keys;
     use netpipe_registry::record_change::RecordChange;
 
-    /// Returns the details of the events for a backend that goes from one health to another.
     fn event_details_for_transition(healths: [Option<&str>; 2]) -> Vec<String> {
         let values = healths.map(|health| {
             let record = json!({

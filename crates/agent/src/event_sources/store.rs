@@ -1,26 +1,8 @@
-//! Decides what the agent has to check when a record in netpipe's database changes.
+//! Decides what the agent has to check when a record changes, as by a command or another host.
 //!
-//! The database, called the *store*, describes what should exist, and the agent (netpipe's daemon)
-//! keeps the host in line with it. Records are also written by commands in a terminal, and by the
-//! other hosts of a *fabric*, a group of hosts that share one store. The agent's cache reports each
-//! change, and this module queues *work keys*, each of which names something to check. Some changes
-//! are also reported to the user as events.
-//!
-//! For example, when the record of a network changes, its NAT rules and its router may be out of
-//! date, and so may the Docker network that mirrors it. So is the *local copy*, this host's copy of
-//! the records on disk for use during a store outage, which `WorkKey::Store` refreshes. Most keys
-//! are queued with a short delay, so that the command can finish first and many changes share one
-//! run.
-//!
-//! `handle_record_change` dispatches on the kind of record. The keys that recur most in this file
-//! are:
-//!
-//! - `WorkKey::Object` compares one object, such as a router, with its record and repairs it.
-//! - `WorkKey::Kind` does so for all objects of a kind.
-//! - `WorkKey::Kind(ObjectKind::Records)` looks for records that are missing or contradict each
-//!   other.
-//! - `WorkKey::Store` checks that the store responds, and refreshes the local copy.
-//! - `WorkKey::All` checks everything.
+//! Most work keys are queued with a short delay, so that the command can finish first and many
+//! changes share one run. `WorkKey::Store` checks that the store responds, and refreshes the local
+//! copy.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -54,7 +36,6 @@ const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 struct StoreEventSource {
     host: String,
-    /// The sockets of this host's container engines, Docker or Podman.
     engines: Vec<PathBuf>,
     inbox: Arc<WorkInbox>,
     reporter: Arc<AgentReporter>,
@@ -63,7 +44,6 @@ struct StoreEventSource {
     attachments: AttachEventTracker,
 }
 
-/// Subscribes to the cache, so that each record change queues the work that it calls for.
 pub fn start_queueing_work_on_changes(
     cache: &RecordCache,
     host: String,
@@ -115,8 +95,6 @@ impl StoreEventSource {
             RecordChange::Network(name, record) => {
                 self.handle_network_change(name, record, contents);
             }
-            // An *attachment* is an interface that netpipe has given to a container, here on this
-            // host.
             RecordChange::OwnAttachment(record) => {
                 self.queue_work_for_key(key, !record.now.exists());
                 self.handle_backend_change(record);
@@ -138,8 +116,6 @@ impl StoreEventSource {
                         .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
                 }
             }
-            // A host was *drained*, so that its containers get no new connections to services, or
-            // that was undone.
             RecordChange::Drain(host, drain) => {
                 if let Some(event) = services::host_drain_change_to_event(host, drain) {
                     self.reporter.emit_event(&event);
@@ -187,9 +163,6 @@ impl StoreEventSource {
     }
 
     /// Queues the checks for a change of the fabric's own records, such as a host joining.
-    ///
-    /// The *hub* is the network namespace with the tunnels to the other hosts. A *router* is the
-    /// namespace that connects the networks of one tenant, an isolated group of networks.
     fn handle_fabric_change(&self, key: &[u8]) {
         self.inbox
             .add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
@@ -201,7 +174,6 @@ impl StoreEventSource {
         }
     }
 
-    /// Queues the checks for a change of the ports that all hosts of the fabric publish.
     fn handle_fabric_ports_change(&self) {
         self.inbox
             .add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
@@ -210,7 +182,6 @@ impl StoreEventSource {
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
     }
 
-    /// Queues the work for `key`, if it holds a Compose project's hooks or another host's query.
     fn handle_hooks_or_query_change(&self, key: &[u8], value: Option<&[u8]>) {
         // Recheck the project, because a container may have started after the hook listed the
         // project's containers.
@@ -218,8 +189,6 @@ impl StoreEventSource {
             self.inbox
                 .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
         }
-        // A new value may be another host's query about this host, which `WorkKey::HostQuery`
-        // answers.
         if let Some(value) = value
             && let Some(query) =
                 host_query::decode_request_sent_to_this_host(&self.host, key, value)
@@ -228,13 +197,10 @@ impl StoreEventSource {
         }
     }
 
-    /// Returns the key prefix of the attachments whose target is the host itself.
     fn host_attachment_key_prefix(&self) -> Vec<u8> {
         keys::target_attachments_prefix(&self.host, &Target::Host)
     }
 
-    /// Queues the checks that a changed network calls for: its attachments, NAT, router, devices
-    /// and Docker mirror.
     fn handle_network_change(
         &self,
         name: &NetworkName,
@@ -261,14 +227,12 @@ impl StoreEventSource {
             .add(WorkKey::MirroredNetwork(name.clone()), COMMAND_SETTLE_DELAY);
     }
 
-    /// Queues the checks for a changed network whose gateway netpipe provides.
     fn queue_checks_of_managed_network(&self, spec: &NetworkSpec, contents: &CacheContents) {
         for id in ObjectId::for_nat_and_router(spec.tenant.clone()) {
             self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
         }
 
-        // The host itself can have an interface in a network, like a container. That *host member*
-        // may be affected by the network's change.
+        // The host itself can be a member of the network.
         let host_prefix = self.host_attachment_key_prefix();
         let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
         if is_host_attached {
@@ -283,14 +247,6 @@ impl StoreEventSource {
             .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
     }
 
-    /// Queues the check of the object that is stored at `key`, and of whatever depended on a
-    /// deleted record.
-    ///
-    /// The key's prefix tells the kind of object:
-    ///
-    /// - An attachment is checked on its own.
-    /// - For any other kind, such as a tunnel, all objects of that kind are checked.
-    /// - A key of no kind, such as that of an address, needs just the cleanup after a deletion.
     fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
         let matches_key = |kind: &ObjectKind| {
             kind.store_key_prefix(&self.host)
@@ -299,8 +255,6 @@ impl StoreEventSource {
         let kind = ObjectKind::ALL.into_iter().find(matches_key);
         match kind {
             Some(kind @ ObjectKind::Attachment) => {
-                // The interface belongs to the host itself, not to a container, so also check what
-                // the host needs as a network member.
                 if key.starts_with(&self.host_attachment_key_prefix()) {
                     self.inbox.add(
                         WorkKey::Object(ObjectId::for_host_member()),
@@ -362,8 +316,6 @@ impl StoreEventSource {
     /// Queues a check of the records if an address of this host is disputed, and a refresh of the
     /// local copy if this host has lost a reservation.
     fn handle_address_change(&self, record: &RecordBeforeAndAfter<'_, AddressRecord>) {
-        // An address has a `rival`, a second owner, if the store lost records and the address was
-        // then allocated again.
         let is_disputed = |address: &AddressRecord| {
             address.rival.is_some() && address.has_owner_on_host(&self.host)
         };
@@ -388,8 +340,6 @@ impl StoreEventSource {
         }
     }
 
-    /// Handles a change of an attachment, on any host, that may be a *backend*: one of the
-    /// containers behind a load-balanced service.
     fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         // Keep a fabric-wide port for a grace period after its last backend has left, because that
         // backend may be about to be replaced.
@@ -406,8 +356,6 @@ impl StoreEventSource {
         }
     }
 
-    /// Reports an interface on this host as attached or detached, and queues the checks of its
-    /// published ports and its router.
     fn handle_local_attachment_change(
         &mut self,
         key: &[u8],
@@ -448,7 +396,6 @@ impl StoreEventSource {
     /// Queues the cleanup after one of this host's attachment records was deleted. `was_connected`
     /// is false after a rename, and for a link that was never connected.
     fn handle_attachment_deletion(&self, record: &AttachmentRecord, was_connected: bool) {
-        // The link was part of a Compose project's topology, so the project is checked again.
         if record.topology.is_some()
             && let Some(identity) = &record.compose
         {
@@ -470,8 +417,6 @@ impl StoreEventSource {
         }
     }
 
-    /// Emits an event for each other host whose agent has appeared or disappeared since the last
-    /// call.
     fn report_joined_and_left_hosts(&mut self, contents: &CacheContents) {
         let prefix = keys::running_agents_prefix();
         let current_agents: BTreeSet<String> = contents
@@ -517,7 +462,6 @@ fn needs_attachment_check(old: Option<&NetworkSpec>, new: Option<&NetworkSpec>) 
     old_inbound != new_inbound || old_outbound != new_outbound || old_exit != new_exit
 }
 
-/// Returns the ports of an attachment, or none if it does not exist or is being detached.
 fn published_ports(attachment: Option<&AttachmentRecord>) -> &[PortMapping] {
     match attachment {
         Some(attachment) if !attachment.detaching => &attachment.publish,

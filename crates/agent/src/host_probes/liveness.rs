@@ -1,14 +1,12 @@
 //! Decides from the replies to pings whether another host counts as up or down.
 //!
-//! A load-balanced service sends no new connections to its containers (*backends*) on a host that
-//! is down. One lost ping should not cause that, and one lucky reply should not undo it. So a host
-//! goes down after five rounds in a row without a reply, and comes back after three good rounds in
-//! a row. A host that replies that it has just rebooted goes down at once.
+//! One lost ping should not take a host's backends out of service, and one lucky reply should not
+//! undo that. So the state changes only after several rounds in a row, or at once if the host
+//! replies that it has just rebooted.
 //!
 //! The decision counts rounds instead of time, so an agent that was suspended or starved of CPU
 //! marks no host as down.
 
-/// The number of consecutive rounds without a reply after which a host is down.
 const MISSED_ROUNDS_UNTIL_DOWN: u8 = 5;
 
 /// The number of consecutive answered rounds after which a host is up again. The delay lets the
@@ -46,7 +44,6 @@ impl ProbedHostLiveness {
             (false, HostProbeReply::None) => MISSED_ROUNDS_UNTIL_DOWN,
             (false, HostProbeReply::NotReady) => 1,
             (true, HostProbeReply::Ready) => ANSWERED_ROUNDS_UNTIL_UP,
-            // The reply agrees with the host's current state, so a run of contrary rounds is over.
             _ => {
                 self.contrary_rounds = 0;
                 return false;

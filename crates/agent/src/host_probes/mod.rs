@@ -1,26 +1,10 @@
 //! Notices when another host dies, so that connections are no longer sent to its containers.
 //!
-//! In a *fabric*, a group of hosts joined by tunnels, a load-balanced service can have *backends*
-//! (the containers behind it) on several hosts. If host `h2` loses power, it cannot delete its
-//! records, and the other hosts would go on sending it a share of the connections. The same goes
-//! for the containers that `h2` has *listed* for discovery, the read-only Docker API that netpipe
-//! offers to proxies.
-//!
-//! So once a second this host pings every other host that has backends or listings. After several
-//! rounds without a reply, `h2` counts as unreachable, and the routers and discovery are told. The
-//! pings run between the hosts' *hubs*, the network namespaces that hold each host's link to the
-//! fabric.
-//!
-//! The remote kernel answers the pings, so they depend on neither netpipe's database (the *store*)
-//! nor that host's agent. A host that has booted, but whose backends are not back yet, signals that
-//! with a special TTL in its replies.
-//!
-//! `HostProber::run` is the loop. Each round gives one of three results for a host:
-//!
-//! - A normal reply. A host that was unreachable comes back after several of these in a row.
-//! - A reply with the special TTL, as after a reboot. The host counts as unreachable at once.
-//! - No reply, as after a power cut. The host counts as unreachable after several of these in a
-//!   row.
+//! A dead host cannot delete its records. So once a second, this host's hub pings the hub of every
+//! other host that has backends or discovery listings, and the routers and discovery are told who
+//! is unreachable. The remote kernel answers, so the pings depend on neither the store nor that
+//! host's agent. A host that has booted, but whose backends are not back yet, signals that with a
+//! special TTL in its replies.
 
 mod liveness;
 
@@ -52,7 +36,6 @@ use netpipe_tenants::hub::desired::DesiredHub;
 use netpipe_tenants::mesh;
 use netpipe_tenants::mesh::unreachable_hosts;
 
-/// The length of a round of probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For each other host, the store keys of its attachments that are service backends or are listed
@@ -87,8 +70,6 @@ impl RemoteBackendsByHost {
         }
     }
 
-    /// Adds or removes `key` under its host, if the change is to another host's *attachment*, the
-    /// record of a container's interface.
     fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         let RecordChange::OtherAttachment(record) = change else {
             return;
@@ -102,8 +83,6 @@ impl RemoteBackendsByHost {
                 .entry(owner.host)
                 .or_default()
                 .insert(key.to_vec());
-        // The record was deleted, or is neither a backend nor listed. With its last such record, a
-        // host drops out of the index.
         } else if let Some(host_keys) = self.keys_by_host.get_mut(&owner.host) {
             host_keys.remove(key);
             if host_keys.is_empty() {
@@ -117,25 +96,21 @@ impl RemoteBackendsByHost {
     }
 }
 
-/// A remote host that is being probed.
 struct ProbedHost {
     /// The host's number in the fabric, from which the address to probe is derived.
     number: u16,
     liveness: ProbedHostLiveness,
 }
 
-/// The state of the thread that pings the other hosts.
 struct HostProber {
     host: String,
     state_dir: PathBuf,
-    /// The name of this host's hub: the network namespace from which the other hosts are probed.
     hub: String,
     cache: RecordCache,
     /// The hosts that should be probed, which the cache's subscriber keeps up to date.
     backends: Arc<Mutex<RemoteBackendsByHost>>,
     discovery: Arc<DiscoveryServer>,
     reporter: Arc<AgentReporter>,
-    /// The hosts that are being probed, by name.
     probed: BTreeMap<String, ProbedHost>,
     /// The unreachable hosts as last written to the state file.
     saved_unreachable: BTreeSet<String>,
@@ -189,7 +164,6 @@ fn load_saved_probe_targets(
     unreachable: &BTreeSet<String>,
 ) -> BTreeMap<String, ProbedHost> {
     let mesh = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default();
-    // Probe the hosts that had backends, were unreachable, or had listings.
     let mut hosts_to_probe = BTreeSet::from_iter(
         mesh.services
             .backends
@@ -242,15 +216,12 @@ impl HostProber {
                 std::thread::sleep(round_end.saturating_duration_since(Instant::now()));
                 continue;
             }
-            // With nothing to probe, sleep until another host gets a backend, or lists a container
-            // for discovery.
             if wake_rx.recv().is_err() {
                 return;
             }
         }
     }
 
-    /// Updates the set of probed hosts from the cached records.
     fn update_probe_targets(&mut self) {
         // Read `is_cache_loaded` before `backends`. It becomes true only after the cache's
         // subscriber has filled `backends`, so a host is never dropped because `backends` was still
@@ -314,8 +285,6 @@ impl HostProber {
                 Some(_) => HostProbeReply::Ready,
                 None => HostProbeReply::None,
             };
-            // Report a host when it goes down or comes back. The event also says whether the user
-            // has *drained* the host, which means that its backends get no new connections anyway.
             let has_flipped = probed.liveness.record_probe_round(reply);
             if has_flipped {
                 let is_drained = self.cache.read_contents(|contents| {
@@ -327,8 +296,6 @@ impl HostProber {
         }
     }
 
-    /// Passes a changed set of unreachable hosts on to discovery, to the state file and to the
-    /// routers.
     fn publish_unreachable_hosts(&mut self, routers: &Sender<RouterWorkerMessage>) -> Result<()> {
         let unreachable: BTreeSet<_> = self
             .probed
@@ -347,7 +314,6 @@ impl HostProber {
     }
 }
 
-/// Builds the event for the probe reply that made a host unreachable or reachable again.
 fn probe_reply_to_host_event(host: &str, reply: HostProbeReply, is_drained: bool) -> AgentEvent {
     let (kind, detail) = match reply {
         HostProbeReply::Ready => (

@@ -1,27 +1,11 @@
 //! Works out what one changed record means for this host's routers.
 //!
-//! The hosts of a *fabric* are joined by a VXLAN overlay and share one database, the *store*. When
-//! host `h2` reserves `10.1.0.5` for a container, the router here needs a route to that address.
-//! The route is built from two more records of `h2`: its enrolment record, and its VTEP record,
-//! which holds its tunnel endpoint. Each change thus costs only a few key lookups, whatever the
-//! size of the store.
+//! Each change costs only a few key lookups, whatever the size of the store.
 //!
-//! The difficulty is that a deleted record does not always mean that a container is gone. The store
-//! may have been wiped, or restored from an old backup, while the containers keep running. Each
-//! host then *republishes* its own records, and until it has done so, removing its routes, names or
-//! backends would break working connections. In that state, doubtful changes are left to a full
-//! comparison by the agent's *reconciler*.
-//!
-//! Start at `handle_cache_event`. The records that matter are:
-//!
-//! - An address, as when a container starts on `h2`. It changes one route.
-//! - Another host's *attachment*, the record of a container's interface. It changes the container
-//!   names that *access lists* (firewall rules) refer to, and the *backends*, the containers behind
-//!   a load-balanced service.
-//! - A service, a host's drain mark or the fabric's ports. These lead to a comparison of all
-//!   services, except that a new service just has its addresses added to the router.
-//! - The marker of a restore, and the keys of running agents. They show which hosts have yet to
-//!   republish.
+//! A deleted record does not always mean that a container is gone: the store may have been wiped or
+//! restored. Until a host has republished its records, removing its routes, names or backends would
+//! break working connections. In that state, doubtful changes are left to the reconciler's full
+//! comparison.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,7 +24,6 @@ use netpipe_tenants::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
 use netpipe_tenants::mesh::services::MeshBackend;
 
-/// Something that has to be done because a record has changed.
 #[derive(Debug)]
 pub(super) enum MeshSyncAction {
     /// Update the route to another host's container. Only on a fabric host.
@@ -54,15 +37,14 @@ pub(super) enum MeshSyncAction {
     /// Wake the thread that publishes which store revision this host has applied. Another host may
     /// be waiting for this host's progress, or this host for another's.
     Confirm,
-    /// Compare the hub (the namespace for the fabric's links) and all routers with the records,
-    /// because the change cannot be applied on its own.
+    /// Compare the hub and all routers with the records, because the change cannot be applied on
+    /// its own.
     Reconcile,
     /// Run a full comparison of the routers after a delay. Used for another host's attachment while
     /// the store may lack that host's records.
     ReconcileLater,
 }
 
-/// Turns the record cache's events into `MeshSyncAction`s, which the caller carries out.
 pub(super) struct MeshChangePlanner {
     host: String,
     /// This host's settings for the overlay, or `None` if the host is in no fabric.
@@ -151,7 +133,6 @@ impl MeshChangePlanner {
         actions
     }
 
-    /// Returns the actions for one changed record.
     fn actions_for_record_change(
         &self,
         key: &[u8],
@@ -180,7 +161,6 @@ impl MeshChangePlanner {
                     None => Vec::new(),
                 }
             }
-            // A container on another host has changed, which matters only within a fabric.
             RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
                 self.actions_for_remote_attachment(key, record, contents)
             }
@@ -248,8 +228,6 @@ impl MeshChangePlanner {
         ))
     }
 
-    /// Returns the updates of names and backends for a changed *attachment*, the record of a
-    /// container's interface, on another host.
     fn actions_for_remote_attachment(
         &self,
         key: &[u8],
@@ -281,7 +259,6 @@ impl MeshChangePlanner {
     }
 }
 
-/// Returns the cached record at `key`, or `None` if it is missing or cannot be decoded.
 fn decode_cached_record<T: serde::de::DeserializeOwned>(
     contents: &CacheContents,
     key: &[u8],
@@ -338,7 +315,6 @@ fn plan_access_list_name_changes(
     let name_action = |tenant: &TenantName, change| {
         MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), change))
     };
-    // Remove all the old names first, and then add all the new ones.
     if may_remove && let Some((tenant, names_by_ip)) = old_names {
         for (ip, member) in names_by_ip {
             actions.push(name_action(tenant, MeshChange::Unnamed(ip, member.owner)));
@@ -352,8 +328,6 @@ fn plan_access_list_name_changes(
     actions
 }
 
-/// Returns the changes to service backends, given another host's attachment before and after a
-/// change.
 fn plan_backend_changes(records: [Option<&AttachmentRecord>; 2]) -> Vec<RouterWorkerMessage> {
     // An attachment that is not a healthy backend counts as `None`, so a failed health check looks
     // like a backend that leaves.

@@ -1,15 +1,9 @@
 //! Keeps this host's routers up to date as containers come and go on other hosts.
 //!
-//! In a *fabric*, a group of hosts joined by tunnels, each tenant (an isolated group of networks)
-//! has a router on each of its hosts. When the container `db` starts on host `h2`, the router here
-//! needs a route to its address. It also needs the name `db` if an access list refers to it, and a
-//! new *backend* if `db` is behind a load-balanced service. All that this host knows of the other
-//! hosts' records is called the *mesh*.
-//!
-//! Comparing whole routers with the records for each such change would be slow. So `changes` turns
-//! each change in the store, netpipe's database, into a few small tasks, and the worker threads in
-//! this file apply them directly. The full comparison, by the agent's *reconciler*, still runs
-//! periodically, and whenever a single change cannot be applied.
+//! Comparing whole routers with the records for each change would be slow. So `changes` turns each
+//! change in the store into a few small tasks, which the worker threads in this file apply directly.
+//! The full comparison, by the agent's *reconciler*, still runs periodically, and whenever a single
+//! change cannot be applied.
 //!
 //! There are four workers, which run the same loop on separate queues:
 //!
@@ -50,10 +44,8 @@ pub(crate) use changes::is_store_complete_for_host;
 /// changes.
 const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
-/// The work key that makes the reconciler compare all routers with the records.
 const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 
-/// A task for a thread that updates the routers.
 #[derive(Debug)]
 #[allow(
     clippy::large_enum_variant,
@@ -157,7 +149,6 @@ struct WorkerSpawner<'a> {
 }
 
 impl WorkerSpawner<'_> {
-    /// Starts a worker thread, and returns the channel for its tasks.
     fn spawn(&self, worker: Worker) -> Sender<RouterWorkerMessage> {
         let shared = Arc::clone(self.shared);
         let settings = self.settings.clone();
@@ -173,7 +164,6 @@ impl WorkerSpawner<'_> {
         sender
     }
 
-    /// Starts the workers for routes and names, and the thread that publishes this host's progress.
     fn spawn_fabric_threads(
         &self,
         backends: &Sender<RouterWorkerMessage>,
@@ -222,7 +212,6 @@ fn run_router_worker(
     }
 }
 
-/// The channels to the threads that only a fabric host runs.
 struct FabricWorkerChannels {
     routes: Sender<RouterWorkerMessage>,
     names: Sender<RouterWorkerMessage>,
@@ -230,7 +219,6 @@ struct FabricWorkerChannels {
 }
 
 impl FabricWorkerChannels {
-    /// Carries out an action that only concerns a fabric host.
     fn dispatch(&self, action: MeshSyncAction, planner: &MeshChangePlanner, inbox: &WorkInbox) {
         match action {
             MeshSyncAction::Route(task) => drop(self.routes.send(task)),
@@ -246,8 +234,6 @@ impl FabricWorkerChannels {
             MeshSyncAction::Confirm => {
                 let _ = self.publisher_wake.try_send(());
             }
-            // Have the reconciler compare all routers, and the *hub*, the namespace with the
-            // tunnels to the other hosts.
             MeshSyncAction::Reconcile => {
                 for kind in [ObjectKind::Hub, ObjectKind::Router] {
                     inbox.add(WorkKey::Kind(kind), Duration::ZERO);
@@ -295,7 +281,7 @@ fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -
         }
     }
 
-    // `converge` makes the routers match. Go on after a failure, and return the first error.
+    // Go on after a failure, and return the first error.
     let mut outcome = Ok(());
     for (tenant, changes) in &by_tenant {
         let result = converge(ctx, ConvergeScope::Mesh(tenant, changes));

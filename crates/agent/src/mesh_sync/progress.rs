@@ -1,20 +1,13 @@
 //! Tells the other hosts how far this host has applied their changes, and saves its copy of their
 //! records (the mesh) to disk.
 //!
-//! Suppose that a container on `h2` gives up `10.1.0.5`. Until this host's routers have caught up,
-//! they may still list that address under the container's DNS name, or as a backend of a service.
-//! If another container got the address now, it could receive traffic that was meant for the old
-//! one. The hosts therefore need to know each other's progress.
-//!
-//! Each host's agent publishes two store revisions for that purpose. A *revision* is the store's
-//! count of changes, and 0 means that nothing has been published yet.
+//! Until this host's routers have caught up, they may list a freed address under its old DNS name
+//! or as a backend, and the address's next owner would get the old one's traffic. So each agent
+//! publishes two store revisions, where 0 means that nothing has been published yet:
 //!
 //! - `members` says up to where the routers have the other hosts' names and backends. A freed
 //!   address may be reused once all hosts are past the record of its release.
 //! - `networks` says up to where the routers have the changes of networks.
-//!
-//! `AppliedRevisionPublisher::run` is the loop, and `publish_applied_revision` decides what to
-//! publish.
 //!
 //! All of this runs on its own thread, so that neither the disk nor the store can delay a route
 //! update.
@@ -44,8 +37,6 @@ use netpipe_tenants::{address_reuse, lagging_hosts};
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Publishes the store revisions up to which this host's routers are current, for other hosts to
-/// wait on.
 pub(super) struct AppliedRevisionPublisher {
     pub settings: ResolvedHostOptions,
     pub cache: RecordCache,
@@ -127,7 +118,6 @@ impl AppliedRevisionPublisher {
             return Ok(cache.is_current());
         }
 
-        // Find what has changed since the revisions last published.
         let cache_revision = cache.read_contents(netpipe_store::CacheContents::revision);
         let freed_addresses = cache.get_prefix(&keys::freed_addresses_prefix())?;
         let mut changed_networks = cache.get_prefix(&keys::networks_prefix())?;
@@ -142,7 +132,6 @@ impl AppliedRevisionPublisher {
                 .any(|pair| pair.mod_revision > published.members);
         let networks_are_due = !changed_networks.is_empty();
 
-        // Advance each revision if the routers now have its changes.
         let mut applied = published;
         if members_are_due && self.flush_and_verify_routers(ctx)? {
             // Save the mesh before confirming, so that the copy on disk is as new as the revision
@@ -158,7 +147,6 @@ impl AppliedRevisionPublisher {
         }
 
         self.delete_freed_address_records(ctx, freed_addresses)?;
-        // This host is done if each revision either had nothing due or has reached the cache's.
         let has_applied_members = !members_are_due || applied.members == cache_revision;
         let has_applied_networks = !networks_are_due || applied.networks == cache_revision;
         Ok(has_applied_members && has_applied_networks)
@@ -240,7 +228,6 @@ impl AppliedRevisionPublisher {
     }
 }
 
-/// Returns whether this host's routers match the records of the tenants that own `networks`.
 fn routers_have_networks(ctx: &Context, networks: &[KeyValue]) -> Result<bool> {
     let tenants = networks.iter().filter_map(|pair| {
         let (_, record) = NetworkRecord::from_key_value(&pair.key, &pair.value)?;

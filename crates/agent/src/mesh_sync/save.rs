@@ -1,9 +1,5 @@
-//! Saves the other hosts' records to disk, so that the agent, netpipe's daemon, can start without
-//! the store.
-//!
-//! The hosts of a fabric share a store, whose records about the hosts, the *mesh*, say where the
-//! tunnels lead. A host may reboot while that store is unreachable, and still needs its tunnels. So
-//! the agent copies the mesh from its in-memory cache to the state directory after it has changed.
+//! Copies the other hosts' records, the *mesh*, from the cache to the state directory, so that a
+//! host that reboots while the store is unreachable still gets its tunnels.
 //!
 //! After the store was restored from a backup, each host republishes its own records. The hosts
 //! that have yet to do so are the *awaited* hosts, and their list is saved too.
@@ -56,8 +52,6 @@ impl MeshSaver {
         }
     }
 
-    /// Returns whether `MIN_SAVE_INTERVAL` has passed since the last attempt to save, or there was
-    /// none yet.
     pub(super) fn is_due(&self) -> bool {
         lock_ignoring_poison(&self.last)
             .at

@@ -1,17 +1,13 @@
 //! Collects the services that this host's containers announce by label, for publishing in a shared
 //! store.
 //!
-//! Suppose a container has the label `netpipe.service=db:5432`, and netpipe has given it the
-//! address `10.1.0.5`. It then *announces* the *endpoint* `db` at `10.1.0.5:5432`. The agent,
-//! netpipe's daemon, scans each container engine for such labels, and has the result published when
-//! it changes.
+//! With the label `netpipe.service=db:5432` and the address `10.1.0.5`, a container *announces* the
+//! *endpoint* `db` at `10.1.0.5:5432`.
 //!
 //! Most containers announce nothing. So after one full scan, the engine is asked only about the
 //! *candidates*: the containers that had such a label, and those that have started since. While an
 //! engine is down, its containers may keep running, so an endpoint stays as long as its address is
 //! in a live network namespace.
-//!
-//! Start at `rescan_engine_and_queue_publish`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -118,7 +114,6 @@ impl AnnouncedEndpointsByEngine {
 
 enum ScanScope {
     AllContainers,
-    /// The containers with these IDs.
     Only(Vec<String>),
 }
 
@@ -155,8 +150,6 @@ pub(super) fn rescan_engine_and_queue_publish(
     let mut outcome = WorkOutcome::Done;
     let current_services = match rescan_if_engine_is_up(shared, &ctx, socket)? {
         Some(services) => services,
-        // The engine is down. If it had announced services, check from time to time which of their
-        // containers are still there.
         None if previous_services.is_empty() => return Ok(WorkOutcome::Done),
         None => {
             outcome = WorkOutcome::Again(ENGINE_DOWN_POLL_INTERVAL);

@@ -1,5 +1,4 @@
-//! Decides how long the agent, netpipe's daemon, keeps the addresses of removed containers around a
-//! reboot.
+//! Decides how long the agent keeps the addresses of removed containers around a reboot.
 //!
 //! The agent normally frees a container's addresses soon after the container is removed. But a
 //! systemd service such as a Podman Quadlet removes its container at shutdown, and creates a new

@@ -1,9 +1,4 @@
 //! Applies the recorded hooks of Compose projects to the containers that start later.
-//!
-//! netpipe keeps a record of each project's hooks in its store. A container of the project may be
-//! started or replaced after that record was written, so the agent, netpipe's daemon, applies the
-//! record again. `queue_projects_with_hooks` is part of the agent's periodic check of everything,
-//! the *full pass*, and `apply_project_hooks` handles one project.
 
 use std::time::Duration;
 

@@ -1,15 +1,8 @@
-//! Renews the DHCP leases of containers from within the agent, netpipe's daemon.
-//!
-//! When netpipe gets an address by DHCP for a container's interface, an *attachment*, the command
-//! exits, but the lease must still be renewed. The agent runs one thread per attachment for that.
-//! It skips an attachment that has a *renewer process*, a separate netpipe process that does the
-//! same job.
+//! Renews containers' DHCP leases in the agent, with one thread for each attachment that has no
+//! *renewer process* of its own.
 //!
 //! A thread takes its timers from the attachment's record, so the agent may stop and start at any
-//! moment. When the record changes, for example because the container has restarted in a new
-//! namespace, the thread is replaced.
-//!
-//! Start at `start_or_stop_renewer`.
+//! moment. When the record changes, as after the container's restart, the thread is replaced.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -213,7 +206,6 @@ fn spawn_renewer_thread(
     let key = WorkKey::Leases(id.clone());
     let thread_record = record.clone();
     let renew = move || {
-        // Open the sockets, and report the result to the spawning thread.
         let owner = thread_record.owner.clone();
         let opened = settings
             .build_context(StoreAccessMode::RESTORE, interrupt)
@@ -232,7 +224,6 @@ fn spawn_renewer_thread(
         };
         drop(startup_tx.send(Ok(())));
 
-        // Renew until the loop ends, then have the queue check the attachment again.
         let log = |text: &str| tracing::info!(target = %owner.target, "{text}");
         let delay = report_end_of_renewal(&reporter, &owner, renewer.run_renewal_loop(&ctx, &log));
         // Disconnect the channel first, so that the check sees that this thread has ended.

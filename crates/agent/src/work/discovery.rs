@@ -1,9 +1,5 @@
-//! Background work of the agent, netpipe's daemon, for service discovery.
-//!
-//! A container with the label `netpipe.discovery` is a *discovery client*: the agent serves a
-//! read-only Docker API inside it. The answers come from the agent's cache of the records. This
-//! file does the two jobs that need a container engine or the store instead. It finds the labelled
-//! containers, and refreshes what is known about outages.
+//! The two jobs of discovery that need an engine or the store: finding the labelled containers,
+//! and refreshing what is known about outages.
 
 use std::path::Path;
 

@@ -1,11 +1,9 @@
-//! The background work that the agent, netpipe's daemon, does as Docker's network driver.
+//! The agent's background work as Docker's network driver.
 //!
-//! Docker's calls to the driver are not enough to keep netpipe's records right. A cleanup may fail
-//! when Docker asks for it, and containers may be removed while the agent misses the events. So the
-//! agent compares its records with Docker afterwards, and frees the links and addresses that no
-//! container has. It also maintains *mirrors*, the Docker networks that it creates for netpipe's
-//! networks, and follows *declared* networks, which the user creates in Docker with the `tenant`
-//! option.
+//! A cleanup may fail when Docker asks for it, and containers may be removed while the agent misses
+//! the events. So the agent compares its records with Docker afterwards, and frees what no
+//! container has. It also maintains the mirrors of netpipe's networks, and follows the networks
+//! that users declare with the `tenant` option.
 //!
 //! Much of the code is about when not to do this:
 //!
@@ -13,13 +11,9 @@
 //!   connects again.
 //! - The engine is *hung*, or *silent*: it accepts connections but does not respond. A full check
 //!   follows when it recovers.
-//! - The *store*, netpipe's database, is unreachable. The outage is reported once, under
-//!   `WorkKey::Store`.
+//! - The store is unreachable. The outage is reported once, under `WorkKey::Store`.
 //! - The user has paused the agent. Most work is retried when the pause ends.
 //! - The host has just booted. Removed containers keep their addresses for a while longer.
-//!
-//! Each `pub(super)` function that returns a `WorkOutcome` does the work of one `WorkKey`.
-//! `flush_context` logs a context's warnings, and passes its result through.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -41,7 +35,6 @@ use netpipe_plugins::docker::{
 use netpipe_spec::NetworkName;
 use netpipe_tenants::ipam::docker_declared;
 
-/// The work that waits for a stopped engine to run again.
 #[derive(Default)]
 pub(super) struct WorkAwaitingEngineReturn {
     /// The container syncs that were postponed because their engine had stopped. They must be
@@ -53,10 +46,8 @@ pub(super) struct WorkAwaitingEngineReturn {
 /// The delay before retrying after an engine or the store did not respond.
 const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The number of hexadecimal digits in a container ID.
 const CONTAINER_ID_LEN: usize = 64;
 
-/// Returns the outcome that retries after a pause of the whole agent, if one is in force.
 fn retry_outcome_if_host_paused(shared: &AgentSharedResources) -> Result<Option<WorkOutcome>> {
     let object_names = [];
     shared.retry_outcome_if_paused(&object_names)
@@ -184,8 +175,6 @@ pub(super) fn requeue_and_free_ips_on_connect(
         shared.inbox.add(key, Duration::ZERO);
     }
 
-    // Free nothing while the agent is paused, if the engine has stopped again, or soon after a
-    // reboot.
     let is_paused = retry_outcome_if_host_paused(shared)?.is_some();
     if is_paused
         || !engine_status::is_engine_running(socket)
@@ -254,8 +243,6 @@ pub(super) fn sync_container_endpoints(
         return Ok(());
     }
 
-    // An *endpoint* is Docker's name for a container's link to one network. Each synced link has
-    // its own result.
     let link_results = shared.docker.sync_container(ctx, container)?;
     // The container's DNS setup depends on its networks, so refresh it if one may have been added
     // or left. Without a hint, both are possible.
@@ -292,7 +279,6 @@ pub(super) fn warn_of_ineffective_labels(
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
-    // Skip an engine that is stopped or hung.
     if shared.probe_engine_or_queue_recheck(socket)
         && let Ok(ctx) = shared.open_read_context(Some(socket))
     {
@@ -304,7 +290,6 @@ pub(super) fn warn_of_ineffective_labels(
     WorkOutcome::Done
 }
 
-/// Frees the addresses retained for a removed container in Docker's networks.
 pub(super) fn free_removed_container_ips(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -318,7 +303,6 @@ pub(super) fn free_removed_container_ips(
     if shared.probe_engine_or_queue_recheck(socket) {
         let ctx = shared.open_write_context(Some(socket))?;
         let reservations = address_owner::list_reservations_of_container(&ctx, container)?;
-        // Soon after a reboot, a removed container keeps its addresses for a while longer.
         if !reservations.is_empty()
             && let Some(remaining) = remaining_boot_address_grace(shared)
         {
@@ -326,8 +310,6 @@ pub(super) fn free_removed_container_ips(
         }
         shared.flush_context(
             &ctx,
-            // If a new container has the same name and no address yet, it inherits the addresses
-            // that are not fixed.
             address_owner::free_or_pass_to_successor(&ctx, reservations),
         )?;
     }
@@ -401,7 +383,6 @@ fn run_store_write_unless_paused(
     }
 }
 
-/// Enqueues the networks whose Docker mirror is out of sync.
 pub(super) fn queue_drifted_mirrored_networks(
     shared: &AgentSharedResources,
 ) -> Result<WorkOutcome> {

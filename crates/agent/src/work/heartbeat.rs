@@ -1,15 +1,12 @@
-//! Shows the other hosts of a shared store that this host's agent, netpipe's daemon, is alive.
+//! Shows the other hosts of a shared store that this host's agent is alive.
 //!
-//! A host that crashes cannot say so. The agent therefore writes its key, and the services that it
-//! announces, under a *lease* of the store that lasts 10 seconds, and renews the lease every 3
-//! seconds. When the renewals stop, the store deletes those keys by itself. Start at
-//! `AgentLivenessLease::renew`.
+//! The agent writes its key, and the services that it announces, under a lease of the store. When the
+//! renewals stop, as after a crash, the store deletes those keys by itself.
 //!
 //! In some situations the key must not be written:
 //!
-//! - The store of a *fabric*, a group of hosts, was restored from a backup. The key waits until
-//!   this host has published its records again, because the other hosts take it as the sign of
-//!   that.
+//! - A fabric's store was restored from a backup. The key waits until this host has republished its
+//!   records, because the other hosts take it as the sign of that.
 //! - An agent from another boot of this host holds the key, and may still be running.
 //! - This host was removed from the fabric, and may not write at all. The *removal fence* around
 //!   its connection enforces that.
@@ -44,7 +41,6 @@ const RENEW_TIMEOUT: Duration = Duration::from_millis(700);
 /// expires by itself.
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// A set of announced services, each as its name and address.
 pub(super) type AnnouncedServiceAddresses = BTreeSet<(String, SocketAddr)>;
 
 /// The agent's lease. The mutex is held for the whole of a renewal, so a locked mutex shows that
@@ -52,7 +48,6 @@ pub(super) type AnnouncedServiceAddresses = BTreeSet<(String, SocketAddr)>;
 #[derive(Default)]
 pub(super) struct AgentLivenessLease(Arc<Mutex<LeaseSession>>);
 
-/// What is kept from one renewal to the next.
 #[derive(Default)]
 struct LeaseSession {
     /// A connection to the store without netpipe's key prefix, because announced services live
@@ -66,7 +61,6 @@ struct LeaseSession {
     published: Option<AnnouncedServiceAddresses>,
 }
 
-/// The inputs of one renewal.
 struct Renewal {
     host: String,
     boot_id: String,
@@ -138,7 +132,6 @@ impl AgentLivenessLease {
             result => result.err(),
         };
 
-        // Warn when the store refuses the renewal, and clear the warning once it succeeds.
         let warning = "cannot announce this host and its services to the other hosts";
         let hint = "make sure that the store accepts writes";
         if let Some(text) =
@@ -149,7 +142,6 @@ impl AgentLivenessLease {
         Some(WorkOutcome::Again(RENEW_INTERVAL))
     }
 
-    /// Returns whether a renewal is still waiting for the store.
     pub(super) fn is_renewal_in_flight(&self) -> bool {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
@@ -173,7 +165,6 @@ impl LeaseSession {
     /// nothing while this host has yet to republish after a store restore, or while an agent from
     /// another boot holds the key.
     fn renew_and_publish(&mut self, renewal: &Renewal, fence: Option<RemovalFence>) -> Result<()> {
-        // Connect, and build the agent's record, on first use.
         let kv = match &mut self.kv {
             Some(kv) => kv,
             slot => slot.insert(renewal.open_store(fence)?),
@@ -207,7 +198,6 @@ impl LeaseSession {
 }
 
 impl Renewal {
-    /// Returns the store's full key for one of netpipe's keys.
     fn with_prefix(&self, key: &[u8]) -> Vec<u8> {
         [self.remote.prefix.as_bytes(), key].concat()
     }

@@ -1,12 +1,8 @@
-//! The work that the agent, netpipe's daemon, does for published ports.
+//! The agent's work for published ports.
 //!
-//! A port such as `8080:80` is forwarded by firewall rules, which do not stop another program from
-//! binding port 8080. So the agent binds a socket to each published port, to reserve it.
-//!
-//! A *fabric* is a group of hosts joined by tunnels. A *fabric-wide* port is published on each of
-//! them, and leads to the containers of a service, its *backends*. On some hosts, a local process
-//! may occupy that port. The agent then keeps checking, and queues an update of the NAT rules once
-//! the port is free.
+//! Firewall rules do not stop another program from binding a published port, so the agent binds a
+//! socket to each. If a local process occupies a fabric-wide port, the agent keeps checking, and
+//! queues an update of the NAT rules once the port is free.
 
 use std::time::Duration;
 
@@ -33,7 +29,6 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;
 
     let local_ports = LocalFabricPorts::read_for_host(&ctx)?;
-    // The host is connected if it has an attachment of its own in a netpipe network.
     let host_is_connected = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
     subscribe_to_firewall_if_needed(shared, &local_ports, host_is_connected);
     if local_ports.needs_nat_update {

@@ -1,9 +1,5 @@
-//! Cleans up what the previous boot left in the service records, when the agent, netpipe's daemon,
-//! starts after a reboot.
-//!
-//! A *backend* is a container's link in a load-balanced service. The records survive a reboot and
-//! the containers do not, so a backend may still be marked healthy although nothing answers there.
-//! Such backends are marked as stopped.
+//! Cleans up the service records after a reboot. The records survive and the containers do not, so
+//! backends that are still marked healthy are marked as stopped.
 //!
 //! Until that is done, the host should get no connections. Its shutdown may have *drained* it, so
 //! that its backends get no new ones, and it answers the other hosts' probes with "not ready". Both
@@ -26,7 +22,6 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 /// How often to recheck the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the cleanup, unless the previous boot has left nothing behind.
 pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     if !has_leftovers_of_previous_boot(&shared.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
@@ -35,8 +30,7 @@ pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Re
     shared.flush_context(&ctx, clean_up_previous_boot(&ctx))
 }
 
-/// Returns whether this host's hub, its namespace for the fabric's links, still answers the other
-/// hosts' probes with "not ready".
+/// Returns whether this host's hub still answers the other hosts' probes with "not ready".
 fn is_hub_not_ready(ctx: &Context) -> Result<bool> {
     if ctx.fabric_overlay().is_none() {
         return Ok(false);
@@ -54,12 +48,10 @@ fn has_leftovers_of_previous_boot(ctx: &Context) -> Result<bool> {
     Ok(is_drained_by_shutdown || has_stale_health(ctx)? || is_hub_not_ready(ctx)?)
 }
 
-/// Returns whether any record still has a health status from the previous boot.
 fn has_stale_health(ctx: &Context) -> Result<bool> {
     Ok(!readiness::has_no_stale_pre_reboot_health(ctx)?)
 }
 
-/// Marks the service backends from a boot other than `boot_id` as stopped.
 fn stop_old_backends(ctx: &Context, boot_id: &str) -> Result<()> {
     let is_old =
         |record: &AttachmentRecord| readiness::is_healthy_record_of_old_boot(record, boot_id);

@@ -1,13 +1,8 @@
-//! Restarts the agent, netpipe's daemon, when the host's settings change.
+//! Restarts the agent, in the same process, when the host's settings change.
 //!
-//! Suppose that an administrator points `/etc/netpipe/netpipe.toml` at another store, or replaces
-//! the TLS certificate that the file names. The agent's threads depend on the settings, so after
-//! such a change the agent shuts down and starts again in the same process.
-//!
-//! A write to a file does not have to be a change. The agent therefore remembers a digest of the
-//! settings that it started with, including the contents of the TLS files, and compares it with a
-//! fresh digest whenever one of the watched files is touched. New settings are tried out before the
-//! restart, so that a half-finished edit does not stop an agent that works.
+//! A write to a file does not have to be a change, so the agent compares a digest of the settings,
+//! including the contents of the TLS files. New settings are tried out before the restart, so that
+//! a half-finished edit does not stop an agent that works.
 
 use std::fs;
 use std::path::PathBuf;
@@ -40,8 +35,6 @@ impl SettingsFingerprint {
     }
 }
 
-/// Returns the paths of the CA certificate, client certificate and key for the shared store, as far
-/// as they are configured.
 fn tls_file_paths(settings: &ResolvedHostOptions) -> impl Iterator<Item = &PathBuf> {
     settings
         .remote
@@ -72,10 +65,8 @@ fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
     digest.finalize().to_vec()
 }
 
-/// Arranges for the settings to be checked again when a file that they come from changes.
-///
-/// Those files are the settings file at `path`, the store's credentials, and the files that make
-/// this host a member of a fabric (a cluster of netpipe hosts).
+/// Has the settings checked again when the settings file at `path`, the store's credentials or the
+/// fabric's membership files change.
 fn watch_settings_files(shared: &AgentSharedResources, path: PathBuf) {
     // Subscribe to the fabric directory first, so that it cannot appear unnoticed while its files
     // are being looked up. `fabric leave` deletes the directory, which ends the watches in it, and
@@ -124,7 +115,6 @@ pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<
 
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
-    // The settings are the same as at the agent's start, so no restart is needed.
     if hash_settings_and_tls_files(&settings) == shared.initial_fingerprint.digest {
         setup::ensure_settings_file_and_cdi_symlink(&ctx, options)?;
         return Ok(WorkOutcome::Done);

@@ -1,8 +1,5 @@
-//! What the agent, netpipe's daemon, does when the store with its records stops responding.
-//!
-//! Suppose that several hosts share an etcd, and this host loses its route to it. Each piece of the
-//! agent's work opens its own `Context`, whose request then fails with `Unreachable`. The context
-//! may fall back on the host's local copy of the records, and is called offline from then on.
+//! What the agent does when the store stops responding. Each piece of work opens its own `Context`,
+//! which may then fall back on the local copy, and is *offline* from then on.
 //!
 //! Once a context has waited for the store in vain, the agent as a whole marks the store as
 //! unresponsive. It also takes a lock in the state directory, which tells the other netpipe
@@ -29,7 +26,6 @@ use netpipe_reconcile::ObjectKind;
 use netpipe_registry::keys;
 use netpipe_store::CacheContents;
 
-/// The delay before retrying a store or an engine.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long the cache may take to reconnect to a store that is reachable again.
@@ -117,7 +113,6 @@ impl AgentSharedResources {
             return Ok(WorkOutcome::Done);
         };
 
-        // Start the timer if the failure is new, and keep retrying until it runs out.
         if failing_since.get_or_insert_with(Instant::now).elapsed() < WATCH_RECONNECT_TIMEOUT {
             return Ok(WorkOutcome::Again(RETRY_DELAY));
         }
@@ -141,7 +136,6 @@ impl AgentSharedResources {
         }
     }
 
-    /// Records that a context found the store unreachable.
     pub(super) fn mark_store_unreachable(&self, ctx: &Context) {
         // Mark the store as unresponsive only if this context waited for it. A context that did not
         // wait may just have hit a leader election, or may have stayed open until after the outage.
@@ -157,7 +151,6 @@ impl AgentSharedResources {
             was_known_unresponsive = self.cache.set_store_unresponsive(true);
         }
 
-        // The agent did not know of an outage yet, so queue a probe of the store.
         if !was_known_unresponsive {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }

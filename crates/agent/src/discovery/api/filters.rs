@@ -1,9 +1,6 @@
 //! Applies the `filters` parameter of Docker's API to containers, networks and events.
 //!
-//! The agent offers containers a read-only imitation of Docker's API, called *discovery*, and the
-//! programs that use it send the same filters that they would send to Docker. For example,
-//! `{"label":["app=shop"],"name":["web","api"]}` selects the containers that have the label
-//! `app=shop` and whose name matches `web` or `api`.
+//! For example: `{"label":["app=shop"],"name":["web","api"]}`.
 //!
 //! An object has to pass every filter, and passes a filter by matching any one of its values. The
 //! exception is `label`, all of whose values must match. Filters come from inside a container and
@@ -26,7 +23,6 @@ pub const CONTAINER_FILTER_NAMES: &str =
 pub const NETWORK_FILTER_NAMES: &str = "driver, id, label, name, scope, type";
 pub const EVENT_FILTER_NAMES: &str = "container, event, image, label, scope, type";
 
-/// The maximum number of values across all filters.
 const MAX_FILTER_VALUES: usize = 32;
 
 /// The maximum number of patterns in the `name` filter. The next two constants limit each pattern's
@@ -193,8 +189,6 @@ impl DockerFilters {
     }
 }
 
-/// Compiles the regular expressions of the `name` filter, within the limits on their number and
-/// size.
 fn compile_name_patterns(texts: &[String]) -> Result<Vec<Regex>, DiscoveryApiError> {
     let invalid =
         |reason: &str| DiscoveryApiError::bad_request(format!("invalid filter 'name': {reason}"));

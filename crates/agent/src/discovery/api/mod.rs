@@ -1,25 +1,9 @@
 //! Serves a read-only imitation of Docker's HTTP API to one container.
 //!
-//! A reverse proxy such as Traefik normally needs Docker's socket to find its backends, and the
-//! socket gives full control over the host. With the label `netpipe.discovery`, the proxy's
-//! container can use `127.0.0.11:2375` instead. The agent (netpipe's daemon) opens that listening
-//! socket inside the container's network namespace, so the socket alone tells who is asking, and
-//! requests carry no credentials.
-//!
-//! Such a container is called a *client*. All answers come from the client's *view*, the set of
-//! containers that it may see. The view has these parts:
-//!
-//! - `listed`: the healthy containers, which `GET /containers/json` returns.
-//! - `unready`: the containers whose health check is pending or failing, which a list includes on
-//!   request.
-//! - `client` and `networks`: the client's own container, and its link in each of its networks.
-//! - A history of numbered changes, which `GET /events` follows for as long as it stays open.
-//!
-//! `serve` accepts connections, `handle_http_request` checks and parses each request, and
-//! `build_response_body` answers it.
-//!
-//! Lists and events are rendered only as the client reads them, so a client that does not read
-//! costs little memory.
+//! The listening socket is inside the client's network namespace, so the socket alone tells who is
+//! asking, and requests carry no credentials. All answers come from the client's view. Lists and
+//! events are rendered only as the client reads them, so a client that does not read costs little
+//! memory.
 
 mod error;
 mod filters;
@@ -55,7 +39,6 @@ use netpipe_sys::fd_store_connection::ConnectionKeptAcrossRestart;
 use request::{DiscoveryRequest, MAX_URI_BYTES};
 use responses::hash_network_name_to_id;
 
-/// The maximum number of connections that are served per client.
 const MAX_CONNECTIONS_PER_CLIENT: usize = 64;
 /// The maximum number of connections per client that exceed the limit and are being rejected.
 const MAX_REJECTED_CONNECTIONS: usize = 8;
@@ -78,7 +61,6 @@ const JSON_CONTENT_TYPE: &str = "application/json";
 type HttpRequest = hyper::Request<Incoming>;
 type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Handles the requests of one client container.
 #[derive(Clone)]
 pub(super) struct DiscoveryClientHandler {
     pub server: Arc<DiscoveryServer>,
@@ -170,7 +152,6 @@ impl DiscoveryClientHandler {
             .body(body)
     }
 
-    /// Builds the JSON or text that answers a parsed request.
     async fn build_response_body(
         self,
         request: DiscoveryRequest,
@@ -196,8 +177,6 @@ impl DiscoveryClientHandler {
             DiscoveryRequest::Networks(filters) => self.build_network_list_body(&filters).await?,
             DiscoveryRequest::Network(name) => self.build_network_body(&name).await?,
             DiscoveryRequest::Events(filters, [since, until]) => {
-                // Follow the view's history from the first change that this subscriber should get.
-                // Each step waits for one change, which is then sent as Docker events.
                 let first_number = self
                     .read_view_when_ready(|view| view.subscription_start_index(since))
                     .await?;
@@ -208,7 +187,6 @@ impl DiscoveryClientHandler {
         })
     }
 
-    /// Describes the container with this name or ID prefix, as for `docker inspect`.
     async fn build_container_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
         let search_result = self
             .read_view_when_ready(|view| find_container_by_name_or_id(view, name))
@@ -219,7 +197,6 @@ impl DiscoveryClientHandler {
         Ok(json_body(&responses::container_inspect_json(&container)))
     }
 
-    /// Describes the image `name`, if a container in the view uses it.
     async fn build_image_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
         let find_image = |view: &mut DiscoveryClientView| {
             view.all_containers()
@@ -231,7 +208,6 @@ impl DiscoveryClientHandler {
         }
     }
 
-    /// Lists the client's networks that pass `filters`, without their containers.
     async fn build_network_list_body(
         &self,
         filters: &filters::DockerFilters,
@@ -248,7 +224,6 @@ impl DiscoveryClientHandler {
         Ok(json_body(&list))
     }
 
-    /// Describes the network with this name or, failing that, with this ID prefix.
     async fn build_network_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
         let with_unready = false;
         let (networks, containers) = self
@@ -260,8 +235,6 @@ impl DiscoveryClientHandler {
             })
             .await?;
 
-        // The view knows each network through the client's link in it, and a network's ID is a hash
-        // of its tenant and name.
         let has_id_prefix =
             |link: &&Arc<DiscoveredLink>| hash_network_name_to_id(link).starts_with(name);
         let link = networks
@@ -272,8 +245,7 @@ impl DiscoveryClientHandler {
         Ok(json_body(&responses::network_json(link, &containers)))
     }
 
-    /// Waits until the client's view, the set of containers that it may see, is complete. Then
-    /// passes the view to `read`.
+    /// Waits until the client's view is complete, and then passes it to `read`.
     ///
     /// After `VIEW_READY_TIMEOUT` the request fails, rather than being answered from a partial
     /// view. Traefik and Prometheus keep their last container list after an error, but they would
@@ -285,8 +257,6 @@ impl DiscoveryClientHandler {
         let mut changed = self.server.changed.subscribe();
         let started = Instant::now();
         loop {
-            // Answer as soon as the view is complete. Until then, keep the reason why it is not,
-            // for the error after the timeout.
             let reason = match lock_ignoring_poison(&self.server.state)
                 .index
                 .try_mark_view_complete(&self.client_id, Instant::now())
@@ -334,15 +304,12 @@ impl DiscoveryClientHandler {
             if let Some(change) = find_change()? {
                 return (change.time <= until).then_some((change, number + 1));
             }
-            // Sleep until the server announces a change, then look again. The stream ends if
-            // `until` passes first, or if the channel is closed.
             let remaining = until.saturating_sub(since_epoch());
             timeout(remaining, changed.changed()).await.ok()?.ok()?;
         }
     }
 }
 
-/// Parses a request, unless the client has too many connections or a proxy has relayed the request.
 fn admit_and_parse_request(
     http_request: &HttpRequest,
     has_room: bool,
@@ -368,7 +335,6 @@ fn admit_and_parse_request(
     DiscoveryRequest::parse(http_request.method(), target)
 }
 
-/// Streams a JSON array with the summaries of the first `limit` containers.
 fn container_list_body(containers: Vec<Arc<DiscoveredContainer>>, limit: usize) -> ResponseBody {
     let now = since_epoch().as_secs().cast_signed();
     let summaries =
@@ -388,7 +354,6 @@ fn container_list_body(containers: Vec<Arc<DiscoveredContainer>>, limit: usize) 
     ))
 }
 
-/// Formats the Docker events for `change` that pass `filters`, one per line.
 fn format_event_lines(change: &ContainerChange, filters: &filters::DockerFilters) -> String {
     responses::change_to_docker_event_actions(change)
         .iter()

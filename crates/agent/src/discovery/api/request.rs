@@ -1,11 +1,5 @@
-//! Parses the Docker API requests that netpipe answers for containers.
-//!
-//! A container with the label `netpipe.discovery`, typically a reverse proxy, can ask the agent
-//! about its neighbours as it would ask Docker. Only the small read-only part of the API in
-//! `DiscoveryRequest` exists. For example, `GET /v1.47/containers/web/json` becomes
-//! `Container("web")`, while any `POST` is refused.
-//!
-//! The container may be hostile, so the length of its request is checked before anything is parsed.
+//! Parses the read-only Docker API requests that discovery answers. The container may be hostile,
+//! so the length of its request is checked before anything is parsed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +12,6 @@ use super::filters::{
 };
 use netpipe_spec::escape_and_truncate;
 
-/// The maximum length of a request's path and query.
 pub const MAX_URI_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]

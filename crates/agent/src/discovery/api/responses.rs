@@ -1,11 +1,7 @@
 //! Builds the JSON objects of Docker's API, version 1.47, from what netpipe knows about containers.
 //!
-//! A container with the label `netpipe.discovery`, typically a reverse proxy, asks the agent about
-//! its neighbours as it would ask Docker; that feature is called *discovery*. The neighbours may
-//! run on other hosts, so the answers are not passed on from Docker. They are built here, in the
-//! shape that Docker's clients expect.
-//!
-//! Fields that would leak information are present but empty, because clients expect to find them.
+//! The containers may run on other hosts, so nothing is passed on from Docker. Fields that would
+//! leak information are present but empty, because clients expect to find them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -271,7 +267,6 @@ pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
     })
 }
 
-/// Returns the link's first IPv4 address and its first IPv6 address.
 fn first_address_per_family(link: &DiscoveredLink) -> [Option<IpNetwork>; 2] {
     [true, false].map(|is_ipv4| {
         link.addresses
