@@ -1,21 +1,9 @@
-//! The part of `netpipe apply -f site.yaml` that carries out the planned changes to attachments.
+//! Carries out the planned changes to attachments.
 //!
-//! An *attachment* is an interface that netpipe gives to a *target*, which is a container or a
-//! namespace. netpipe keeps a *record* of each in its database. The planner has compared the file
-//! with those records. It has produced a *task* for each attachment that needs a change, and a
-//! *plan* with the tasks of each target.
-//!
-//! A target gets all of its changes or none. Suppose the file gives `web` two new interfaces, and
-//! the address of the second is taken. The first is then removed again, and the apply goes on with
-//! the next target. For that, each step notes an `AttachmentUndo` as it runs.
-//!
-//! A file may list hundreds of containers, and a database transaction for each would be slow. So
-//! targets that need only plain new attachments are attached in batches. All others are handled one
-//! by one.
-//!
-//! `apply_plans` is the entry point. Batching comes first in the file, then `apply_target_plan` for
-//! a single target. `attachment_task` runs and undoes each task. Before any of that, the caller
-//! frees reassigned ports with `unpublish_reassigned_ports`.
+//! A target gets all of its changes or none: each step notes an `AttachmentUndo`, and after a
+//! rollback the apply goes on with the next target. A store transaction for each of hundreds of
+//! containers would be slow, so targets that need only plain new attachments are attached in
+//! batches.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -124,13 +112,11 @@ pub(super) fn prune_services_left_by_backends(
     backend::remove_services_left_by_backends(host_records.ctx, changes);
 }
 
-/// Records any pending signal in the report. Returns whether the apply has been interrupted.
 fn note_pending_signal_in_report(ctx: &Context, report: &mut ApplyReport) -> bool {
     report.signal = pending_signal(ctx).or(report.signal);
     report.signal.is_some()
 }
 
-/// Returns the number of the signal, such as that of Ctrl-C, that has asked the command to stop.
 fn pending_signal(ctx: &Context) -> Option<i32> {
     error_to_signal(&ctx.interrupt.fail_if_interrupted().err()?)
 }
@@ -227,7 +213,6 @@ fn attach_batch(
     apply_first_and_requeue_rest(ctx, batch, batch_queue, report)
 }
 
-/// A `TargetChangePlan` whose resolved target has been taken out.
 struct PlanWithoutTarget {
     wait: Option<Duration>,
     tasks: Vec<AttachmentTask>,
@@ -271,7 +256,6 @@ fn apply_first_and_requeue_rest(
     count
 }
 
-/// Adds a batch's results to the report, target by target. Returns the number of finished tasks.
 fn add_batch_results_to_report(
     plans: Vec<PlanWithoutTarget>,
     outcomes: Vec<Result<Vec<AttachOutcome>>>,
@@ -336,7 +320,6 @@ fn apply_target_plan(
     let wait = plan.wait.or(options.wait);
     let options = &ApplyOptions { wait, ..*options };
 
-    // A target that could not be found fails all of its tasks.
     if let Err(error) = plan.resolved_target {
         let target = plan
             .tasks
@@ -363,8 +346,6 @@ fn apply_target_plan(
                 let (error, signal) = roll_back_target(ctx, undos, error);
                 report.signal = report.signal.or(signal);
 
-                // Report the target's tasks in order: the earlier ones as rolled back, this one as
-                // failed, and then those that did not run.
                 for (change, _) in finished_changes {
                     report.changes.push((change, ChangeResult::RolledBack));
                 }
@@ -380,7 +361,6 @@ fn apply_target_plan(
     report.changes.extend(finished_changes);
 }
 
-/// Reports the tasks that did not run, because an earlier task of the same target failed.
 fn add_skipped_tasks_to_report(tasks: VecDeque<AttachmentTask>, report: &mut ApplyReport) {
     for task in tasks {
         // A task that the planner has refused is reported with its own error.

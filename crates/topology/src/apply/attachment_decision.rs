@@ -48,7 +48,6 @@ impl FileDecision {
     }
 }
 
-/// Decides the action for an attachment that has a record.
 pub(super) fn decide_attachment_action(
     host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,

@@ -14,7 +14,6 @@ use netpipe_base::Result;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::AttachRequest;
 
-/// A criterion by which a request is paired with a record.
 #[derive(Clone, Copy)]
 enum MatchingPass {
     /// Pairs a request with the record whose interface name the request specifies.
@@ -180,7 +179,6 @@ fn blocks_other_attachment(
     other_requests.any(|other| needs_freed_address(other, request, &freed_addresses))
 }
 
-/// Returns whether the request `other` needs one of the addresses that `request` frees.
 fn needs_freed_address(
     other: &AttachRequest,
     request: &AttachRequest,
@@ -199,7 +197,6 @@ fn needs_freed_address(
     false
 }
 
-/// Returns whether the apply neither creates, changes nor prunes the attachment's network.
 fn is_network_left_unchanged(
     host_records: &HostRecordsSnapshot<'_>,
     record: &AttachmentRecord,

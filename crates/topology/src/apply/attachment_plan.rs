@@ -22,7 +22,6 @@ use netpipe_spec::topology::AttachmentItem;
 use netpipe_spec::{AttachRequest, IfName, Target, Topology, join_with_commas};
 use netpipe_tenants::ipam::network;
 
-/// One attachment of a file, with the action that it needs.
 #[derive(Debug)]
 pub(super) struct AttachmentTask {
     pub request: AttachRequest,
@@ -33,14 +32,11 @@ pub(super) struct AttachmentTask {
     pub decision: Option<AttachDecision>,
     /// Whether the published ports that the file omits may go to other attachments.
     pub gives_up_ports: bool,
-    /// The entry for the report or the dry run.
     pub change: ResourceChange,
 }
 
-/// The changes that one target needs.
 #[derive(Debug)]
 pub(super) struct TargetChangePlan {
-    /// The resolved target, or the error that resolving it gave.
     pub resolved_target: Result<ResolvedTarget>,
     /// How long to wait for the target's container to run. `None` means not to wait.
     pub wait: Option<Duration>,
@@ -87,8 +83,6 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
         let target = canonical_targets
             .entry(requested_target)
             .or_insert_with(|| canonicalize_netns_path(requested_target));
-        // A target that has not been seen yet gets the next index, for which no group exists so
-        // far.
         let index = *group_indexes.entry(target.clone()).or_insert(groups.len());
         match groups.get_mut(index) {
             Some((_, items)) => items.push(item),
@@ -98,7 +92,6 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
     groups
 }
 
-/// Plans the changes for the `items` of one target. Waits for the target's container if requested.
 fn plan_attachments_of_target(
     host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
@@ -158,7 +151,6 @@ fn plan_attachments_of_target(
     }
 }
 
-/// Turns one entry of the file into the request that `netpipe attach` would get.
 fn build_request(
     host_records: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
@@ -249,8 +241,6 @@ fn move_request_off_pruned_network(
     host_records: &HostRecordsSnapshot<'_>,
     request: &mut AttachRequest,
 ) -> Result<()> {
-    // Nothing needs choosing if no network is pruned, or the request has opted out of registration,
-    // or it names its network itself.
     if host_records.pruned_networks.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
@@ -297,7 +287,6 @@ fn build_attachment_task(
     }
 }
 
-/// Builds the entry that names and describes the attachment in the report or the dry run.
 fn build_attachment_report_entry(
     request: &AttachRequest,
     record: Option<&AttachmentRecord>,

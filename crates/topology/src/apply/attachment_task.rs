@@ -20,7 +20,6 @@ use netpipe_spec::{IfName, Target, TrafficShape};
 use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
-/// Applies one attachment task, and pushes the matching undo steps onto `undos`.
 pub(super) fn apply_one_attachment_change(
     ctx: &Context,
     task: &AttachmentTask,
@@ -69,7 +68,6 @@ fn run_task_action(
     }
 }
 
-/// Makes the kernel match the attachment's record, and returns the record as it is afterwards.
 fn repair_attachment(ctx: &Context, old_record: &AttachmentRecord) -> Result<AttachOutcome> {
     let kind = netpipe_reconcile::ObjectKind::Attachment;
     let key = keys::attachment_key(&old_record.owner);
@@ -139,8 +137,6 @@ fn apply_traffic_shaping(
         outcome.record.shape = desired_shape;
     }
 
-    // The attachment may be a veth pair between two targets, whose other end has shaping of its
-    // own.
     let peers = (outcome.record.peer.clone(), task.request.peer.as_ref());
     if let (Some(actual_peer), Some(requested_peer)) = peers
         && needs_change(Guard::PeerLimit, actual_peer.shape, requested_peer.shape)
@@ -173,7 +169,6 @@ fn clone_error(error: &Error) -> Error {
     error.hints().iter().fold(copy, Error::with_hint)
 }
 
-/// A step that undoes part of an applied attachment task.
 #[derive(Debug)]
 pub(super) enum AttachmentUndo {
     /// Removes an interface that was newly attached.
@@ -314,7 +309,6 @@ fn roll_back_added_addresses(
     recover::roll_back_even_if_complete(ctx, &resolved_target, &pending_record)
 }
 
-/// Restores an attachment that was replaced.
 fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
     let (resolved_target, _locks) = resolve_and_lock_target(ctx, before)?;
     let current = ctx.registry()?.attachment(&before.owner)?;
@@ -322,7 +316,6 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
         return Err(Error::failed("its record no longer exists"));
     };
 
-    // Take the new attachment away, and then set up the old one again from its record.
     remove::roll_back_replacement(
         ctx,
         TargetPresence::Here(&resolved_target),

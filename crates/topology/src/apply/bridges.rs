@@ -1,23 +1,12 @@
-//! The part of `netpipe apply -f site.yaml` that handles bridges and their ports.
+//! The part of `netpipe apply` that compares bridges and their ports in the file, the records and the
+//! kernel.
 //!
-//! The file, called a *topology*, describes what the host's network should look like. netpipe also
-//! keeps a *record* of each bridge that it has set up. So three things are compared: the file, the
-//! record and the kernel. `plan_creation_or_change` turns the differences into a `BridgeTask`,
-//! which a dry run prints and `apply_planned_bridge_change` carries out.
+//! The file's settings are normally just added. An *exact* change, as with `--prune`, also removes
+//! what the file omits. An address that a container gives up in the same file is *deferred* until the
+//! containers have been changed.
 //!
-//! Suppose `br0` is recorded with `10.0.0.1/24`, and the file now gives it only `10.0.1.1/24`:
-//!
-//! - Normally the new address is just added.
-//! - With `--prune`, what the file omits is removed too, here the old address. The code calls that
-//!   an *exact* change.
-//! - If the kernel no longer matches the record, say because someone took the bridge down by hand,
-//!   the bridge is *repaired*.
-//! - If a container on the bridge still has the new address, but gives it up in the same file, the
-//!   address is *deferred* until the containers have been changed.
-//!
-//! A port can be listed in two ways. A *plain port* is only a name in the bridge's record, and its
-//! `take_address` is `None`. A *NIC port* has options, such as whether the bridge takes over the
-//! addresses of `eth0`, and has a record of its own.
+//! A *plain port* is only a name in the bridge's record, and its `take_address` is `None`. A *NIC
+//! port* has options, and a record of its own.
 
 use std::net::IpAddr;
 
@@ -37,7 +26,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{AttachRequest, IfName, VlanProtocol, join_with_commas};
 
-/// The planned changes to one bridge.
 #[derive(Debug)]
 pub(super) struct BridgeTask {
     name: IfName,
@@ -190,7 +178,6 @@ fn options_missing_from_record(
     recorded: &RecordedBridgeConfig,
     mut additions: DesiredBridgeConfig,
 ) -> Option<DesiredBridgeConfig> {
-    // Strike out everything that the record has already.
     additions
         .addresses
         .retain(|ip| !recorded.addresses.contains(ip));
@@ -209,7 +196,6 @@ fn options_missing_from_record(
         additions.stp = false;
     }
 
-    // Return what remains, if anything does.
     let sets_value =
         additions.mtu.is_some() || additions.mac.is_some() || additions.datapath.is_some();
     let adds_items = !additions.addresses.is_empty() || !additions.ports.is_empty();
@@ -263,8 +249,6 @@ fn plan_additions_to_record(
     // bridge is created from the file's settings and its record is replaced.
     let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
     let exists = !host_records.is_bridge_to_be_created(&item.name);
-    // If the file adds settings, the bridge is created anew unless it exists and is permanent, as
-    // opposed to created automatically by an attach.
     let is_created_anew = if let Some(additions) = &additions {
         !exists || !bridge::is_existing_permanent_bridge(ctx, additions)?
     } else {
@@ -366,8 +350,6 @@ fn may_keep_ip(request: &AttachRequest, ip: IpAddr) -> bool {
             .any(|address| address.ip.ip() == ip)
 }
 
-/// Returns the ports in the bridge's record that the file no longer lists, and that no longer
-/// exist.
 fn list_vanished_ports(
     ctx: &Context,
     item: &BridgeItem,
@@ -412,8 +394,6 @@ fn list_ports_to_prune(
     Ok(requests.collect())
 }
 
-/// Adds to `task` the repairs of the file's recorded NIC ports, and the NIC ports that are new,
-/// changed, or not active in this boot.
 fn plan_nic_port_adds_and_repairs(
     ctx: &Context,
     item: &BridgeItem,
@@ -484,8 +464,6 @@ fn build_exact_config(item: &BridgeItem, record: Option<&BridgeRecord>) -> Desir
     config
 }
 
-/// Returns the commands that are equivalent to `task`: first those for the bridge, then the repairs
-/// and new NIC ports, and last the deferred addresses.
 fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let mut commands = bridge_commands(ctx, task)?;
     let changes_bridge = !commands.is_empty() || !task.repairs.is_empty();
@@ -501,7 +479,6 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
             Err(error) => return Err(error),
         }
     }
-    // Leave out a command that is in the list already.
     for command in follow_up_commands {
         if !commands.contains(&command) {
             commands.push(command);
@@ -514,7 +491,6 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     Ok(commands)
 }
 
-/// Returns the commands that remove ports and change the bridge itself.
 fn bridge_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let name = &task.name;
     let port_del_command =
@@ -555,7 +531,6 @@ pub(super) fn check_repairable(
         .map_err(|error| error.with_prefix(&format!("cannot repair bridge {}", task.name)))
 }
 
-/// Returns the commands that add the addresses which attachments must release first.
 fn deferred_address_commands(deferred: &DesiredBridgeConfig) -> Vec<String> {
     let existing_addresses = [];
     let is_bridge_up = true;

@@ -16,13 +16,11 @@ const EXACT_APPLY_OPTIONS: ApplyOptions = ApplyOptions {
     wait: None,
 };
 
-/// A request to give one object exactly the specified settings.
 #[derive(Debug)]
 pub struct ExactObjectRequest {
     topology: ResolvedTopology,
 }
 
-/// The result of applying an object with `--exact`.
 #[derive(Debug)]
 pub struct ExactApplyOutcome {
     /// The kind of change that was made. `None` if the object already matched the request.
@@ -31,7 +29,6 @@ pub struct ExactApplyOutcome {
     pub differences: Vec<String>,
 }
 
-/// The differences and commands that a dry run with `--exact` reports.
 #[derive(Debug, Default)]
 pub struct ExactDryRunReport {
     pub differences: Vec<String>,

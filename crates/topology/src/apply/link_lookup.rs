@@ -1,13 +1,7 @@
 //! Works out which link each attachment in the file of `netpipe apply` connects to.
 //!
-//! A file may attach the container `web` to the network `lan`, and define `lan` and its bridge
-//! `br0` as well. When the changes are planned, neither exists yet, so the lookup that
-//! `netpipe attach` does on the host would fail. This module looks in the file first, and falls
-//! back on the host for a network that the file does not define.
-//!
-//! A network usually leads to its bridge. A routed network of a *tenant*, an isolated set of
-//! networks with its own router on each host, leads to the uplink of that router instead. A network
-//! is *managed* if it has a tenant or NAT, so that netpipe provides its gateway.
+//! The file may define the attachment's network and bridge too, which then do not exist when the
+//! changes are planned. So the lookup tries the file first, and falls back on the host.
 
 use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::host_target;
@@ -18,8 +12,6 @@ use netpipe_spec::topology::{AttachmentItem, NetworkItem};
 use netpipe_spec::{AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Topology, VlanId};
 use netpipe_tenants::ipam::network;
 
-/// Returns the link kind of a bridge that the file defines, or `None` if the file has no such
-/// bridge.
 fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
     let bridge = topology
         .bridges

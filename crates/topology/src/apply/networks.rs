@@ -1,17 +1,7 @@
 //! The part of `netpipe apply` that makes the host's networks match the file.
 //!
-//! `plan_network` compares one of the file's networks with its record, and
-//! `apply_planned_network_change` carries out the resulting task:
-//!
-//! - `Add`: the network has no record.
-//! - `Change`: the record differs, as when the file gives `lan` another gateway. The network's
-//!   *members*, the attachments in it, are updated to match. That needs `--replace` if somebody
-//!   else has created the network, except for a few settings.
-//! - `Repair`: the record matches, but there is work left. A *managed* network, one that has a
-//!   tenant or NAT, depends on a router or on firewall rules that somebody may have removed by
-//!   hand. Or members have yet to be updated to the network's settings.
-//!
-//! To *prune* is to remove what the file omits. `PruneMode::Settings` is the option `--exact`.
+//! A change of a network also updates its members. It needs `--replace` if somebody else has created
+//! the network, except for a few settings. `PruneMode::Settings` is the option `--exact`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -38,7 +28,6 @@ use netpipe_tenants::ipam::network_update::{
 };
 use netpipe_tenants::{ConvergeComponentId, lookup};
 
-/// The planned change to one network.
 #[derive(Debug)]
 pub(super) enum NetworkTask {
     Add(NetworkName, Box<NetworkSpec>),
@@ -119,7 +108,6 @@ struct TaskWithReasons {
 }
 
 impl TaskWithReasons {
-    /// Returns whether the task is a repair that has nothing to repair and no member to update.
     fn changes_nothing(&self) -> bool {
         self.reasons.is_empty()
             && matches!(&self.task, NetworkTask::Repair(_, repairs) if repairs.is_empty())
@@ -149,7 +137,6 @@ fn plan_repairs(
     })
 }
 
-/// Plans the change of a registered network to `spec`.
 fn plan_existing_network_edit(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
@@ -160,9 +147,8 @@ fn plan_existing_network_edit(
 
     let mut after = record.clone();
     after.spec.clone_from(spec);
-    // Make this topology the network's owner if anything changes besides the access lists and
-    // `exit`, the link or address for the tenant's outbound traffic. With `--exact`, the owner
-    // stays the same.
+    // This topology becomes the network's owner if anything changes besides the access lists and the
+    // exit. With `--exact`, the owner stays the same.
     let has_exact_option = host_records.options.prune == PruneMode::Settings;
     if !record.spec.eq_ignoring_access_and_exit(spec) && !has_exact_option {
         after.topology = host_records.ctx.origin.topology_name().cloned();
@@ -224,7 +210,6 @@ pub(super) fn list_members_given_new_link_or_route(
     moved
 }
 
-/// Returns the valid requests among a target's `items` that have a record, each with that record.
 fn pair_requests_with_records<'r>(
     host_records: &'r HostRecordsSnapshot<'_>,
     target: &Target,
@@ -275,8 +260,6 @@ pub(super) fn with_kept_guards_and_excludes(
     let mut spec = spec.clone();
     keep_omitted_guards(host_records, item, record, &mut spec)?;
 
-    // `engine_exclusions` are the addresses that the network withholds only because a container
-    // engine's network needs them.
     for exclusion in &record.engine_exclusions {
         withhold_address(&mut spec, exclusion.ip, &record.spec);
     }
@@ -339,7 +322,6 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
     let specs = || host_records.networks.iter().map(|(_, record)| &record.spec);
     let mut ids = Vec::new();
 
-    // A router is unused if no recorded network belongs to its tenant.
     for tenant in lookup::list_tenants_with_router(ctx)? {
         if specs().any(|spec| spec.tenant.as_ref() == Some(&tenant)) {
             continue;
@@ -356,8 +338,6 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
         }
     }
 
-    // NAT is unused if its state file still exists, although no network with a tenant or NAT
-    // remains.
     if netpipe_host::nat_undo::state_file_exists(ctx) && !specs().any(NetworkSpec::is_managed) {
         let no_tenant = None;
         ids.extend(ObjectId::for_nat_and_router(no_tenant));
@@ -384,8 +364,6 @@ pub(super) fn check_ownership_allows_change(
         return Ok(());
     }
 
-    // If the file would move the network out of its tenant, return a separate error that says whose
-    // network it is.
     if record.spec.tenant.is_some() && record.spec.tenant != desired.tenant {
         return Err(network::owned_by_other_tenant_error(name, &record.spec));
     }
@@ -419,7 +397,6 @@ pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) ->
     }
 }
 
-/// Returns the commands that a dry run prints for a task.
 pub(super) fn dry_run_commands(ctx: &Context, task: &NetworkTask) -> Result<Vec<String>> {
     match task {
         NetworkTask::Add(name, spec) => Ok(vec![spec.format_add_command(name).into()]),

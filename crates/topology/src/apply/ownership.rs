@@ -1,15 +1,9 @@
 //! Keeps `netpipe apply` from removing a network, bridge or tunnel that somebody else still needs.
 //!
-//! A *topology* is what a file describes, under the name that the file gives it. Suppose that the
-//! topologies `shop` and `blog` both define the bridge `br0`, and that `shop` is applied first.
-//! `shop` is then the bridge's *creator*, and the record names it as the owner. Applying `blog`
-//! finds the bridge in place, and adds a *claim* to the record's `sharing`, which says that `blog`
-//! is a *user* too. If `shop` later drops `br0` from its file and prunes, the bridge stays, and the
-//! report says for whom.
-//!
-//! A command or a Compose service can be a creator or a user in the same way.
-//! `claim_shared_objects_in_file` adds the claims, and `find_objects_dropped_from_file` decides
-//! what pruning removes and what it merely releases.
+//! The topology that defines an object first is its *creator*, and the record names it as the
+//! owner. Any other adds a *claim* to the record's `sharing`, and so is a *user* too. If the
+//! creator prunes the object, it stays for its other users. A command or a Compose service can be a
+//! creator or a user in the same way.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
@@ -71,7 +65,6 @@ pub(super) fn claim_shared_objects_in_file(
 /// The objects that a topology has used, but that its file no longer defines.
 #[derive(Debug, Default)]
 pub(super) struct ObjectsDroppedFromFile {
-    /// The objects to remove.
     pub unused: Vec<NetworkBridgeOrTunnelName>,
     /// The objects that stay because they have other users, each with the report entry that says
     /// so.
@@ -138,7 +131,6 @@ fn is_shared_bridge_of_file_tunnel(topology: &Topology, recorded: &RecordedObjec
             .any(|item| item.spec.bridge.as_ref() == Some(bridge))
 }
 
-/// Returns the networks, bridges and tunnels that a file defines.
 fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
     let networks = topology
         .networks
@@ -155,7 +147,6 @@ fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
     networks.chain(bridges).chain(tunnels).collect()
 }
 
-/// A recorded tunnel, bridge or network, with its owning topology and its other users.
 struct RecordedObject<'s> {
     object: NetworkBridgeOrTunnelName,
     owner: Option<&'s TopologyName>,
@@ -190,7 +181,6 @@ fn list_recorded_objects<'s>(
     tunnels.chain(bridges).chain(networks)
 }
 
-/// Returns the kind and the name under which the report lists an object.
 fn report_kind_and_name(object: &NetworkBridgeOrTunnelName) -> (ResourceKind, &str) {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => (ResourceKind::Network, name.as_str()),
@@ -207,7 +197,6 @@ fn build_report_entry_for_object(
     ResourceChange::new(ChangeAction::Change, kind, &name, description)
 }
 
-/// Returns whether the report has a change of `object` that was not done.
 fn has_failed(report: &ApplyReport, object: &NetworkBridgeOrTunnelName) -> bool {
     let (kind, name) = report_kind_and_name(object);
     report.changes.iter().any(|(change, result)| {

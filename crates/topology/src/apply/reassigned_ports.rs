@@ -23,7 +23,6 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         plan.resolved_target.is_ok() && !plan.tasks.iter().any(|task| is_rejected(&task.action))
     };
 
-    // Collect every port that the file asks for, with the name of the attachment that asks.
     let mut requested_ports = Vec::new();
     let runnable_plans = plans.iter().filter(|plan| can_run(plan));
     for task in runnable_plans.flat_map(|plan| &plan.tasks) {
@@ -32,7 +31,6 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         }
     }
 
-    // Unpublish the requested ports on the attachments that have them now.
     let runnable_plans = plans.iter_mut().filter(|plan| can_run(plan));
     for task in runnable_plans.flat_map(|plan| &mut plan.tasks) {
         let Some(record) = task.record.as_ref().filter(|_| task.gives_up_ports) else {
@@ -67,7 +65,6 @@ fn ports_not_reassigned(
     let own_ports: HashSet<&PortMapping> = task.request.publish.iter().collect();
     let is_shared = |port: &PortMapping| keeps_service && own_ports.contains(port);
 
-    // Drop each recorded port that collides with a port that another attachment requests.
     let recorded: PortIndex = record.publish.iter().collect();
     let reassigned: PortIndex = requested_ports
         .iter()

@@ -1,10 +1,6 @@
-//! Lets `netpipe apply` repair objects whose records already match the file.
-//!
-//! Comparing the file with the records is not enough. If the user has deleted a tunnel by hand with
-//! `ip link del`, its record is still there and equals the file, yet applying the file should bring
-//! the tunnel back. Such a difference between a record and the host is called *drift*. This module
-//! collects the drifted objects while the apply is planned, and repairs them when it runs. The
-//! comparing and repairing itself is done by the crate `netpipe_reconcile`.
+//! Lets `netpipe apply` repair objects whose records match the file, but that have drifted, such as
+//! a tunnel that was deleted by hand. They are collected while the apply is planned, and repaired
+//! when it runs.
 
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
@@ -20,7 +16,6 @@ pub(super) struct PendingRepairs {
 }
 
 impl PendingRepairs {
-    /// Compares an object's record with the host, and queues the object for repair if they differ.
     pub fn add_if_drifted(
         &mut self,
         ctx: &Context,
@@ -59,7 +54,6 @@ impl PendingRepairs {
         Ok(commands)
     }
 
-    /// Repairs the queued objects of one kind.
     pub fn repair_objects_of_kind(&self, ctx: &Context, kind: ObjectKind) -> Result<()> {
         for id in self.objects.iter().filter(|id| id.kind == kind) {
             reconcile_object_with_record(ctx, id)?;

@@ -1,13 +1,7 @@
 //! A snapshot of this host's records, against which `netpipe apply` compares a topology file.
 //!
-//! The file lists bridges, networks, tunnels and *attachments*, the interfaces given to containers
-//! and other *targets*. Each is compared with netpipe's record of it, so the records are read once
-//! for all of them.
-//!
-//! The snapshot also answers what the state will be partway through the apply. That matters for a
-//! dry run, which changes nothing. For example, to *prune* is to remove the objects or settings
-//! that the file omits. If pruning would remove a container's `eth1`, the rest of the dry run must
-//! plan as if that interface and its address were gone.
+//! The snapshot also answers what the state will be partway through the apply. If pruning would
+//! remove an interface, the rest of a dry run must plan as if it and its address were gone.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -25,8 +19,6 @@ use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, NetworkName, Target, Topology, TopologyName};
 
-/// This host's records, against which a topology is compared, together with the topology and the
-/// options.
 pub(super) struct HostRecordsSnapshot<'a> {
     pub ctx: &'a Context,
     pub topology: &'a Topology,
@@ -39,7 +31,6 @@ pub(super) struct HostRecordsSnapshot<'a> {
     pub tenant_numbers: UsedOrRetiredTenantNumbers,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
-    /// The networks that pruning removes.
     pub pruned_networks: Vec<NetworkName>,
     /// In a dry run, the attachments that pruning removes before their networks change.
     pub pruned_attachments: Vec<AttachmentId>,
@@ -54,15 +45,12 @@ pub(super) struct HostRecordsSnapshot<'a> {
     networks_after_apply: OnceCell<Rc<NamedNetworkSpecs>>,
 }
 
-/// The fields `attachments` and `veth_peers` of a `HostRecordsSnapshot`.
 #[derive(Default)]
 struct GroupedAttachments {
     attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
     veth_peers: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
 }
 
-/// Groups the attachments, and the peer ends of veth pairs, by their target. Skips the links that a
-/// container engine manages.
 fn group_by_target(records: Vec<AttachmentRecord>) -> GroupedAttachments {
     let mut grouped = GroupedAttachments::default();
     for record in records {
@@ -121,8 +109,7 @@ impl<'a> HostRecordsSnapshot<'a> {
                 .collect(),
             networks,
             networks_after_apply: OnceCell::new(),
-            // Only a fabric, a group of hosts joined by tunnels, records which tenant numbers are
-            // taken.
+            // Only a fabric records which tenant numbers are taken.
             tenant_numbers: match ctx.fabric_overlay() {
                 Some(_) => registry.used_tenant_numbers()?,
                 None => UsedOrRetiredTenantNumbers::default(),
@@ -151,7 +138,6 @@ impl<'a> HostRecordsSnapshot<'a> {
         Ok(())
     }
 
-    /// Returns whether the file defines this bridge and the bridge does not exist yet.
     pub fn is_bridge_to_be_created(&self, bridge: &IfName) -> bool {
         self.missing_bridges.contains(&bridge)
     }
@@ -221,8 +207,6 @@ impl<'a> HostRecordsSnapshot<'a> {
         }
     }
 
-    /// Returns whether the settings that the file omits are removed from an object that belongs to
-    /// the topology `owning_topology`.
     pub fn should_prune_settings_of(&self, owning_topology: Option<&TopologyName>) -> bool {
         self.should_prune_settings(self.is_owned_by_topology(owning_topology))
     }

@@ -53,7 +53,6 @@ pub(super) fn attachment_to_yaml(
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<MappingBuilder> {
-    // Strip the settings that the attachment only inherited from its network.
     let network = networks
         .iter()
         .find(|(name, _)| record.network.as_ref() == Some(name));
@@ -114,8 +113,6 @@ fn default_network_of_link(
     config: &AttachLinkOptions,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Option<NetworkName> {
-    // Build a stand-in request with the attachment's link and options, but no addresses, and see
-    // which network it would get.
     let link = LinkSpec {
         kind: None,
         name: record.link.clone(),
@@ -125,7 +122,6 @@ fn default_network_of_link(
     network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok()
 }
 
-/// Formats the attachment's ADDRESS arguments: its addresses and kinds of lease, or else `none`.
 fn format_address_args(record: &AttachmentRecord) -> Vec<String> {
     let addresses = record.addresses.iter().map(ToString::to_string);
     let leases = record
@@ -140,7 +136,6 @@ fn format_address_args(record: &AttachmentRecord) -> Vec<String> {
     args
 }
 
-/// Formats the attachment's LINK argument, with a kind prefix if the name does not imply the kind.
 fn format_link_arg(record: &AttachmentRecord) -> String {
     let name = &record.link;
     // A veth pair between two targets has no link on the host, and is written with its other target

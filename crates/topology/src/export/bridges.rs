@@ -141,7 +141,6 @@ fn list_plain_ports<'f>(
     Ok(names)
 }
 
-/// Adds the `port` key: the names in `plain_ports`, followed by a mapping for each recorded NIC.
 fn add_bridge_ports_to_yaml(
     out: &mut MappingBuilder,
     records: &[NicPortRecord],

@@ -1,20 +1,10 @@
-//! Implements `netpipe export`, which writes this host's setup as a *topology* file for
-//! `netpipe apply`.
+//! Implements `netpipe export`, which writes this host's setup as a file for `netpipe apply`.
+//! Applying it on this host changes nothing, and applying it on an empty host reproduces the
+//! objects.
 //!
-//! The file has the host's networks, bridges, tunnels and *attachments*, which are the interfaces
-//! that netpipe gave to containers. The aim is that applying it on this host changes nothing, and
-//! that applying it on an empty host reproduces the objects.
-//!
-//! The hard part is what to leave out. After `netpipe attach web br0 10.0.0.5/24`, netpipe's record
-//! also has a MAC, an MTU and a name for the host's veth end, none of which the user chose. Writing
-//! them down would clutter the file and pin them. So each is compared with what netpipe would
-//! choose again, and omitted if it is the same. `br0` itself gets no entry if it is an *automatic*
-//! bridge, one that an attachment or tunnel created on demand. Links that a container engine
-//! manages are left out too.
-//!
-//! Objects that came from a topology remember its name, and `--name` exports just those of one
-//! topology. Start at `host_state_to_topology_yaml`. This file selects the objects, and
-//! `attachments`, `bridges` and `tunnels` write their entries.
+//! A setting that netpipe would choose again, such as a derived MAC, is omitted, because it would
+//! clutter the file and be pinned. Bridges that were created on demand, and links that a container
+//! engine manages, are left out too.
 
 mod attachments;
 mod bridges;
@@ -104,7 +94,6 @@ impl Exporter<'_> {
         is_selected
     }
 
-    /// Returns the topology to which all exported objects belong, if there is such a topology.
     fn common_topology(&self) -> Option<&TopologyName> {
         let (first, others) = self.exported_topologies.split_first()?;
         if others.iter().all(|other| other == first) {
@@ -140,7 +129,6 @@ impl Exporter<'_> {
             .filter_map(|record| Some((record.name, record.topology?)))
             .collect();
 
-        // Add the Linux bridges.
         for linux_bridge in bridge::list(ctx)? {
             // A bridge whose name netpipe would reject must belong to another program.
             let Ok(name) = linux_bridge.link.name.parse::<IfName>() else {
@@ -155,8 +143,6 @@ impl Exporter<'_> {
             }
         }
 
-        // Add the Open vSwitch bridges that netpipe has created as permanent ones, rather than
-        // automatically.
         if ctx.has_ovs() {
             for state in ovs_bridge::list(ctx)? {
                 let Ok(name) = state.bridge.name.parse::<IfName>() else {
@@ -197,14 +183,11 @@ impl Exporter<'_> {
         Ok(section)
     }
 
-    /// Adds the recorded VLANs of a bridge's ports, and of the bridge's own link, to `section`.
     fn add_port_vlans_of_bridge(
         &mut self,
         section: &mut MappingBuilder,
         record: &BridgeRecord,
     ) -> Result<()> {
-        // Collect the links that can have VLANs in this bridge now: its ports, and the bridge's own
-        // link.
         let mut link_names = Vec::new();
         if let Some(linux_bridge) = bridge::find(self.ctx, &record.name)? {
             link_names.extend(linux_bridge.ports.into_iter().map(|port| port.name));
@@ -262,8 +245,6 @@ impl Exporter<'_> {
         Ok(section)
     }
 
-    /// Builds the `attachments` section, which lists each target's attachments. Leaves out those
-    /// that are being detached, and those that a container engine manages.
     fn attachments_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let registry = ctx.registry()?;

@@ -21,7 +21,6 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         .chain(awaited.map(|host| host.address));
     let has_default_port = encap.port == encap.kind.default_udp_port();
     let port = if has_default_port { None } else { encap.port };
-    // A tunnel's ID is called `key` for GRE, and `vni` for the other kinds.
     let (key, vni) = if encap.kind.is_gre() {
         (encap.id.map(TunnelKey), None)
     } else {
@@ -38,7 +37,6 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     out.add_value("kind", encap.kind);
     out.add_options(&TunnelEncapOptions {
         local,
-        // A multicast destination is written as `group`, and any other as `remote`.
         remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
         group: encap.remote.filter(IpAddr::is_multicast),
         key,

@@ -24,7 +24,6 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::options::format_clap_error;
 use netpipe_spec::{AttachLinkArgs, AttachLinkOptions, AttachRequest, Target};
 
-/// The link that a hook is for.
 enum HookLink<'r> {
     New,
     /// The hook runs as typed, so the options that it omits stay.
@@ -100,8 +99,6 @@ impl LockedProjectHooks {
             HookLink::Replaced(record) => {
                 self.overwrite_link(position, hook, &request_with_network, record)?
             }
-            // Otherwise run the hook as the user wrote it, with or without `--exact`. The `None`
-            // passed to `attach_target` means not to wait for the container.
             _ if hook.exact => attach::change_attachment(ctx, request, ChangeMode::Exact, None)?,
             _ => attach::attach_target(ctx, request, None)?,
         };
@@ -264,8 +261,6 @@ impl LockedProjectHooks {
     /// Returns whether the attachment is in one of the project's containers and belongs to nothing,
     /// so that the project may take it as its own.
     fn may_adopt_attachment(&self, record: &AttachmentRecord) -> bool {
-        // A link has an owner if it belongs to a topology or to an engine's network, or if the
-        // container requested it when it started (`at_start`).
         let has_owner = record.topology.is_some()
             || record.engine_network.is_some()
             || record.at_start.is_some();
@@ -299,7 +294,6 @@ impl LockedProjectHooks {
         records: &'r [AttachmentRecord],
     ) -> HookLink<'r> {
         let request = &request_with_network.request;
-        // Look for an existing link that already fits the request, or would fit after additions.
         let fitting_record = find_matching_attachment(request, records)
             .filter(|(_, diff)| diff.conflicts.is_empty())
             .map(|(record, _)| record);
@@ -473,7 +467,6 @@ impl LockedProjectHooks {
     }
 }
 
-/// Parses a recorded hook's arguments as those of `netpipe attach`.
 pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
     let command = clap::Command::new("attach")
         .no_binary_name(true)
@@ -484,7 +477,6 @@ pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
         .map_err(|error| Error::usage(format_clap_error(&error)))
 }
 
-/// Detaches an attachment, unless it is gone already.
 pub(super) fn detach_if_recorded(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     if ctx.registry()?.attachment(owner)?.is_none() {
         return Ok(());
@@ -546,7 +538,6 @@ fn restore_links_of_recreated_container(
         }
     }
 
-    // Read the records again, and leave out the links that could not be restored.
     let mut records = registry.attachments_of_target(&resolved_target.target)?;
     records.retain(|record| !is_from_predecessor(record));
     Ok(records)

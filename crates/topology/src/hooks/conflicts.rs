@@ -1,14 +1,8 @@
-//! Decides whether an existing interface is in the way of a Compose hook.
+//! Predicts, without any I/O, whether an existing attachment is in the way of a Compose hook.
 //!
-//! A *hook* is a netpipe command in a Compose file, such as `netpipe attach web br0 10.0.0.5/24`.
-//! After the user edits the file, the *attachments* of the old hooks, the interfaces that they put
-//! into containers, still exist. If `db` had `10.0.0.5` on `br0` until now, its attachment must go
-//! before the hook above can succeed. But an attachment with that address in another VLAN does no
-//! harm, and should keep its connections for now.
-//!
-//! The code here predicts such conflicts from the request and the attachment's record, without any
-//! I/O. The two can compete for an address or MAC on the same layer 2 *segment*, for a link name on
-//! the host, for a NIC, or for something inside one container. Start reading at `is_blocked_by`.
+//! After the user edits the file, the old hooks' attachments still exist. One that competes with
+//! the hook's request must go first. Any other, such as one with the same address in another VLAN,
+//! keeps its connections for now.
 
 use ipnetwork::IpNetwork;
 
@@ -54,8 +48,6 @@ impl AttachRequestWithNetwork {
         }
     }
 
-    /// Returns whether the request and the attachment are in the same network, or on the same link
-    /// and VLAN.
     pub fn shares_segment(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         match record.kind {
@@ -120,8 +112,6 @@ impl AttachRequestWithNetwork {
             || self.clashes_within_target(record)
     }
 
-    /// Returns whether the attachment is in the request's target, and has an interface name, a
-    /// subnet, a route or a published port that the request needs.
     fn clashes_within_target(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         if request.target != record.owner.target {
@@ -145,7 +135,6 @@ impl AttachRequestWithNetwork {
                 .iter()
                 .any(|route| route_key(route) == route_key(requested_route))
         });
-        // Some of the attachment's published ports conflict with those of the request.
         let is_port_taken = self.list_nonconflicting_ports(record) != record.publish;
 
         is_ifname_taken

@@ -1,15 +1,10 @@
 //! Makes room on the host for an edited Compose hook, and puts the old object back if the hook
 //! fails.
 //!
-//! A *hook* is a netpipe command that a Compose file runs. Suppose that the user renames a network
-//! in a `netpipe network add` hook, and keeps its subnet. netpipe just sees a new hook, which would
-//! fail because the old network still has the subnet. The same happens with a renamed tunnel, a NIC
-//! that moves to another bridge, and a changed route.
-//!
-//! So the conflicting object is removed first, provided that it is *outdated*: no current hook of
-//! the project requests it, and nobody else uses it. The removed object is called *displaced*, and
-//! its record is kept in memory for `restore_host_object_after_hook_error`. `position` is the new
-//! hook's index in the project's record. Start reading at `remove_conflicting_object`.
+//! A network that the user has renamed in its hook looks new, and would fail because the old one still has
+//! the subnet. So the conflicting object is *displaced*, provided that it is *outdated*: no current hook
+//! of the project requests it, and nobody else uses it. `position` is the new hook's index in the
+//! project's record.
 
 use std::iter::once;
 
@@ -161,8 +156,6 @@ pub(super) fn restore_host_object_after_hook_error(
 }
 
 impl HostObjectReplacedByHook {
-    /// Returns the existing object that is in the way of `request`, whoever owns it, or `None` if
-    /// there is none.
     fn find_conflicting(ctx: &Context, request: &HostObjectRequest) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match request {
@@ -170,7 +163,6 @@ impl HostObjectReplacedByHook {
                 Self::find_conflicting_network(registry, name, &request.spec)?
             }
             HostObjectRequest::Tunnel(spec) => Self::find_conflicting_tunnel(registry, spec)?,
-            // A `bridge port add` hook conflicts with the same NIC in another bridge.
             HostObjectRequest::Part(HookHostObjectId::Port { bridge, nic }) => {
                 Self::find_conflicting_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
@@ -184,7 +176,6 @@ impl HostObjectReplacedByHook {
         })
     }
 
-    /// Returns another network whose subnets or VLAN clash with those of `spec`.
     fn find_conflicting_network(
         registry: Registry<'_>,
         name: &NetworkName,
@@ -216,8 +207,6 @@ impl HostObjectReplacedByHook {
         Ok(conflicting.map(|old| Self::Tunnel(old.into())))
     }
 
-    /// Returns the first of this host's recorded NIC ports for which `conflicts` is true. Skips
-    /// unreadable records.
     fn find_conflicting_port(
         ctx: &Context,
         conflicts: impl Fn(&NicPortRecord) -> bool,
@@ -244,7 +233,6 @@ impl HostObjectReplacedByHook {
         }
     }
 
-    /// Creates the displaced object again from its saved record.
     fn restore(self, ctx: &Context) -> Result<()> {
         // The hook may have failed because of a signal, which must not interrupt the restoration
         // too.

@@ -195,7 +195,6 @@ impl LockedProjectHooks {
             .map(drop)
     }
 
-    /// Returns whether another current hook has `subject` as its subject too.
     fn is_defined_by_other_hook(&self, position: usize, subject: &HookHostObjectId) -> bool {
         self.list_other_current_hooks(position)
             .any(|hook| hook.objects().first() == Some(subject))
@@ -245,7 +244,6 @@ impl LockedProjectHooks {
                 .apply(ctx)
                 .map(drop)
         };
-        // Try the change as it is. Only a conflict leads to a second attempt.
         let conflict = match apply_change() {
             Err(error) if error.kind() == ErrorKind::Conflict => error,
             result => return result,
@@ -335,8 +333,6 @@ impl LockedProjectHooks {
             return Ok(());
         }
 
-        // Keep the kind of bridge, its datapath and its VLAN filtering. Clear its addresses, MTU,
-        // MAC, STP and ports.
         let item = BridgeItem {
             position: FilePosition::default(),
             name: name.clone(),
@@ -373,8 +369,6 @@ fn with_existing_peers_and_vlans(
     dropped: &[HookHostObjectId],
 ) -> Option<TunnelSpec> {
     let mut extended = spec.clone();
-    // Each remote host of the tunnel stays as a peer, unless it is dropped or the request lists it
-    // already.
     let is_kept = |address| {
         let tunnel = spec.name.clone();
         !dropped.contains(&HookHostObjectId::Peer { tunnel, address })
@@ -387,8 +381,6 @@ fn with_existing_peers_and_vlans(
     let awaited = record.absent_hosts().filter(|host| is_kept(host.address));
     extended.hosts.extend(awaited.cloned());
 
-    // Keep the tagged VLANs that the tunnel has and the request does not mention, except the
-    // dropped ones.
     let mut tagged = record
         .vlans
         .added

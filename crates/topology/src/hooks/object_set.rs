@@ -1,13 +1,8 @@
 //! Lists the objects that a Compose project's hooks add to the host, and compares such lists.
 //!
-//! A *hook* is a netpipe command that a Compose file runs in `post_start`, such as
-//! `netpipe bridge add br0`. When the user later deletes that line, netpipe should remove what it
-//! added, but not what another hook still needs. So each command is broken down into *objects*. A
-//! tunnel, for example, yields the tunnel itself, each of its peers, its bridge and its VLANs.
-//! Working out what may go is then a matter of subtracting lists.
-//!
-//! Most objects are simply equal or not, but VLANs count one by one. The VLANs 10 to 12 of the port
-//! `wan`, minus the VLANs 10 and 12 of that port, leave VLAN 11. This file does no I/O.
+//! When the user deletes a hook, what it added should go, but not what another hook still needs. So
+//! each command is broken down into *objects*: a tunnel yields itself, each of its peers, its
+//! bridge and its VLANs. VLANs count one by one, and other objects whole. This file does no I/O.
 
 use netpipe_host::direct_route;
 use netpipe_registry::compose_hooks::HookHostObjectId;
@@ -39,7 +34,6 @@ impl HostObjectRequest {
         }
     }
 
-    /// Returns the NICs that the command adds to a bridge as ports.
     pub(super) fn list_bridge_ports(&self) -> Vec<&IfName> {
         match self {
             Self::Bridge(item) => item.ports.iter().map(|port| &port.name).collect(),
@@ -122,7 +116,6 @@ pub(super) fn removal_order_rank(object: &HookHostObjectId) -> u8 {
     }
 }
 
-/// Returns what is left of `objects` when those in `removed` are taken away.
 pub(super) fn subtract_objects(
     objects: &[HookHostObjectId],
     removed: &[HookHostObjectId],

@@ -1,21 +1,16 @@
 //! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes that Compose
 //! hooks have added.
 //!
-//! A *hook* is a netpipe command that Compose runs in `post_start` of a project's helper container,
-//! the *sidecar*. When the user deletes a hook from the Compose file, what it added should go,
-//! unless somebody else needs it. Suppose that the projects `shop` and `blog` both add VLAN 10 to
-//! the tunnel `wan`. If `shop` drops its hook, the VLAN has to stay for `blog`.
-//!
-//! How netpipe knows that depends on the kind of object:
+//! What a deleted hook has added should go, unless somebody else needs it:
 //!
 //! - A network, bridge or tunnel, called a *whole object* here, lists its users in its own record.
 //!   The project just gives up its claim.
 //! - Any other object is a *part*, and has no such list. The hook records of all other projects are
 //!   searched for it.
 //!
-//! A project *tracks* the objects that it must release, in `self.record.objects`. If a plain
-//! command asks for a tracked part too, `exempt_objects_from_hook_cleanup` makes the projects
-//! forget that part. Start at `LockedProjectHooks::release_object`.
+//! A project *tracks* the objects that it must release, in `self.record.objects`. If a plain command
+//! asks for a tracked part too, `exempt_objects_from_hook_cleanup` makes the projects forget that
+//! part.
 
 use std::net::IpAddr;
 use std::slice::from_ref;
@@ -70,7 +65,6 @@ pub(super) fn list_objects_of_hooks<'h>(
         .collect()
 }
 
-/// Returns the tunnel peers, VLANs, ports and routes among `objects`.
 pub(super) fn list_parts(objects: &[HookHostObjectId]) -> Vec<HookHostObjectId> {
     objects
         .iter()
@@ -119,7 +113,6 @@ pub(super) fn filter_existing_on_host(
     Ok(existing)
 }
 
-/// Returns whether `nic` is a port of `bridge`, in the kernel or in a record.
 fn is_current_or_recorded_port(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     let netlink = &mut ctx.open_host_netlink()?;
     let master = links::find(netlink, nic)?.and_then(|link| link.master);
@@ -156,7 +149,6 @@ pub fn exempt_objects_from_hook_cleanup(
         return Ok(());
     }
 
-    // Make each project that tracks one of the parts forget it. Unreadable records are skipped.
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
         if !intersect_objects(&record.objects, &parts).is_empty() {
             let mut project = LockedProjectHooks::lock_and_load(ctx, &record.project)?;
@@ -234,7 +226,6 @@ impl LockedProjectHooks {
         Ok(records)
     }
 
-    /// Returns the objects that no other project's hooks name.
     pub fn filter_unshared(&self, objects: &[HookHostObjectId]) -> Result<Vec<HookHostObjectId>> {
         let others = self.list_other_projects()?;
         Ok(subtract_objects(
@@ -243,8 +234,6 @@ impl LockedProjectHooks {
         ))
     }
 
-    /// Returns the name under which this project appears among the users of a network, bridge or
-    /// tunnel.
     pub fn as_object_user(&self) -> ObjectUser {
         ObjectUser::Topology(self.record.topology.clone())
     }
@@ -350,7 +339,6 @@ impl LockedProjectHooks {
         let user = self.as_object_user();
         let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;
         let usage = ObjectUsageReader::new(&self.ctx).read_usage(object)?;
-        // The project does not use the object (any more), so it has nothing to give up.
         if !usage.users().contains(&user) {
             return Ok(false);
         }

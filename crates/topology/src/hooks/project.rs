@@ -97,8 +97,6 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Returns the project's container that `target` names, or `None` if there is none or `target`
-    /// is no container.
     pub fn find_container(&self, target: &Target) -> Option<&ProjectContainer> {
         self.containers
             .iter()
@@ -114,7 +112,6 @@ impl LockedProjectHooks {
         attachment.topology.as_ref() == Some(&self.record.topology)
     }
 
-    /// Returns the attachments that belong to the project's hooks.
     pub fn list_attachments(&self) -> Result<Vec<AttachmentRecord>> {
         let mut attachments = self.ctx.registry()?.attachments()?.records;
         attachments.retain(|attachment| self.owns_attachment(attachment));

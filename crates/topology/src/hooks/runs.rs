@@ -56,7 +56,6 @@ pub(super) fn does_run_supersede(
     earlier.number < run.number && !is_other_sidecar
 }
 
-/// Where `upsert_hook_in_list` has put a hook.
 pub(super) struct UpsertedHook {
     pub position: usize,
     /// Whether an equal hook was already in effect.
@@ -145,7 +144,6 @@ pub(super) fn mark_unrepeated_hooks(
     own_names.push(run.service.clone());
 
     for hook in hooks {
-        // Leave alone the hooks that this run has repeated, and those of other sidecars.
         if hook.run == *run || !own_names.contains(&hook.run.service) {
             continue;
         }
@@ -161,8 +159,6 @@ pub(super) fn mark_unrepeated_hooks(
     }
 }
 
-/// Returns whether the run `earlier` belongs to a container that is still running, and is not the
-/// container of `run`.
 fn is_from_other_running_replica(
     earlier: &SidecarRun,
     run: &SidecarRun,

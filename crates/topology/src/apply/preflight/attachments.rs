@@ -1,16 +1,6 @@
-//! Checks the attachments of a topology file before `netpipe apply` changes anything. An
-//! *attachment* is an interface given to a container or another target.
-//!
-//! Each attachment must fit its network. Some options need a *managed* network, one whose gateway
-//! netpipe provides for a tenant or with NAT. Its published ports must also be free: they may clash
-//! with another attachment in the file, an existing attachment, another host, or a program on this
-//! host.
-//!
-//! What counts is the state after the apply. For example, the file may give the host's port 80 to
-//! `web2`, while `web1` has it now. That is no conflict if the same apply prunes the attachment of
-//! `web1`, that is, removes it because the file omits it.
-//!
-//! Start reading at `check_networks_and_ports`.
+//! Checks a topology file's attachments before `netpipe apply` changes anything: each must fit its
+//! network, and its published ports must be free. What counts is the state after the apply, so a
+//! port of an attachment that is pruned is no conflict.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -36,7 +26,6 @@ use netpipe_spec::{
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
 
-/// An attachment from the file, with its request and its existing record, if any.
 struct RequestedAttachment<'s> {
     item: &'s AttachmentItem,
     request: AttachRequest,
@@ -45,8 +34,6 @@ struct RequestedAttachment<'s> {
     service: Option<ServiceId>,
 }
 
-/// Checks each of the file's attachments against its network and all other published ports, and
-/// adds the failures to `problems`.
 pub(super) fn check_networks_and_ports(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
@@ -110,7 +97,6 @@ fn list_requested_attachments<'s>(
         }
     }
 
-    // The grouping by target has changed the order, so restore that of the file.
     requested.sort_by_key(|attachment| attachment.item.position);
     requested
 }
@@ -219,7 +205,6 @@ fn list_remaining_port_owners(
     Ok(port_owners)
 }
 
-/// Returns the addresses that the file's bridges, tunnels and NAT gateways give the host.
 fn collect_bridge_tunnel_and_nat_ips(topology: &Topology) -> BTreeSet<IpAddr> {
     let bridge_addresses = topology.bridges.iter().flat_map(|item| &item.addresses);
     let tunnel_addresses = topology
@@ -322,7 +307,6 @@ fn reject_ports_in_use(
     let own_id = attachment.record.map(|record| &record.owner);
     published.reject_ports_of_others(ctx, own_id, &new_ports, service)?;
 
-    // Check the other hosts next, and the programs on this host last.
     let mut ports_to_probe =
         fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
     // A port on an address that the file has yet to give the host cannot be probed now.

@@ -1,16 +1,9 @@
 //! Resolves and validates a topology file for this host, before `netpipe apply` changes anything.
 //!
-//! A file may leave choices to netpipe, such as the subnet of a *managed* network, one whose
-//! gateway netpipe provides for a tenant or with NAT. Those choices are made here. Names are
-//! resolved too. For example, the file may call a NIC by one of the kernel's alternative names for
-//! it, while netpipe's records use its ordinary, *primary* name.
-//!
-//! A file may also conflict with itself or with the host, for example by publishing port 80 for two
-//! containers. Finding that out halfway would leave the file half applied. So the checks of the
-//! individual commands run here first, against the records as they will be after the file is
-//! applied, and the problems are reported together.
-//!
-//! Start at `resolve_and_validate`.
+//! It makes the choices that the file leaves to netpipe, such as a managed network's subnet, and
+//! replaces links' alternative names with the *primary* names that records use. The checks of the
+//! individual commands run here first, against the records as they will be after the apply, so that a
+//! conflict does not leave the file half applied. The problems are reported together.
 
 mod attachments;
 mod networks;
@@ -39,7 +32,6 @@ impl ResolvedTopology {
         &self.topology
     }
 
-    /// Returns the number of attachments in the topology.
     pub fn attachment_count(&self) -> usize {
         self.topology.attachments.len()
     }
@@ -148,8 +140,6 @@ fn resolve_attachment_targets(ctx: &Context, topology: &mut Topology) -> Result<
     Ok(())
 }
 
-/// Fills in what the file's networks leave to netpipe, and returns the problems of the networks and
-/// the attachments.
 fn complete_networks_and_check(
     ctx: &Context,
     resolved: &mut ResolvedTopology,
@@ -203,13 +193,8 @@ fn check_tunnels_close_no_loop(
     }
 }
 
-/// Returns whether the file needs the checks of networks and attachments. It does in any of these
-/// cases:
-///
-/// - A network in the file or in the store has a tenant or NAT.
-/// - A network in the file has a VLAN, which no other may have.
-/// - An attachment has published ports, a route metric, access lists or services.
-/// - The file differs from a registered network.
+/// Returns whether the file needs the checks of networks and attachments. A network with a VLAN does,
+/// because no other may have that VLAN.
 fn needs_preflight_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
     let needs_choices = |NetworkItem { request, .. }: &NetworkItem| {
         request.spec.is_managed()
@@ -269,8 +254,6 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
     Ok(topology)
 }
 
-/// Returns mutable references to the names of a file's bridges and their ports, and of the links
-/// that its networks, tunnels, VLANs and attachments are on.
 fn host_link_names_mut(topology: &mut Topology) -> Vec<&mut IfName> {
     let mut names = Vec::new();
     let networks = topology.networks.iter_mut();

@@ -1,17 +1,10 @@
 //! Chooses the subnets, VLANs and gateways that a topology file leaves open, before `netpipe apply`
 //! changes anything.
 //!
-//! A file may declare `shop: {tenant: acme}` and leave the subnet to netpipe. The choice must avoid
-//! not just what the host has now, but also what the rest of the file is about to create, such as a
-//! bridge with the address `10.0.0.1/24`. So the networks are completed one at a time, against a
-//! list that holds the existing networks, the ones completed so far, and placeholders for the
-//! file's other networks and links. Each completed network is then checked as far as is possible at
-//! this point, so that a mistake is reported before the host is half changed.
-//!
-//! A *managed* network is one whose gateway netpipe provides, for a tenant or with NAT. A network's
-//! *members* are the interfaces attached to it. To *prune* is to remove what the file omits, and
-//! `PruneMode::Settings` is the option `--exact`. Start reading at
-//! `fill_in_subnets_vlans_and_gateways`.
+//! A choice must also avoid what the rest of the file is about to create. So the networks are
+//! completed one at a time, against a list of the existing networks, the ones completed so far, and
+//! placeholders for the file's other networks and links. `PruneMode::Settings` is the option
+//! `--exact`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +46,6 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     }
     copy_exit_to_tenant_specs(&mut items, problems);
     let is_new = |item: &NetworkItem| host_records.find_network(&item.name).is_none();
-    // `false` sorts before `true`, which gives the order described above.
     items.sort_by_cached_key(|item| (is_applied_after_bridges(host_records, item), is_new(item)));
 
     // Collect the networks that a choice must avoid: the existing ones, except those that are
@@ -244,7 +236,6 @@ fn list_bridge_and_tunnel_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
     bridges.chain(tunnels).collect()
 }
 
-/// Returns the distinct VLANs that the file's attachments use on each link.
 fn list_attachment_vlan_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
     let requests = topology.attachments.iter().map(|item| &item.request);
     let link_vlans: BTreeSet<_> = requests
@@ -294,7 +285,6 @@ fn complete_and_check_spec(
     Ok(spec)
 }
 
-/// Chooses the subnets, VLAN and gateways that the file leaves open.
 fn complete_spec(
     host_records: &HostRecordsSnapshot<'_>,
     item: &NetworkItem,
@@ -322,8 +312,6 @@ fn complete_spec(
         spec.carried_by.get_or_insert(CarriedBy::Trunk);
     }
 
-    // The file leaves something open, unless it names the subnets and asks for neither an automatic
-    // VLAN nor IPv6.
     let needs_choices = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     if !needs_choices {
         return resolve_request::complete_network_spec(ctx, &item.name, request, networks);
@@ -401,8 +389,6 @@ fn check_members_can_follow_edit(
     desired: &NetworkSpec,
 ) -> Result<()> {
     let ctx = host_records.ctx;
-    // Collect the attachments that need not follow the change, because the file moves or prunes
-    // them.
     let mut leaving_members =
         list_members_given_new_link_or_route(host_records, &record.spec, desired);
     let owners = host_records
