@@ -2,9 +2,8 @@
 //! lists), and the packets that those rules have denied.
 //!
 //! A list either enforces its entries, or has `watch` and merely logs what it would deny. The
-//! counters are kept for each tenant, an isolated group of networks. Their labels name no client or
-//! port, because a port scan would add a time series for each port. `netpipe denied` shows those
-//! details.
+//! counters are kept for each tenant. Their labels name no client or port, because a port scan
+//! would add a time series for each port. `netpipe denied` shows those details.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +23,6 @@ pub(super) fn append_access_list_metrics(
     attachments: &[(MetricLabels, &ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {
-    // Collect the containers by tenant, direction, and whether the list only watches.
     let mut containers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
         let network = record
@@ -51,7 +49,6 @@ pub(super) fn append_access_list_metrics(
         }
     }
 
-    // Count the containers of each group.
     let mut counts = Vec::new();
     for (&(tenant, list, watch), targets) in &containers {
         let mode = if watch { "watch" } else { "enforce" };

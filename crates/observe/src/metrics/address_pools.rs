@@ -1,10 +1,8 @@
 //! Counts the addresses that a network can still allocate, so that monitoring can warn before it
 //! runs out.
 //!
-//! The subnet 10.0.0.0/24 has 254 usable addresses. With the gateway 10.0.0.1 and one container,
-//! 252 are free. A network can also restrict allocation to some ranges and exclude others, and
-//! these may overlap. An IPv6 subnet is far too large to enumerate, so everything is computed on
-//! ranges of numbers, which are merged first so that no address counts twice.
+//! An IPv6 subnet is far too large to enumerate, so everything is computed on ranges of numbers.
+//! These may overlap, and are merged first so that no address counts twice.
 
 use std::net::IpAddr;
 

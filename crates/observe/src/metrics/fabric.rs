@@ -1,8 +1,7 @@
 //! The `netpipe_fabric_…` metrics, which correspond to `netpipe fabric status`.
 //!
-//! A fabric is a set of hosts that netpipe has joined by tunnels. Collecting these metrics probes
-//! the tunnel to every other host, with a small ping, a full-size ping and a TCP segment. The label
-//! `peer` names the host that a sample is about.
+//! Collecting them probes the tunnel to every other host, with a small ping, a full-size ping and a
+//! TCP segment. The label `peer` names the host that a sample is about.
 
 use crate::fabric::{self, FabricHostStatus};
 use netpipe_base::Result;

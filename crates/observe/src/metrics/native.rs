@@ -1,9 +1,5 @@
 //! netpipe's own metrics, named `netpipe_…`, as opposed to those that imitate cAdvisor.
 //!
-//! `netpipe metrics` prints them for Prometheus. They cover the attachments, which are the
-//! interfaces that netpipe has given to containers, as well as free addresses, leases, tunnels,
-//! netpipe's daemon (the agent) and its database (the store).
-//!
 //! Metrics matter most while something is broken. A group that cannot be read therefore causes only
 //! a warning, and the other groups are still written.
 
@@ -59,8 +55,6 @@ pub(super) fn append_all_netpipe_metrics(
     append_store_metrics(ctx, text);
 }
 
-/// Appends the number of attachments in each state, whether each one's link is up, the DHCP leases,
-/// and the tenants' metrics.
 fn append_attachment_and_tenant_metrics(
     ctx: &Context,
     stats: &StatsReport,
@@ -83,7 +77,6 @@ fn append_attachment_and_tenant_metrics(
         text.write_sample(name, &MetricLabels::from_pairs(&[("state", state)]), count);
     }
 
-    // The remaining metrics have samples for each attachment, so its labels are built once.
     let labelled_attachments: Vec<_> = attachments
         .iter()
         .map(|attachment| (attachment_labels(&attachment.record), attachment))
@@ -126,8 +119,7 @@ fn append_dhcp_lease_metrics(
     text.write_header(MetricKind::Gauge, name, help);
     for (labels, attachment) in attachments {
         let leases = attachment.record.leasing.leases.iter();
-        // A lease that never expires gets no sample. Any other lease expires `lease.seconds` after
-        // it was obtained.
+        // A lease that never expires gets no sample.
         for lease in leases.filter(|lease| lease.seconds != INFINITE_LEASE_SECS) {
             let labels = labels.with_label("address", &lease.address.to_string());
             text.write_sample(name, &labels, lease.obtained + u64::from(lease.seconds));
@@ -141,7 +133,6 @@ struct AddressPool {
     free: f64,
 }
 
-/// Appends the total and the free number of addresses of each network, by address family.
 fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
     let networks = network::list(ctx)?;
     // Without the other hosts' addresses, the count of free addresses would be too high, so none is
@@ -189,7 +180,6 @@ fn knows_addresses_of_all_hosts(ctx: &Context) -> bool {
     !ctx.records.is_offline() || cache.is_some_and(|cache| cache.has_initial_list())
 }
 
-/// Returns the pool of each address family in which the network has a subnet, with its labels.
 fn measure_address_pools(
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -211,7 +201,6 @@ fn measure_address_pools(
                 ("tenant", tenant),
             ]);
             let pool = AddressPool {
-                // A pool's size is its number of free addresses when none is used.
                 size: count_free_addresses(spec, &nothing_used, family),
                 free: count_free_addresses(spec, used_ips, family),
             };
@@ -310,7 +299,6 @@ fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBu
     let containers = stats.containers.iter().filter_map(|container| {
         let labels =
             MetricLabels::from_pairs(&[("target", &container.target), ("image", &container.image)]);
-        // A container whose usage could not be read gets no samples.
         Some((labels, container.usage?))
     });
     let containers: Vec<_> = containers.collect();
@@ -327,7 +315,6 @@ fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBu
     });
 }
 
-/// Appends whether the agent is running and, if so, its problems, pauses and event counts.
 fn append_agent_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let status = agent::query_status(&ctx.state_dir).ok();
     let name = "netpipe_agent_up";

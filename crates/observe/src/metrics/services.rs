@@ -1,8 +1,7 @@
 //! The `netpipe_service_…` metrics, and whether this host is drained for maintenance.
 //!
-//! A service is a load-balanced address in front of containers, its backends. The states of all
-//! backends are known from the records, so each host reports them for all hosts. Open connections
-//! are counted only for this host's own backends.
+//! The states of all backends are known from the records, so each host reports them for all
+//! hosts. Open connections are counted only for this host's own backends.
 
 use crate::service::{AllServicesStatus, ServiceView, count_backends_by_state};
 use netpipe_base::Result;

@@ -1,10 +1,8 @@
 //! The `netpipe_tenant_…` metrics, and the metric of published ports.
 //!
-//! A tenant is an isolated group of networks with its own router, a network namespace. Its traffic
-//! to the outside passes one veth pair between that router and the host, the uplink, so the
-//! uplink's counters give the tenant's external traffic. The router supplies the counts of tracked
-//! connections and dropped packets. A tenant without a router on this host has no samples for
-//! those.
+//! The uplink's counters give a tenant's external traffic. The router supplies the counts of
+//! tracked connections and dropped packets, so a tenant without a router on this host has no
+//! samples for those.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -80,7 +78,6 @@ pub(super) fn append_metrics(
     Ok(())
 }
 
-/// Appends the bytes and packets that each tenant has exchanged with external networks.
 fn append_external_traffic_metrics(
     tenants: &[(MetricLabels, TenantMetrics<'_>)],
     text: &mut MetricsTextBuilder,

@@ -148,7 +148,6 @@ pub(super) fn append_space_and_io_metrics(
     }
 }
 
-/// Appends one I/O metric for the mounted disks, and for each cgroup on each block device.
 fn append_io_metric(
     metric: &IoMetricDef,
     host_disks: &HostDisks<'_>,
@@ -196,7 +195,6 @@ impl HostDisks<'_> {
         self.mounted.iter().any(|(_, fs)| fs.number == number)
     }
 
-    /// Returns the device's path or, if its name is unknown, its number.
     fn device_label(&self, number: DeviceNumber) -> String {
         let (major, minor) = number;
         match self.find_stats(number) {

@@ -1,10 +1,8 @@
 //! The metrics that imitate cAdvisor, with cAdvisor's names, labels and units
 //! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>).
 //!
-//! Many dashboards for containers query names such as `container_cpu_usage_seconds_total`. With
-//! `netpipe metrics --cadvisor`, they work without running cAdvisor itself. The values come from
-//! each container's cgroup, and the host is reported as the root cgroup, with the label `id="/"`.
-//! Where cAdvisor has a quirk, this module copies it.
+//! The values come from each container's cgroup, and the host is reported as the root cgroup, with
+//! the label `id="/"`. Where cAdvisor has a quirk, this module copies it, so that dashboards work.
 //!
 //! These metrics are opt-in, because sums would double on a host that also runs cAdvisor.
 
@@ -21,9 +19,7 @@ use netpipe_sys::boot;
 use netpipe_sys::cgroup_stats::{CgroupControllerMounts, CgroupDetailedStats, CgroupUsage};
 use netpipe_sys::procfile::OpenFileCache;
 
-/// The measurements of one cgroup.
 struct CgroupMeasurements<'a> {
-    /// The Prometheus labels that identify the cgroup on each of its samples.
     labels: MetricLabels,
     usage: CgroupUsage,
     detail: CgroupDetailedStats,
@@ -96,7 +92,6 @@ impl<'a> CgroupMeasurements<'a> {
     }
 }
 
-/// Sanitises a container's label name for Prometheus.
 fn sanitize_label_name(name: &str) -> String {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '_';
     name.chars()
@@ -131,7 +126,6 @@ fn metric_kind_from_name(name: &str) -> MetricKind {
     }
 }
 
-/// The metrics that have one value for each cgroup.
 const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_cpu_cfs_periods_total",
@@ -243,7 +237,6 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     ),
 ];
 
-/// Appends all of cAdvisor's metrics for the host and the containers in `stats` to `text`.
 pub(super) fn append_metrics(
     stats: &StatsReport,
     files: &OpenFileCache,
@@ -251,7 +244,6 @@ pub(super) fn append_metrics(
 ) -> Result<()> {
     let controllers =
         CgroupControllerMounts::find().or_fail_with(|| "cannot read what is mounted".into())?;
-    // `stats.host` is an `Option`, so the host contributes one cgroup or none.
     let host = stats
         .host
         .iter()
@@ -301,12 +293,10 @@ fn append_cpu_metrics(
     let help = "Cumulative cpu time consumed in seconds.";
     text.write_header(MetricKind::Counter, name, help);
     for (labels, cgroup) in cgroups {
-        // A cgroup without per-CPU times gets one sample with the total.
         if cgroup.detail.by_processor.is_empty() {
             let labels = labels.with_label("cpu", "total");
             text.write_sample(name, &labels, cgroup.usage.cpu.as_secs_f64());
         }
-        // Processors on which the cgroup has never run get no sample.
         for (cpu, time) in cgroup.detail.by_processor.iter().enumerate() {
             if !time.is_zero() {
                 let labels = labels.with_label("cpu", &format!("cpu{cpu:02}"));
@@ -348,8 +338,6 @@ fn append_network_metrics(
     cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
-    // Each of the four counters is combined with each of the two directions, as in
-    // `container_network_receive_bytes_total`. The help text is assembled from the same parts.
     let counters: [IntegerMetricDef<OneWayTrafficStats>; 4] = [
         ("bytes", "bytes", |traffic| traffic.bytes),
         ("errors", "errors encountered while", |traffic| {
@@ -410,7 +398,6 @@ fn read_cpu_socket_and_core_ids() -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Appends the `machine_…` metrics, which describe the host's hardware.
 fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     let machine_id = read_trimmed_file("/etc/machine-id");
     let firmware_uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
