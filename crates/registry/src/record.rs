@@ -26,7 +26,7 @@ use netpipe_spec::{
     TopologyName, escape_and_truncate,
 };
 
-/// The version of every record, except for the networks that need one of the versions below.
+/// The version of every record, except for those that need one of the versions below.
 pub const RECORD_VERSION: u32 = 1;
 
 /// The record version of a network with access lists or `--exit`.
