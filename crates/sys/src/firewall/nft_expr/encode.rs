@@ -71,14 +71,14 @@ impl NftExpr {
                 emit_meta_load(attrs, key, FIRST_REGISTER);
                 emit_cmp(attrs, NFT_CMP_EQ, &hardware_type.to_ne_bytes());
             }
-            Self::LinkKind(side, icmp_type) => {
+            Self::LinkKind(side, kind) => {
                 let key = match side {
                     PacketSide::Source => NFT_META_IIFKIND,
                     PacketSide::Destination => NFT_META_OIFKIND,
                 };
                 emit_meta_load(attrs, key, FIRST_REGISTER);
                 // The kind, such as `bridge`, is padded with zeros like a link's name.
-                emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(icmp_type));
+                emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
             }
             Self::Within(side, subnet) => {
                 Self::IsFamily(IpFamily::from_ip(subnet.ip())).encode(attrs);
