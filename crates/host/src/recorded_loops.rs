@@ -61,6 +61,18 @@ fn may_have_way_back(ctx: &Context) -> Result<bool> {
     Ok(false)
 }
 
+/// Returns whether a tunnel is its bridge's only recorded way to other hosts, and so in no loop.
+fn is_only_path(ctx: &Context, tunnel: &TunnelRecord) -> Result<bool> {
+    let registry = ctx.registry()?;
+    let is_beside =
+        |other: &TunnelRecord| other.bridge == tunnel.bridge && other.name != tunnel.name;
+    let is_in_fabric = |(_, spec): &(NetworkName, NetworkSpec)| {
+        spec.bridge == tunnel.bridge && spec.is_carried_by_fabric()
+    };
+    Ok(!registry.shared_tunnels()?.iter().any(is_beside)
+        && !registry.shared_networks()?.iter().any(is_in_fabric))
+}
+
 fn read_recorded_stp_bridges(kv: &dyn Kv, paths: &mut RecordedPaths) -> Result<()> {
     let registry = Registry::new(kv, "");
     let records = registry.list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
@@ -122,7 +134,8 @@ pub(crate) fn check_tunnel(
     after: &TunnelRecord,
 ) -> Result<()> {
     let keeps_path = before.is_some_and(|before| has_same_path(before, after));
-    if after.bridge.is_none() || keeps_path || !may_have_way_back(ctx)? {
+    if after.bridge.is_none() || keeps_path || !may_have_way_back(ctx)? || is_only_path(ctx, after)?
+    {
         return Ok(());
     }
     let mut old_paths = read_tunnels_and_fabric(ctx.records.kv()?)?;

@@ -41,7 +41,10 @@ pub fn sync_table_or_warn(ctx: &Context) {
 /// Warns if the kernel cannot keep strangers out of this tunnel.
 pub(crate) fn warn_if_unsupported(ctx: &Context, record: &TunnelRecord) {
     let needs_table = record.encap.kind == TunnelKind::Vxlan && !record.ovs;
-    if needs_table && matches!(read_table(ctx), Ok(None)) && record.has_listed_peers() {
+    if needs_table
+        && matches!(read_table(ctx, NftReadScope::Table), Ok(None))
+        && record.has_listed_peers()
+    {
         ctx.warn(format!(
             "the kernel lacks CONFIG_NF_TABLES_INET, so `{}` accepts packets from any host",
             record.name
@@ -94,17 +97,20 @@ pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
     let owner = format_owner_mark(Some(ctx.store_id()?), &ctx.host);
     let desired = build_tunnel_table(name, owner.clone(), &list_records_with_paths(ctx)?);
 
-    Ok(match (read_table(ctx)?, desired) {
-        (None, desired) => desired.map(TableChange::Create),
-        // The tunnels may be recorded under another host name.
-        (Some(existing), None) => {
-            (!existing.has_other_owner(&owner)).then_some(TableChange::Delete(name))
-        }
-        (Some(existing), Some(desired)) => {
-            let differs = existing.diff_against_desired(&desired).is_some();
-            (differs || existing.has_other_owner(&owner)).then_some(TableChange::Replace(desired))
-        }
-    })
+    Ok(
+        match (read_table(ctx, NftReadScope::ChainsAndSets)?, desired) {
+            (None, desired) => desired.map(TableChange::Create),
+            // The tunnels may be recorded under another host name.
+            (Some(existing), None) => {
+                (!existing.has_other_owner(&owner)).then_some(TableChange::Delete(name))
+            }
+            (Some(existing), Some(desired)) => {
+                let differs = existing.diff_against_desired(&desired).is_some();
+                (differs || existing.has_other_owner(&owner))
+                    .then_some(TableChange::Replace(desired))
+            }
+        },
+    )
 }
 
 /// Lists the records and those that they replace. A record of 0.6.0 has no paths until its first
@@ -122,9 +128,9 @@ fn list_records_with_paths(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     Ok(records)
 }
 
-fn read_table(ctx: &Context) -> Result<Option<NftTableSnapshot>> {
+fn read_table(ctx: &Context, scope: NftReadScope) -> Result<Option<NftTableSnapshot>> {
     let name = intern_table_name(ctx.store_id()?);
-    NftTableSnapshot::read(NftFamily::Inet, name, NftReadScope::ChainsAndSets)
+    NftTableSnapshot::read(NftFamily::Inet, name, scope)
         .or_fail_with(|| format!("cannot read the nftables table `{name}`"))
 }
 

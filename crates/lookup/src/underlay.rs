@@ -73,7 +73,10 @@ pub fn resolve_for_tunnel_spec(
         .map(|dev| require_underlay_link(netlink, dev));
     let dev = dev.transpose()?;
 
-    let addresses = addr::list(netlink).or_fail_with(error_message)?;
+    let addresses = match spec.local {
+        Some(_) => addr::list(netlink).or_fail_with(error_message)?,
+        None => Vec::new(),
+    };
     let find_address = |ip: IpAddr| addresses.iter().find(|address| address.ip.ip() == ip);
     if let Some(local) = spec.local
         && find_address(local).is_none()

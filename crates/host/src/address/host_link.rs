@@ -101,6 +101,11 @@ fn find_links_to_probe_for_duplicates(
     existing_link: Option<Link>,
     ports: &[IfName],
 ) -> Result<Vec<Link>> {
+    let bridge = existing_link.filter(|link| link.is_bridge() && link.carrier);
+    if ports.is_empty() && bridge.is_none() {
+        return Ok(Vec::new());
+    }
+
     let host_addresses = links::list_addresses(netlink)?;
     let is_on_host = |ip: &IpAddr| host_addresses.iter().any(|address| address.ip.ip() == *ip);
     if query.ips.iter().all(is_on_host) {
@@ -116,7 +121,7 @@ fn find_links_to_probe_for_duplicates(
         }
     }
 
-    if let Some(bridge) = existing_link.filter(|link| link.is_bridge() && link.carrier) {
+    if let Some(bridge) = bridge {
         let needs_probe = is_any_ip_used_on_other_host(ctx, query)?
             || probe_segment::has_ports_to_unrecorded_hosts(ctx, netlink, &bridge)?;
         if needs_probe {

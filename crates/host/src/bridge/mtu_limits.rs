@@ -414,7 +414,7 @@ fn is_tunnel_link(port: &Link) -> bool {
     port.alias.as_deref().is_some_and(is_tunnel_mark)
 }
 
-pub(super) fn list_ports(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<Vec<Link>> {
+pub(crate) fn list_ports(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<Vec<Link>> {
     let ports = link::list_bridge_ports(netlink, bridge.index)
         .or_fail_with(|| format_ports_error(bridge))?;
     mtu_pin::note_ports(bridge.index, &ports);

@@ -30,21 +30,20 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::Result;
+use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, agent, links};
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::PortProtocol;
-use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::{
     AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, FirewallSimulator, FlowProtocol,
     SimulatedFlow,
 };
-use netpipe_sys::link::Link;
-use netpipe_sys::procfile;
+use netpipe_sys::link::{self, Link};
 use netpipe_sys::route::route_get;
+use netpipe_sys::{addr, procfile};
 
 const DHCP_SERVER_PORT: u16 = 67;
 
@@ -81,8 +80,6 @@ pub struct FirewallBlockerCollector<'a> {
     pub simulator: FirewallSimulator,
     /// The host links that have been looked up so far.
     links: Vec<Link>,
-    /// The addresses of all host links. Empty until first needed.
-    addresses: Vec<InterfaceAddress>,
     /// The names of the links of the IPv4 and the IPv6 default route. `None` until looked up.
     pub default_route_links: [Option<String>; 2],
     /// The blocking rules found so far, in an order in which their suggested fixes can be run.
@@ -95,7 +92,6 @@ impl<'a> FirewallBlockerCollector<'a> {
             ctx,
             simulator: FirewallSimulator::open()?,
             links: Vec::new(),
-            addresses: Vec::new(),
             default_route_links: [None, None],
             blockers: Vec::new(),
         })
@@ -124,19 +120,16 @@ impl<'a> FirewallBlockerCollector<'a> {
     }
 
     /// Returns the link's addresses, except link-scope ones. Empty if `link` is `None`.
-    fn link_addresses(&mut self, link: Option<&Link>) -> Result<Vec<IpNetwork>> {
+    fn link_addresses(&self, link: Option<&Link>) -> Result<Vec<IpNetwork>> {
         let Some(link) = link else {
             return Ok(Vec::new());
         };
 
-        if self.addresses.is_empty() {
-            self.addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
-        }
-
-        Ok(self
-            .addresses
+        let addresses = addr::list_on_link(&mut self.ctx.open_host_netlink()?, link.index)
+            .or_fail_with(|| "cannot read the host's addresses".into())?;
+        Ok(addresses
             .iter()
-            .filter(|address| address.link == link.index && !address.link_scope)
+            .filter(|address| !address.link_scope)
             .map(|address| address.ip)
             .collect())
     }
@@ -314,9 +307,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             return Ok((UNNAMED_LINK.to_owned(), None));
         };
 
-        let link = links::list(&mut netlink)?
-            .into_iter()
-            .find(|link| link.index == route.link);
+        let link = link::get_by_index(&mut netlink, route.link)
+            .or_fail_with(|| format!("cannot look up the route to {destination}"))?;
         Ok((link.map_or_default(|link| link.name), route.source))
     }
 

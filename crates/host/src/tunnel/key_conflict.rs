@@ -23,21 +23,35 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 
-/// Fails if another tunnel uses the key or VNI, either in the kernel or in a record that a repair
+/// Fails if another tunnel uses a key or VNI of `encaps`, either in the kernel or in a record that a repair
 /// would restore.
-pub fn reject_key_in_use(
+pub fn reject_keys_in_use(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     tunnel_record: &TunnelRecord,
-    encap: &TunnelEncapParams,
+    encaps: &[TunnelEncapParams],
 ) -> Result<()> {
+    if encaps.is_empty() {
+        return Ok(());
+    }
     let kernel_tunnels =
         tunnel::list_shared(netlink).or_fail_with(|| "cannot list tunnels".into())?;
     let records = ctx.registry()?.shared_tunnels()?;
+    encaps.iter().try_for_each(|encap| {
+        reject_key_in_use(ctx, &kernel_tunnels, &records, tunnel_record, encap)
+    })
+}
 
+fn reject_key_in_use(
+    ctx: &Context,
+    kernel_tunnels: &[KernelTunnel],
+    records: &[TunnelRecord],
+    tunnel_record: &TunnelRecord,
+    encap: &TunnelEncapParams,
+) -> Result<()> {
     // When a tunnel is being changed, its existing links are no conflict.
     let mut versions = vec![tunnel_record];
-    for stored in records.iter() {
+    for stored in records {
         if stored.name == tunnel_record.name {
             versions.extend(stored.current_and_replaced());
         }

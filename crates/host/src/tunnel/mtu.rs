@@ -261,12 +261,11 @@ fn larger_port_mtu_warning(
         return Ok(None);
     }
     let mtu = record.mtu;
-    let host_links = links::list_shared(netlink)?;
-    let Some(bridge) = host_links.iter().find(|link| link.name == name.as_str()) else {
+    let Some(bridge) = links::find(netlink, name)? else {
         return Ok(None);
     };
 
-    let ports = list_bridge_ports(ctx, record, bridge, &host_links, underlay_interface)?;
+    let ports = list_bridge_ports(ctx, netlink, record, &bridge, underlay_interface)?;
     let larger_ports: Vec<_> = ports
         .into_iter()
         .filter(|port| port.mtu > mtu && !links::has_owner_mark(port))
@@ -283,28 +282,27 @@ fn larger_port_mtu_warning(
     Ok(None)
 }
 
-/// Selects the ports of the tunnel's `bridge` from `host_links`. For an Open vSwitch bridge, omits
-/// the underlay interface.
-fn list_bridge_ports<'l>(
+/// Lists the ports of the tunnel's `bridge`. For an Open vSwitch bridge, omits the underlay interface.
+fn list_bridge_ports(
     ctx: &Context,
+    netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     bridge: &Link,
-    host_links: &'l [Link],
     underlay_interface: &UnderlayInterface,
-) -> Result<Vec<&'l Link>> {
+) -> Result<Vec<Link>> {
     let ovs_bridges = if record.ovs {
         ovsdb::list_bridges(&mut super::context_with_tunnel_ovs_db(ctx, record).connect_ovsdb()?)?
     } else {
         Vec::new()
     };
-    let ovs_bridge = ovs_bridges.iter().find(|row| row.name == bridge.name);
-
-    let is_port = |link: &&Link| match ovs_bridge {
-        Some(row) => {
-            link.name != underlay_interface.link
-                && row.ports_except_local().any(|port| port.name == link.name)
-        }
-        None => link.master == Some(bridge.index),
+    let Some(row) = ovs_bridges.iter().find(|row| row.name == bridge.name) else {
+        return mtu_limits::list_ports(netlink, bridge);
     };
-    Ok(host_links.iter().filter(is_port).collect())
+
+    let mut ports = links::list(netlink)?;
+    ports.retain(|link| {
+        link.name != underlay_interface.link
+            && row.ports_except_local().any(|port| port.name == link.name)
+    });
+    Ok(ports)
 }

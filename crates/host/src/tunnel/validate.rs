@@ -93,16 +93,10 @@ fn reject_used_keys_of_new_links(
     }
 
     // Check every link of a new tunnel, and otherwise just the links to new peers.
-    for link in record.per_link_records() {
-        let has_new_peer = link
-            .encap
-            .remote
-            .is_some_and(|peer| is_new_peer(before, peer));
-        if before.is_none() || has_new_peer {
-            key_conflict::reject_key_in_use(ctx, netlink, record, &link.encap)?;
-        }
-    }
-    Ok(())
+    let new_encaps = record.per_link_encaps().filter(|encap| {
+        before.is_none() || encap.remote.is_some_and(|peer| is_new_peer(before, peer))
+    });
+    key_conflict::reject_keys_in_use(ctx, netlink, record, &Vec::from_iter(new_encaps))
 }
 
 /// Returns a warning if a kernel VXLAN tunnel has MAC learning on, and carries several VLANs to

@@ -34,6 +34,8 @@ use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 /// The parts of an nftables table to read from the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NftReadScope {
+    /// Only the table's own attributes.
+    Table,
     Chains,
     /// The chains, the sets and the sets' elements.
     ChainsAndSets,
@@ -77,8 +79,10 @@ impl NftTableSnapshot {
                 parse_rule_comment(rule),
             ))
         };
-        for (chain, comment) in table.reader().list_objects(NFT_MSG_GETRULE, &parse_rule)? {
-            snapshot.chains.entry(chain).or_default().push(comment);
+        if scope != NftReadScope::Table {
+            for (chain, comment) in table.reader().list_objects(NFT_MSG_GETRULE, &parse_rule)? {
+                snapshot.chains.entry(chain).or_default().push(comment);
+            }
         }
 
         if scope == NftReadScope::ChainsAndSets {
