@@ -13,6 +13,7 @@
 //! The table that exempts VLAN ports from connection tracking has no steps of its own, so every
 //! public method that runs or undoes steps updates it afterwards.
 
+use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
@@ -22,8 +23,8 @@ use netpipe_base::{Error, NsenterPrefix, Result, ResultExt};
 use netpipe_lookup::router::RouterNetnsHandle;
 use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
-use netpipe_plan::{HostIpConfigStep, NetnsSide, Step, teardown};
-use netpipe_spec::{IfName, Sysctl};
+use netpipe_plan::{HostIpConfigStep, NetnsSide, Step, TunnelStep, VlanStep, teardown};
+use netpipe_spec::{IfName, PortVlans, Sysctl};
 use netpipe_sys::dhcp::DhcpOrSlaacResult;
 use netpipe_sys::firewall::{ForwardAcceptRule, PortIngressTable};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
@@ -49,6 +50,8 @@ pub struct Executor<'a> {
     pub(super) used_sockets: Vec<OwnedFd>,
     /// A cache of interface indices by namespace and name.
     pub(super) ifindex_cache: Vec<(NetnsSide, IfName, u32)>,
+    /// By index, the VLANs of the ports that the current run of `SetPortVlans` steps has not reached.
+    pub(super) unchanged_port_vlans: HashMap<u32, PortVlans>,
     pub(super) ovsdb_client: Option<OvsdbClient>,
     /// The router namespace that the last router step used, with its name.
     pub(super) router: Option<(String, RouterNetnsHandle)>,
@@ -75,6 +78,7 @@ impl<'a> Executor<'a> {
             undo: Vec::new(),
             used_sockets: Vec::new(),
             ifindex_cache: Vec::new(),
+            unchanged_port_vlans: HashMap::new(),
             ovsdb_client: None,
             router: None,
             acquired_leases: Vec::new(),
@@ -110,7 +114,7 @@ impl<'a> Executor<'a> {
             fault_injection::inject_if_due("a step")?;
         }
 
-        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
+        self.finish_steps(steps);
         self.interrupt.fail_if_interrupted()
     }
 
@@ -126,7 +130,7 @@ impl<'a> Executor<'a> {
                 failed.push((step.clone(), error));
             }
         }
-        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
+        self.finish_steps(steps);
         failed
     }
 
@@ -134,7 +138,7 @@ impl<'a> Executor<'a> {
     /// changed anything.
     pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
         let changed = self.apply_step_and_sync_link(step)?;
-        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, std::slice::from_ref(step));
+        self.finish_steps(std::slice::from_ref(step));
         fault_injection::inject_if_due("a step").map(|()| changed)
     }
 
@@ -152,8 +156,28 @@ impl<'a> Executor<'a> {
                 failed.push((step.clone(), error));
             }
         }
-        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, &steps);
+        self.finish_steps(&steps);
         failed
+    }
+
+    fn finish_steps(&mut self, steps: &[Step]) {
+        self.unchanged_port_vlans.clear();
+        vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
+    }
+
+    /// Returns whether a rollback would delete the host's link.
+    pub(super) fn has_created_link(&self, link: &IfName) -> bool {
+        self.undo.iter().any(|step| match step {
+            Step::DelLink {
+                side: NetnsSide::Host,
+                name,
+                ..
+            }
+            | Step::Tunnel(TunnelStep::Del {
+                name, group: 1.., ..
+            }) => name == link,
+            _ => false,
+        })
     }
 
     fn apply_step_and_sync_link(&mut self, step: &Step) -> Result<bool> {
@@ -232,6 +256,9 @@ impl<'a> Executor<'a> {
             return Ok(true);
         }
         netpipe_sys::snapshot::end();
+        if !matches!(step, Step::Vlan(VlanStep::SetPortVlans { .. })) {
+            self.unchanged_port_vlans.clear();
+        }
         link_local::open_link_before_step(self.host, step)?;
 
         match step {

@@ -10,12 +10,21 @@ use crate::kernel_error::wrap_kernel_error;
 use netpipe_base::{Error, Result};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::vlan_step::{PortVlanDiff, VlanStep};
-use netpipe_spec::{IfName, PortVlans};
+use netpipe_spec::{IfName, PortVlans, VlanId, VlanSet};
 use netpipe_sys::bridge_vlan::{self, PortOrBridgeIndex, Tagging};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::{fdb, link};
 
 impl Executor<'_> {
+    /// The kernel lists only all ports' VLANs at once, so consecutive steps share one list.
+    fn take_port_vlans(&mut self, index: u32) -> KernelResult<PortVlans> {
+        if !self.unchanged_port_vlans.contains_key(&index) {
+            let ports = bridge_vlan::list(self.host)?.into_iter();
+            self.unchanged_port_vlans = ports.map(|port| (port.index, port.vlans)).collect();
+        }
+        Ok(self.unchanged_port_vlans.remove(&index).unwrap_or_default())
+    }
+
     pub(super) fn apply_vlan_step(&mut self, step: &VlanStep) -> Result<bool> {
         let result = match step {
             VlanStep::SetFiltering { bridge, on, .. } => self.set_vlan_filtering(bridge, *on),
@@ -27,10 +36,17 @@ impl Executor<'_> {
                 is_bridge_itself,
                 desired,
                 ..
-            } => self.with_netlink_and_ifindex(NetnsSide::Host, port, |host, index| {
-                let is_bridge = *is_bridge_itself;
-                set_port_vlans(host, PortOrBridgeIndex { index, is_bridge }, desired)
-            })?,
+            } => self
+                .cached_ifindex(NetnsSide::Host, port)?
+                .and_then(|index| {
+                    let is_bridge = *is_bridge_itself;
+                    let port_index = PortOrBridgeIndex { index, is_bridge };
+                    if self.has_created_link(port) {
+                        return overwrite_port_vlans(self.host, port_index, desired).map(|()| true);
+                    }
+                    let before = self.take_port_vlans(index)?;
+                    set_port_vlans(self.host, port_index, &before, desired)
+                }),
             // The entry needs no undo, so the step reports no change.
             VlanStep::PinMac { port, vlan, mac } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, port, |host, index| {
@@ -52,6 +68,20 @@ impl Executor<'_> {
     }
 }
 
+/// Gives a new port exactly `desired`, without reading what it has. A rollback deletes the port.
+fn overwrite_port_vlans(
+    netlink: &mut NetlinkSocket,
+    port_index: PortOrBridgeIndex,
+    desired: &PortVlans,
+) -> KernelResult<()> {
+    let changes = PortVlanDiff {
+        to_add: desired.clone(),
+        to_remove: VlanSet::from_iter((1..=VlanId::MAX).filter_map(VlanId::new))
+            .without(&desired.all_vlans()),
+    };
+    apply_port_vlan_diff(netlink, port_index, &changes)
+}
+
 /// Sets a port's VLANs to exactly `desired`.
 ///
 /// New VLANs are added first, so that a port whose PVID changes has one at all times. If a later
@@ -59,10 +89,10 @@ impl Executor<'_> {
 fn set_port_vlans(
     netlink: &mut NetlinkSocket,
     port_index: PortOrBridgeIndex,
+    before: &PortVlans,
     desired: &PortVlans,
 ) -> KernelResult<bool> {
-    let before = bridge_vlan::get_port_vlans(netlink, port_index.index)?;
-    let changes = PortVlanDiff::between(&before, desired);
+    let changes = PortVlanDiff::between(before, desired);
     if changes.is_empty() {
         return Ok(false);
     }
@@ -74,7 +104,7 @@ fn set_port_vlans(
         let _ = apply_port_vlan_diff(
             netlink,
             port_index,
-            &PortVlanDiff::between(&current, &before),
+            &PortVlanDiff::between(&current, before),
         );
     }
     result.map(|()| true)

@@ -10,6 +10,9 @@
 //! Two commands may do that at the same moment. Each therefore reads the state again after writing,
 //! and repeats until nothing is left to change.
 
+use std::cell::Cell;
+use std::marker::PhantomData;
+
 use crate::dry_run;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_lookup::vlan_bridges::{
@@ -29,6 +32,38 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 /// which checks the result or retries after a failure.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
+thread_local! {
+    /// While updates are deferred, whether one is due.
+    static DEFERRED: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Updates the table when it is dropped, if the thread's steps have asked for that meanwhile.
+#[must_use]
+pub struct DeferredNotrackUpdate {
+    outer_state: Option<bool>,
+    _stays_on_thread: PhantomData<*const ()>,
+}
+
+/// Lets the changes of many ports share one update, which reads all links of the host.
+pub fn defer_updates() -> DeferredNotrackUpdate {
+    DeferredNotrackUpdate {
+        outer_state: DEFERRED.replace(Some(false)),
+        _stays_on_thread: PhantomData,
+    }
+}
+
+impl Drop for DeferredNotrackUpdate {
+    fn drop(&mut self) {
+        if DEFERRED.replace(self.outer_state) != Some(true) {
+            return;
+        }
+        match NetlinkSocket::open() {
+            Ok(mut host) => sync_nft_table_or_warn(&mut host),
+            Err(error) => tracing::warn!("{error}; run `netpipe check --repair`"),
+        }
+    }
+}
+
 /// Updates the notrack table if `steps` may have made it outdated.
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
     let may_be_outdated = steps
@@ -47,9 +82,19 @@ pub fn sync_nft_table_for_bridge(host: &mut NetlinkSocket, bridge: &IfName) {
     }
 }
 
+/// Makes up for a deferred update that a killed command has left out.
+pub fn sync_nft_table_if_host_has_vlans(host: &mut NetlinkSocket) {
+    let bridges = link::list_bridges(host).unwrap_or_default();
+    if bridges.iter().any(|bridge| bridge.vlan_filtering) {
+        sync_nft_table_or_warn(host);
+    }
+}
+
 /// Updates the notrack table. A failure is only logged, because VLANs work without the table.
 pub fn sync_nft_table_or_warn(host: &mut NetlinkSocket) {
-    if let Err(error) = sync_nft_table_with_bridges(host) {
+    if DEFERRED.get().is_some() {
+        DEFERRED.set(Some(true));
+    } else if let Err(error) = sync_nft_table_with_bridges(host) {
         tracing::warn!("{error}; run `netpipe check --repair`");
     }
 }
@@ -156,7 +201,7 @@ fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
         | Step::DelRules(_)
         | Step::Tunnel(TunnelStep::Del { .. }) => {
             matches!(
-                NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, NftReadScope::Chains),
+                NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, NftReadScope::Table),
                 Ok(Some(_))
             )
         }

@@ -155,7 +155,9 @@ impl VlanSet {
 
     /// Returns the VLAN IDs in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = VlanId> {
-        (1..=VlanId::MAX)
+        let words = (0..).zip(self.0.iter()).filter(|(_, word)| **word != 0);
+        words
+            .flat_map(|(nth, _)| nth * Self::BITS_PER_WORD..(nth + 1) * Self::BITS_PER_WORD)
             .filter_map(VlanId::new)
             .filter(|id| self.contains(*id))
     }
