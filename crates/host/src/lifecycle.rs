@@ -27,7 +27,6 @@ use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::{Executor, FailedSteps, fault_injection, vlan_notrack};
 use netpipe_plan::Step;
-use netpipe_registry::host_address::HostAddress;
 use netpipe_registry::keyed_record::KeyedRecord;
 use netpipe_registry::lifecycle::{LifecyclePhase, RecordLifecycle, RecordState};
 use netpipe_spec::IfName;
@@ -240,30 +239,59 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
 ) -> Result<T> {
     ctx.interrupt.fail_if_interrupted()?;
 
-    // An object that is recreated after a reboot already owns its addresses, so none are new.
-    let new_addresses = if previous.is_none() {
-        record.host_addresses()
-    } else {
-        Vec::new()
-    };
     // Check that the addresses are free, and reserve them by storing the pending record.
-    host_link::free_stale_claims_and_check_link_ips(
-        ctx,
-        &new_addresses,
-        HostLinkIpAssignmentStage::Planned,
-    )?;
+    check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Planned)?;
     ctx.registry()?.upsert_record(previous, record)?;
 
+    create_reserved(ctx, netlink, previous, record, steps, || {
+        check_reservation(ctx, previous, record)?;
+        write_guards(ctx)?;
+        record.prepare_install(ctx)
+    })
+}
+
+fn check_new_addresses<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    previous: Option<&T>,
+    record: &T,
+    stage: HostLinkIpAssignmentStage,
+) -> Result<()> {
+    // An object that is recreated after a reboot already owns its addresses.
+    if previous.is_some() {
+        return Ok(());
+    }
+    host_link::free_stale_claims_and_check_link_ips(ctx, &record.host_addresses(), stage)
+}
+
+/// Fails if a container has taken an address before the pending record was stored. That record keeps
+/// containers away, so this second check is final.
+pub(crate) fn check_reservation<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    previous: Option<&T>,
+    record: &T,
+) -> Result<()> {
+    fault_injection::inject_if_due("the reservation")?;
+    check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Recorded)
+}
+
+/// Runs `prepare` and the steps of an object whose pending record is stored, and marks that record
+/// active. Rolls the steps and the record back on failure.
+pub(crate) fn create_reserved<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    previous: Option<&T>,
+    record: &T,
+    steps: &[Step],
+    prepare: impl FnOnce() -> Result<()>,
+) -> Result<T> {
     let installation = Installation {
         ctx,
         previous,
         record,
-        new_addresses,
     };
-    // Create the object. The executor remembers how to undo each step until it commits.
     let target_netns = None;
     let mut executor = Executor::new(netlink, target_netns, &ctx.interrupt);
-    match installation.create_and_activate(&mut executor, steps, write_guards) {
+    match prepare().and_then(|()| installation.create_and_activate(&mut executor, steps)) {
         Ok(active_record) => {
             executor.commit();
             Ok(active_record)
@@ -283,30 +311,11 @@ struct Installation<'a, T> {
     /// The record from an earlier boot that `record` has replaced.
     previous: Option<&'a T>,
     record: &'a T,
-    new_addresses: Vec<HostAddress>,
 }
 
 impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
-    /// Checks the addresses again now that they are recorded, and creates the object. Returns the
-    /// active record.
-    fn create_and_activate(
-        &self,
-        executor: &mut Executor<'_>,
-        steps: &[Step],
-        write_guards: WriteFirewallGuardsFn,
-    ) -> Result<T> {
+    fn create_and_activate(&self, executor: &mut Executor<'_>, steps: &[Step]) -> Result<T> {
         let ctx = self.ctx;
-        fault_injection::inject_if_due("the reservation")?;
-        // A container may have taken one of the addresses between the first check and the write of
-        // the record. The record now keeps containers away, so this second check is final.
-        host_link::free_stale_claims_and_check_link_ips(
-            ctx,
-            &self.new_addresses,
-            HostLinkIpAssignmentStage::Recorded,
-        )?;
-
-        write_guards(ctx)?;
-        self.record.prepare_install(ctx)?;
         executor.run_steps(steps)?;
         let is_new = self.previous.is_none();
         self.record.finish_install(ctx, executor, is_new)?;

@@ -4,6 +4,7 @@
 //! The rules are written after the tunnel's record and before its link. If that fails, the
 //! operation is rolled back.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::{nat, sync_nat_with_host_routing};
@@ -20,6 +21,25 @@ pub fn add_with_container_drop_rules(ctx: &Context, spec: &TunnelSpec) -> Result
     resync_rules_after(ctx, outcome)
 }
 
+/// Adds tunnels with [`tunnel::add_group`], and installs the rules that keep containers' packets out
+/// of them.
+pub fn add_group<'a>(
+    ctx: &Context,
+    specs: impl Iterator<Item = &'a TunnelSpec>,
+) -> BTreeMap<IfName, Result<()>> {
+    let results = tunnel::add_group(ctx, specs, write_container_drop_nft_rules);
+    if results.is_empty() {
+        return results;
+    }
+    match ctx.interrupt.fail_if_interrupted() {
+        Ok(()) => sync_nat_with_host_routing(ctx),
+        Err(_) => sync_nat_with_host_routing(&ctx.to_uninterruptible()),
+    }
+    results
+}
+
+/// Creates or reconfigures a tunnel with [`tunnel::exact::create_or_reconfigure_tunnel`], and
+/// updates the rules that keep containers' packets out of it.
 pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
     let outcome =
         tunnel::exact::create_or_reconfigure_tunnel(ctx, spec, write_container_drop_nft_rules);

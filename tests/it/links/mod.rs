@@ -8,6 +8,7 @@ mod dhcp;
 mod docker_parent;
 mod dummy;
 mod faults;
+mod first_apply;
 mod graph;
 mod gre;
 mod ipoib;

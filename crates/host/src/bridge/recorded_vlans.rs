@@ -31,8 +31,7 @@ pub(crate) fn apply_port_vlans_and_probe_for_loop(
     loop_check: LoopCheck,
 ) -> Result<()> {
     if let Some(record) = bridge_record::find(ctx, bridge)? {
-        let edits_to_revert = None;
-        executor.run_steps(&plan_port_vlans(ctx, &record, edits_to_revert)?)?;
+        executor.run_steps(&plan_port_vlans(ctx, &record)?)?;
     }
     match loop_check {
         LoopCheck::Probe => loop_detection::send_probe_and_reject_loop(ctx, bridge),
@@ -41,17 +40,21 @@ pub(crate) fn apply_port_vlans_and_probe_for_loop(
 }
 
 /// Plans giving the bridge and its ports their recorded VLANs. On a netpipe bridge, also turns VLAN
-/// filtering on if those VLANs need it. `outdated` names a port and the earlier VLAN changes to
-/// revert on it.
-pub(crate) fn plan_port_vlans(
+/// filtering on if those VLANs need it.
+pub(crate) fn plan_port_vlans(ctx: &Context, record: &BridgeRecord) -> Result<Vec<Step>> {
+    if record.port_vlans.is_empty() {
+        return Ok(Vec::new());
+    }
+    plan_port_vlan_changes(ctx, record, |_| None)
+}
+
+/// Works like [`plan_port_vlans`], after reverting the earlier edits that `outdated` returns for a port.
+pub(crate) fn plan_port_vlan_changes<'a>(
     ctx: &Context,
     record: &BridgeRecord,
-    outdated: Option<(&IfName, &VlanEdits)>,
+    outdated: impl Fn(&IfName) -> Option<&'a VlanEdits>,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    if record.port_vlans.is_empty() && outdated.is_none() {
-        return Ok(steps);
-    }
     let Some(bridge) = linux_bridge::find(ctx, &record.name)? else {
         return Ok(steps);
     };
@@ -81,9 +84,7 @@ pub(crate) fn plan_port_vlans(
         }
 
         let before = vlans_by_index.remove(&link.index).unwrap_or_default();
-        let edits_to_revert = outdated
-            .filter(|(name, _)| **name == port)
-            .map(|(_, edits)| edits);
+        let edits_to_revert = outdated(&port);
         let desired = replace_edits(
             before.clone(),
             edits_to_revert,
@@ -174,29 +175,31 @@ fn find_applicable_edits<'r>(
     Ok(Some(&recorded.edits))
 }
 
-/// Returns the bridge's current record, and a copy in which `port` has the given VLAN edits.
-pub(crate) fn bridge_record_with_port_vlan_edits(
+/// Returns the bridge's current record, and a copy in which the ports have the given VLAN edits.
+pub(crate) fn bridge_record_with_port_vlan_edits<'a>(
     ctx: &Context,
     bridge: &IfName,
-    port: &IfName,
-    edits: VlanEdits,
+    edits_by_port: impl IntoIterator<Item = (&'a IfName, &'a VlanEdits)>,
 ) -> Result<(Option<BridgeRecord>, BridgeRecord)> {
     let before = bridge_record::find(ctx, bridge)?;
     let mut after = before
         .clone()
         .unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
 
-    match after
-        .port_vlans
-        .iter_mut()
-        .find(|entry| entry.port == *port)
-    {
-        Some(entry) => entry.edits = edits,
-        None => after.port_vlans.push(RecordedPortVlans {
-            port: port.clone(),
-            edits,
-            topology: ctx.origin.topology_name().cloned(),
-        }),
+    for (port, edits) in edits_by_port {
+        let edits = edits.clone();
+        match after
+            .port_vlans
+            .iter_mut()
+            .find(|entry| entry.port == *port)
+        {
+            Some(entry) => entry.edits = edits,
+            None => after.port_vlans.push(RecordedPortVlans {
+                port: port.clone(),
+                edits,
+                topology: ctx.origin.topology_name().cloned(),
+            }),
+        }
     }
     after.port_vlans.retain(|entry| !entry.edits.is_empty());
     Ok((before, after))
@@ -210,7 +213,7 @@ pub(crate) fn delete_recorded_vlans_of_port(
 ) -> Result<()> {
     // A port without edits is left out of the record.
     let no_edits = VlanEdits::default();
-    let (before, after) = bridge_record_with_port_vlan_edits(ctx, bridge, port, no_edits)?;
+    let (before, after) = bridge_record_with_port_vlan_edits(ctx, bridge, [(port, &no_edits)])?;
     let leave_kernel_unchanged = || Ok(());
     bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, leave_kernel_unchanged)
 }

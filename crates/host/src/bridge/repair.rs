@@ -237,8 +237,7 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 
 /// Plans giving the bridge's ports their recorded VLANs.
 fn plan_recorded_vlans(ctx: &Context, record: &BridgeRecord) -> Result<Vec<Step>> {
-    let edits_to_revert = None;
-    recorded_vlans::plan_port_vlans(ctx, record, edits_to_revert)
+    recorded_vlans::plan_port_vlans(ctx, record)
 }
 
 /// Returns the shell commands that [`repair_bridge`] would run. For an unfinished change, returns

@@ -25,6 +25,8 @@ pub mod amend;
 mod draft;
 mod dry_run;
 pub mod exact;
+mod footprint;
+mod group;
 mod history_file;
 mod host_ends;
 pub mod hosts;
@@ -42,6 +44,7 @@ mod validate;
 
 pub use draft::predict_record;
 pub use dry_run::{dry_run_add, dry_run_delete};
+pub use group::add_group;
 pub use named_options::{has_named_options, keep_unnamed_options};
 pub use peer::{add as add_peer, delete as delete_peer, list as list_peers};
 pub use reconcile::{find_awaited_bridge, find_drift, is_local_address_missing, is_table_outdated};
@@ -135,12 +138,8 @@ pub fn add(
         lock_and_add(ctx, spec, *is_ovs, write_guards)
     })?;
 
-    // The tunnel exists now. Fit the bridge's containers to its MTU, and warn of what may block its
-    // traffic.
-    port_mtu::lower_attachment_mtus(ctx, &outcome.record);
-    crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
+    adapt_host_and_warn(ctx, spec, &outcome.record);
     hosts::note_or_warn(ctx);
-    warn_of_firewall_and_networkd(ctx, spec, &outcome.record);
     Ok(outcome)
 }
 
@@ -179,15 +178,27 @@ fn lock_and_add(
         planned_bridge,
     )?;
     let previous_record = None;
-    let record = lifecycle::install_with_firewall_guards(
+    let creation = lifecycle::install_with_firewall_guards(
         ctx,
         &mut netlink,
         previous_record,
         &tunnel_draft.record,
         &tunnel_draft.steps,
         write_guards,
-    )
-    .map_err(|error| {
+    );
+    Ok(TunnelAddOutcome {
+        record: finish_creation(ctx, tunnel_draft, creation)?,
+        changed: true,
+    })
+}
+
+/// Completes the `creation` of a new tunnel, or its error, while its locks are still held.
+fn finish_creation(
+    ctx: &Context,
+    tunnel_draft: draft::TunnelDraft,
+    creation: Result<TunnelRecord>,
+) -> Result<TunnelRecord> {
+    let record = creation.map_err(|error| {
         key_conflict::add_key_used_in_other_netns_hint(ctx, &tunnel_draft.record, error)
     })?;
 
@@ -199,10 +210,14 @@ fn lock_and_add(
     for warning in tunnel_draft.warnings {
         ctx.warn(warning);
     }
-    Ok(TunnelAddOutcome {
-        record,
-        changed: true,
-    })
+    Ok(record)
+}
+
+/// Fits the host to an added tunnel. The caller must hold no lock.
+fn adapt_host_and_warn(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
+    port_mtu::lower_attachment_mtus(ctx, record);
+    crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
+    warn_of_firewall_and_networkd(ctx, spec, record);
 }
 
 /// Warns about firewall rules and systemd-networkd files that would interfere with the tunnel.

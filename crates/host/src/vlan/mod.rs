@@ -17,12 +17,14 @@
 //! are assigned.
 
 mod ovs_trunk;
+mod ports;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+
+pub use ports::{have_ports_their_vlans, replace_vlans_of_ports};
 
 use crate::bridge::vlan_filtering::{self, list_vlan_memberships};
-use crate::bridge::{self, LinuxBridge, bridge_record, linux_bridge, ovs_bridge, recorded_vlans};
-use crate::loop_detection::LoopCheck;
+use crate::bridge::{LinuxBridge, bridge_record, linux_bridge, ovs_bridge};
 use crate::tunnel::amend::{self, PeerAndVlanChange};
 use netpipe_base::{Error, ErrorKind, NsenterPrefix, Result, command};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
@@ -116,14 +118,7 @@ pub fn replace_port_vlans(
     dry_run: bool,
 ) -> Result<Vec<String>> {
     let compute_edits = |recorded: &VlanEdits| {
-        if let Err(error) = require_editable_port(ctx, bridge, port) {
-            // A port that is missing gets its VLANs when it joins the bridge. And clearing a port's
-            // edits is allowed even if the port could not be given new ones.
-            let is_acceptable = error.kind() == ErrorKind::NotFound || edits.is_empty();
-            if !is_acceptable {
-                return Err(error);
-            }
-        }
+        admit_edits(require_editable_port(ctx, bridge, port), edits)?;
         Ok(EditReplacement {
             to_undo: recorded.clone(),
             new: edits.clone(),
@@ -135,6 +130,15 @@ pub fn replace_port_vlans(
     })
 }
 
+/// A port that is missing gets its VLANs when it joins the bridge. And clearing a port's edits is
+/// allowed even if the port could not be given new ones.
+fn admit_edits<T>(editable_port: Result<T>, edits: &VlanEdits) -> Result<()> {
+    match editable_port {
+        Err(error) if error.kind() != ErrorKind::NotFound && !edits.is_empty() => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Changes a port's VLANs and its record, and returns the equivalent shell commands. `compute_edits`
 /// receives the recorded edits, under the required locks.
 fn apply_and_record_port_vlan_edits(
@@ -144,78 +148,20 @@ fn apply_and_record_port_vlan_edits(
     dry_run: bool,
     compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
 ) -> Result<Vec<String>> {
+    let compute_replacements = || {
+        let recorded = read_recorded_edits_of_port(ctx, bridge, port)?;
+        Ok(BTreeMap::from([(port, compute_edits(&recorded)?)]))
+    };
     let steps = match find_tunnel_for_port(ctx, bridge, port)? {
         Some(tunnel) if dry_run => {
-            plan_tunnel_change(ctx, &tunnel, compute_edits)?.plan_steps(ctx)?
+            plan_tunnel_change(ctx, &tunnel, &compute_edits)?.plan_steps(ctx)?
         }
-        Some(_) => change_tunnel_vlans(ctx, port, compute_edits)?,
-        None if dry_run => plan_port_change(ctx, bridge, port, compute_edits)?.steps,
-        None => change_ordinary_port_vlans(ctx, bridge, port, compute_edits)?,
+        Some(_) => change_tunnel_vlans(ctx, port, &compute_edits)?,
+        None if dry_run => ports::plan(ctx, bridge, &compute_replacements()?)?.steps,
+        None => ports::change(ctx, bridge, compute_replacements)?,
     };
     // The empty prefix means that the commands run on the host, and enter no namespace.
     Ok(steps_to_shell_commands(&steps, NsenterPrefix::NONE))
-}
-
-/// A planned change of a port whose VLANs are kept in its bridge's record.
-struct PortChange {
-    record_before: Option<BridgeRecord>,
-    record_after: BridgeRecord,
-    new_edits: VlanEdits,
-    /// Whether the port gains a VLAN, which could close a loop.
-    adds_vlans: bool,
-    steps: Vec<Step>,
-}
-
-/// Plans the change of an ordinary port: the bridge's new record, and the steps. Changes nothing.
-fn plan_port_change(
-    ctx: &Context,
-    bridge: &IfName,
-    port: &IfName,
-    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
-) -> Result<PortChange> {
-    let recorded = read_recorded_edits_of_port(ctx, bridge, port)?;
-    let EditReplacement { to_undo, new } = compute_edits(&recorded)?;
-    let adds_vlans = !new.added.all_vlans().is_subset(&recorded.added.all_vlans());
-
-    let (record_before, record_after) =
-        recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, new.clone())?;
-    let steps = recorded_vlans::plan_port_vlans(ctx, &record_after, Some((port, &to_undo)))?;
-    bridge::host_paths::check_steps(ctx, &steps)?;
-    Ok(PortChange {
-        record_before,
-        record_after,
-        new_edits: new,
-        adds_vlans,
-        steps,
-    })
-}
-
-/// Changes the VLANs of a port, and records them in the bridge's record. Returns the steps.
-fn change_ordinary_port_vlans(
-    ctx: &Context,
-    bridge: &IfName,
-    port: &IfName,
-    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
-) -> Result<Vec<Step>> {
-    let lock = ctx.lock_bridge(bridge)?;
-    let change = plan_port_change(ctx, bridge, port, compute_edits)?;
-    let loop_check = LoopCheck::probe_if(change.adds_vlans);
-    bridge_record::write_record_then_apply(
-        ctx,
-        change.record_before.as_ref(),
-        &change.record_after,
-        || bridge::run_steps_and_restore_port_vlans(ctx, bridge, &change.steps, loop_check),
-    )?;
-    drop(lock);
-
-    // The port may be a tunnel that was put into the bridge like any other link. A VLAN tag then
-    // needs 4 bytes of its MTU.
-    if let Err(error) =
-        amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, change.new_edits)
-    {
-        ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
-    }
-    Ok(change.steps)
 }
 
 /// Plans the change of a tunnel's VLANs. Changes nothing.
@@ -456,9 +402,7 @@ pub fn read_recorded_edits_of_port(
         return Ok(tunnel.vlans);
     }
     let record = bridge_record::find(ctx, bridge)?;
-    Ok(record
-        .and_then(|record| Some(record.vlans_of_port(port)?.edits.clone()))
-        .unwrap_or_default())
+    Ok(ports::recorded_edits(record.as_ref(), port))
 }
 
 /// Returns the record of `port` if it is a tunnel of this bridge. Fails if `port` is one of the
@@ -488,10 +432,15 @@ pub fn require_editable_port(
     bridge: &IfName,
     name: &IfName,
 ) -> Result<(LinuxBridge, Link)> {
-    let linux_bridge = linux_bridge::require_bridge(ctx, bridge)?;
-    vlan_filtering::require_enabled_if_foreign(&mut ctx.open_host_netlink()?, &linux_bridge.link)?;
+    let linux_bridge = require_editable_bridge(ctx, bridge)?;
     let link = find_editable_port(ctx, &linux_bridge, name)?;
     Ok((linux_bridge, link))
+}
+
+fn require_editable_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
+    let bridge = linux_bridge::require_bridge(ctx, name)?;
+    vlan_filtering::require_enabled_if_foreign(&mut ctx.open_host_netlink()?, &bridge.link)?;
+    Ok(bridge)
 }
 
 fn find_editable_port(ctx: &Context, bridge: &LinuxBridge, name: &IfName) -> Result<Link> {

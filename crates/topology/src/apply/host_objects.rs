@@ -17,6 +17,7 @@
 
 use std::collections::BTreeSet;
 
+use super::host_object_task::{HostObjectTask, TaskGroups};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyReport, ChangeResult, ResourceChange, ResourceKind, SectionPlan, bridges, networks,
@@ -24,18 +25,9 @@ use super::{
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_exec::vlan_notrack;
 use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_host::vlan;
-use netpipe_spec::topology::PortVlanItem;
-
-/// The planned change to one object of the host.
-#[derive(Debug)]
-pub(super) enum HostObjectTask {
-    Network(Box<networks::NetworkTask>),
-    Bridge(Box<bridges::BridgeTask>),
-    Tunnel(Box<tunnels::TunnelTask>),
-    Vlan(Box<PortVlanItem>),
-}
 
 /// The functions that plan the file's sections, in the order for a dry run.
 pub(super) const SECTION_PLANNERS: [SectionPlanner; 5] = [
@@ -103,10 +95,13 @@ pub(super) fn apply_network_and_link_sections(
             netpipe_sys::snapshot::end();
         }
         report.unchanged += unchanged_count;
-        for (change, task) in tasks {
+        let _notrack_update = (tasks.len() > 1).then(vlan_notrack::defer_updates);
+        let mut groups = TaskGroups::default();
+        let mut tasks = tasks.into_iter();
+        while let Some((change, task)) = tasks.next() {
             // If the user has interrupted the command, the remaining changes are only listed, so
             // that the report shows what was left undone.
-            if report.signal.is_some() {
+            if report.signal.is_some() && !groups.has_finished(&task) {
                 report.changes.push((change, ChangeResult::NotStarted));
                 continue;
             }
@@ -128,7 +123,10 @@ pub(super) fn apply_network_and_link_sections(
                     .as_ref()
                     .is_some_and(|names| !names.contains(&change.name));
 
-            let result = ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?));
+            let result = match groups.run(ctx, &task, tasks.as_slice()) {
+                Some(result) => result,
+                None => ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?)),
+            };
             if only_follows_links && result.is_ok() {
                 report.unchanged += 1;
                 continue;
@@ -187,12 +185,14 @@ fn plan_tunnels(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjec
 }
 
 fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
-    let items = host_records.topology.vlans.iter();
-    collect_section_plan(
-        host_records.ctx,
-        items.map(|item| vlans::plan_change(host_records, item)),
-        HostObjectTask::Vlan,
-    )
+    let unchanged_ports = std::cell::LazyCell::new(|| vlans::find_unchanged_ports(host_records));
+    let planned = host_records.topology.vlans.iter().map(|item| {
+        if unchanged_ports.contains(&item.port) {
+            return None;
+        }
+        vlans::plan_change(host_records, item)
+    });
+    collect_section_plan(host_records.ctx, planned, HostObjectTask::Vlan)
 }
 
 /// Builds a section's plan from the result for each item, in which `None` means unchanged.

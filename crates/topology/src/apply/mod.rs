@@ -24,6 +24,7 @@ mod attachment_plan;
 mod attachment_task;
 mod bridges;
 mod exact;
+mod host_object_task;
 mod host_objects;
 mod link_lookup;
 mod network_guards;
@@ -103,6 +104,12 @@ pub fn apply(
     }
     deferred_ports.add_to_bridges(ctx, &mut report);
     to_prune.remove_after_apply(ctx, &mut report);
+
+    if report.unchanged > 0
+        && let Ok(mut netlink) = ctx.open_host_netlink()
+    {
+        netpipe_exec::vlan_notrack::sync_nft_table_if_host_has_vlans(&mut netlink);
+    }
 
     // With `PruneMode::Settings`, the topology is the single object of `--exact`. NAT is then
     // synchronised only if that object is a bridge.

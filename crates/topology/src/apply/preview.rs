@@ -14,7 +14,8 @@
 use std::collections::HashMap;
 
 use super::attachment_plan::{self, AttachmentAction, AttachmentTask, TargetChangePlan};
-use super::host_objects::{self, HostObjectTask, without_new_warnings};
+use super::host_object_task::HostObjectTask;
+use super::host_objects::{self, without_new_warnings};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
     ApplyOptions, ApplyPlan, ApplyReport, ChangeAction, ChangeWithCommands, PruneMode,

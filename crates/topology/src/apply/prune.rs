@@ -397,14 +397,8 @@ impl PruneSet {
         }
 
         self.remove_networks(ctx, self.late_networks.iter(), report);
-        for (bridge, port) in &self.vlans {
-            let dry_run = false;
-            let result = ctx
-                .run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, dry_run));
-            report.add_result(
-                build_removal_report_entry(ResourceKind::Vlan, port),
-                result.map(drop),
-            );
+        for ports in self.vlans.chunk_by(|a, b| a.0 == b.0) {
+            remove_vlans_of_one_bridge(ctx, ports, report);
         }
 
         let bulk_ctx = context_for_bulk_removal(ctx, &self.bridges);
@@ -599,6 +593,29 @@ fn add_same_result_to_report(
                 .changes
                 .push((change, super::ChangeResult::NotStarted));
         }
+    }
+}
+
+/// Tries all `ports` at once, and otherwise lets each report its own result.
+fn remove_vlans_of_one_bridge(ctx: &Context, ports: &[(IfName, IfName)], report: &mut ApplyReport) {
+    let no_edits = VlanEdits::default();
+    let edits = Vec::from_iter(ports.iter().map(|(_, port)| (port, &no_edits)));
+    let are_removed = match ports {
+        [(bridge, _), _, ..] => ctx
+            .run_unless_interrupted(|| vlan::replace_vlans_of_ports(ctx, bridge, &edits))
+            .is_ok(),
+        _ => false,
+    };
+
+    for (bridge, port) in ports {
+        let dry_run = false;
+        let result = if are_removed {
+            Ok(())
+        } else {
+            ctx.run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, dry_run))
+                .map(drop)
+        };
+        report.add_result(build_removal_report_entry(ResourceKind::Vlan, port), result);
     }
 }
 

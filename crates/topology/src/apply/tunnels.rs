@@ -47,6 +47,10 @@ enum TunnelChangeMode {
 }
 
 impl TunnelTask {
+    pub fn as_new_tunnel(&self) -> Option<&TunnelSpec> {
+        matches!(self.mode, TunnelChangeMode::Add).then_some(&self.spec)
+    }
+
     fn is_exact(&self) -> bool {
         matches!(self.mode, TunnelChangeMode::Exact)
     }

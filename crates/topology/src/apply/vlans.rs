@@ -8,6 +8,8 @@
 //! The *PVID*, the VLAN that a port's untagged frames belong to, is an exception. If the file sets
 //! one, it replaces the recorded PVID and that PVID's VLAN.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
 use netpipe_base::{ErrorKind, Result};
@@ -15,6 +17,30 @@ use netpipe_host::vlan;
 use netpipe_plan::VlanStep;
 use netpipe_spec::topology::PortVlanItem;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
+
+/// Returns ports that need no change, with one plan for each bridge. The others have to be compared one
+/// by one.
+pub(super) fn find_unchanged_ports(host_records: &HostRecordsSnapshot<'_>) -> BTreeSet<IfName> {
+    let mut items_by_bridge = BTreeMap::<_, Vec<_>>::new();
+    for item in &host_records.topology.vlans {
+        let record = host_records
+            .bridges
+            .iter()
+            .find(|record| record.name == item.bridge);
+        if let Some(recorded) = record.and_then(|record| record.vlans_of_port(&item.port))
+            && item_with_kept_edits(host_records, item, &recorded.edits).edits == recorded.edits
+        {
+            let items = items_by_bridge.entry(&item.bridge).or_default();
+            items.push((&item.port, &recorded.edits));
+        }
+    }
+
+    items_by_bridge.retain(|bridge, edits| {
+        vlan::have_ports_their_vlans(host_records.ctx, bridge, edits).unwrap_or(false)
+    });
+    let unchanged = items_by_bridge.into_values().flatten();
+    unchanged.map(|(port, _)| port.clone()).collect()
+}
 
 /// Plans the change that a port's VLANs need, with the complete edits that the port will have.
 /// Returns `None` if the port is unchanged.

@@ -1,0 +1,229 @@
+//! Adds several new tunnels with one reading of the host and one writing of its nftables tables.
+//!
+//! A group is planned before any of its tunnels exists, so they must not affect each other. Each
+//! passes the checks and phases of [`add`](super::add), and succeeds or fails by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::draft::{self, TunnelDraft};
+use super::footprint::Footprint;
+use super::{ExistingTunnelPolicy, cannot_add_tunnel_error_prefix, hosts, normalise_and_validate};
+use crate::lifecycle::{self, WriteFirewallGuardsFn};
+use crate::{bridge, recorded_loops, tunnel_firewall};
+use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_context::Context;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, TunnelSpec};
+use netpipe_sys::lock::{self, FileLock};
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// Other commands wait for the bridges of a whole group.
+const MAX_GROUP_TUNNELS: usize = 64;
+
+type RecordsByName = BTreeMap<IfName, Result<TunnelRecord>>;
+
+/// Adds the first of `specs` together with the next ones that it does not affect, and returns their
+/// results. The others are left to another call or to [`add`](super::add), as are all if no group forms.
+pub fn add_group<'a>(
+    ctx: &Context,
+    specs: impl Iterator<Item = &'a TunnelSpec>,
+    write_guards: WriteFirewallGuardsFn,
+) -> BTreeMap<IfName, Result<()>> {
+    let candidates = select_candidates(ctx, specs);
+    if candidates.len() < 2 {
+        return BTreeMap::new();
+    }
+    // `add` reports an error from before the first change.
+    let mut records = lock_and_add(ctx, &candidates, write_guards).unwrap_or_default();
+    if records.values().any(Result::is_ok) {
+        hosts::note_or_warn(ctx);
+    }
+
+    let _snapshot = ctx.records.take_snapshot();
+    let mut results = BTreeMap::new();
+    for spec in candidates {
+        let result = match records.remove(&spec.name) {
+            None => continue,
+            Some(Ok(record)) => {
+                super::adapt_host_and_warn(ctx, &spec, &record);
+                Ok(())
+            }
+            Some(Err(error)) => Err(error.with_prefix(&cannot_add_tunnel_error_prefix(&spec))),
+        };
+        results.insert(spec.name, result);
+    }
+    results
+}
+
+/// Returns the leading requests for kernel tunnels.
+fn select_candidates<'a>(
+    ctx: &Context,
+    specs: impl Iterator<Item = &'a TunnelSpec>,
+) -> Vec<TunnelSpec> {
+    specs
+        .map_while(|spec| normalise_and_validate(ctx, spec).ok())
+        .take_while(|request| !request.is_ovs)
+        .take(MAX_GROUP_TUNNELS)
+        .map(|request| request.spec)
+        .collect()
+}
+
+fn lock_and_add(
+    ctx: &Context,
+    candidates: &[TunnelSpec],
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<RecordsByName> {
+    ctx.interrupt.fail_if_interrupted()?;
+    let bridges = BTreeSet::from_iter(candidates.iter().filter_map(|spec| spec.bridge.as_ref()));
+    for name in &bridges {
+        bridge::repair::recreate_if_missing(ctx, name)?;
+    }
+
+    let netlink = &mut ctx.open_host_netlink()?;
+    let _tunnel_locks = lock_tunnels(ctx, candidates)?;
+    let _bridge_locks = ctx.lock_links(netlink, &bridges)?;
+    let drafts = draft_independent_tunnels(ctx, netlink, candidates)?;
+
+    let mut records = RecordsByName::new();
+    let reserved = reserve(ctx, drafts, &mut records)?;
+    let mut admitted = admit(ctx, netlink, reserved, &mut records).into_iter();
+    let mut are_tables_written = false;
+
+    for draft in admitted.by_ref() {
+        let write_tables = || {
+            if !are_tables_written {
+                write_guards(ctx)?;
+                tunnel_firewall::sync_table(ctx)?;
+                are_tables_written = true;
+            }
+            Ok(())
+        };
+        let TunnelDraft { record, steps, .. } = &draft;
+        let creation = lifecycle::create_reserved(ctx, netlink, None, record, steps, write_tables);
+
+        let name = record.name.clone();
+        let result = super::finish_creation(ctx, draft, creation);
+        let ends_group = result.as_ref().is_err_and(is_interruption);
+        records.insert(name, result);
+        if ends_group {
+            break;
+        }
+    }
+    cancel_reservations(ctx, admitted.as_slice());
+    Ok(records)
+}
+
+fn lock_tunnels(ctx: &Context, specs: &[TunnelSpec]) -> Result<Vec<FileLock>> {
+    let names = specs.iter().map(|spec| &spec.name);
+    let by_bucket = names.map(|name| (lock::hash_name_to_lock_bucket(name.as_str()), name));
+    BTreeMap::from_iter(by_bucket)
+        .into_values()
+        .map(|name| ctx.lock_tunnel(name))
+        .collect()
+}
+
+/// Stops at the first tunnel that exists, cannot be planned, or may depend on an earlier one. If it
+/// only has to wait for its bridge, the other bridges' tunnels go on.
+fn draft_independent_tunnels(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    specs: &[TunnelSpec],
+) -> Result<Vec<TunnelDraft>> {
+    let _snapshot = ctx.records.take_snapshot()?;
+    let (is_ovs, policy) = (false, ExistingTunnelPolicy::Respect);
+    let mut drafts = Vec::new();
+    let mut footprints: Vec<Footprint> = Vec::new();
+    let mut busy_bridges = BTreeSet::new();
+    for spec in specs {
+        if busy_bridges.contains(&spec.bridge) {
+            continue;
+        }
+        if !matches!(ctx.registry()?.tunnel(&spec.name), Ok(None)) {
+            break;
+        }
+        let Ok(draft) =
+            draft::reclaim_ips_and_plan_tunnel(ctx, netlink, spec, is_ovs, policy, None)
+        else {
+            break;
+        };
+        let Some(footprint) = Footprint::read(netlink, &draft) else {
+            break;
+        };
+
+        let is_dependent =
+            |other: &Footprint| other.affects(&footprint) || footprint.affects(other);
+        if footprints.iter().any(is_dependent) {
+            break;
+        }
+        if footprints
+            .iter()
+            .all(|other| other.can_share_bridge(&footprint))
+        {
+            drafts.push(draft);
+            footprints.push(footprint);
+        } else {
+            busy_bridges.insert(&spec.bridge);
+        }
+    }
+    Ok(drafts)
+}
+
+/// Writes the pending records, up to the first failure. Returns the drafts that have one.
+fn reserve(
+    ctx: &Context,
+    drafts: Vec<TunnelDraft>,
+    failures: &mut RecordsByName,
+) -> Result<Vec<TunnelDraft>> {
+    ctx.interrupt.fail_if_interrupted()?;
+    let registry = ctx.registry()?;
+    let mut reserved = Vec::new();
+    for draft in drafts {
+        if let Err(error) = registry.insert_record(&draft.record) {
+            failures.insert(draft.record.name, Err(error));
+            break;
+        }
+        reserved.push(draft);
+    }
+    Ok(reserved)
+}
+
+/// Repeats the checks that other hosts and commands may have raced, and rolls back what fails them.
+fn admit(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    mut drafts: Vec<TunnelDraft>,
+    failures: &mut RecordsByName,
+) -> Vec<TunnelDraft> {
+    let _snapshot = ctx.records.take_snapshot();
+    // Backwards, so that of two tunnels that close a loop together, the later one is refused.
+    for index in (0..drafts.len()).rev() {
+        let record = &drafts[index].record;
+        let admission = lifecycle::check_reservation(ctx, None, record)
+            .and_then(|()| recorded_loops::check_tunnel(ctx, None, record));
+        if admission.is_err() {
+            let failure = lifecycle::create_reserved(ctx, netlink, None, record, &[], || admission);
+            failures.insert(drafts.remove(index).record.name, failure);
+        }
+    }
+    drafts
+}
+
+/// Deletes the records of tunnels for which no step has run.
+fn cancel_reservations(ctx: &Context, drafts: &[TunnelDraft]) {
+    for TunnelDraft { record, .. } in drafts {
+        let deletion = ctx.registry().and_then(|store| store.delete_record(record));
+        if let Err(error) = deletion {
+            let name = &record.name;
+            ctx.warn(format!(
+                "cannot delete the record of `{name}`: {error}; run `netpipe gc`"
+            ));
+        }
+    }
+    if !drafts.is_empty() {
+        tunnel_firewall::sync_table_or_warn(ctx);
+    }
+}
+
+fn is_interruption(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Interrupted(_))
+}
