@@ -7,6 +7,12 @@
 use std::io;
 use std::path::Path;
 
+use netlink_packet_route::RouteNetlinkMessage;
+use rtnetlink::LinkUnspec;
+
+use crate::link::IFINFOMSG_BYTES;
+use crate::netlink::attribute::find_attribute;
+use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::{procfile, tunnel};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,6 +38,16 @@ pub fn read_proc_net_dev(proc_dir: &Path) -> io::Result<Vec<InterfaceCounters>> 
     let mut interfaces = Vec::from_iter(text.lines().filter_map(parse_net_dev_line));
     interfaces.retain(|interface| !is_unused_fallback_device(interface));
     Ok(interfaces)
+}
+
+/// Returns how many packets a link has received, or `None` if it does not exist.
+pub fn read_received_packets(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<u64>> {
+    let message = RouteNetlinkMessage::GetLink(LinkUnspec::new_with_name(name).build());
+    netlink.find_object(&message, |body| {
+        let stats = find_attribute(body.get(IFINFOMSG_BYTES..)?, libc::IFLA_STATS64)?;
+        // `rx_packets` is the first field of `struct rtnl_link_stats64` (linux/if_link.h).
+        stats.first_chunk().copied().map(u64::from_ne_bytes)
+    })
 }
 
 /// Returns whether the interface is an idle device such as `gre0`, which the kernel creates in each

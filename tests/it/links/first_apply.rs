@@ -73,6 +73,16 @@ fn each_tunnel_reads_no_more_on_a_larger_host() {
 }
 
 #[test]
+fn metrics_read_all_counters_once_for_silent_tunnels() {
+    let host = wired();
+    let tunnels = numbered(3, &format!("vx#: {{{VXLAN}, vni: #, bridge: br#}}"));
+    host.netpipe(write_topology(&host, &format!("tunnels:\n{tunnels}")))
+        .status(0);
+    let calls = trace(&host, "openat", "metrics");
+    assert_eq!(calls.matches("thread-self/net/dev").count(), 1);
+}
+
+#[test]
 fn a_tunnel_is_planned_after_the_one_that_carries_it() {
     let host = wired();
     host.sh("ip route add default via 192.168.7.9");

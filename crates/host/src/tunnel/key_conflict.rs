@@ -140,7 +140,7 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> 
         return Ok(false);
     }
 
-    let records = ctx.registry()?.tunnels()?;
+    let records = ctx.registry()?.shared_tunnels()?;
     Ok(!records
         .iter()
         .flat_map(TunnelRecord::current_and_replaced)

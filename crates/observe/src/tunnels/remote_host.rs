@@ -2,10 +2,8 @@
 //! outside the tunnel counts, and so does any packet through it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-use netpipe_context::links;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::OvsdbRemote;
 use netpipe_sys::arp_probe::{self, NeighbourQuery, ProbeSourceInterface};
@@ -15,7 +13,7 @@ use netpipe_sys::ovsdb::{self, OvsdbClient};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::route::route_get;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{counters, fdb, process};
+use netpipe_sys::{addr, counters, fdb, process};
 
 /// Long enough for three requests.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -144,9 +142,7 @@ fn probe_as_neighbour(
 
 /// Returns how many packets a tunnel's link has received. A tunnel of Open vSwitch has no link.
 pub(super) fn count_received_packets(name: &str) -> Option<u64> {
-    let counters = counters::read_proc_net_dev(Path::new("/proc/thread-self")).ok()?;
-    let link = counters.iter().find(|link| link.name == name)?;
-    Some(link.received.packets)
+    counters::read_received_packets(&mut NetlinkSocket::open().ok()?, name).ok()?
 }
 
 /// Returns whether a tunnel's bridge has just got a frame from it.
@@ -200,9 +196,9 @@ pub(super) fn attribute_ovs_traffic(
 }
 
 pub(super) fn has_address(link: &Link) -> bool {
-    let list_addresses = || links::list_addresses(&mut NetlinkSocket::open().ok()?).ok();
+    let list_addresses = || addr::list_on_link(&mut NetlinkSocket::open().ok()?, link.index).ok();
     let mut addresses = list_addresses().into_iter().flatten();
-    addresses.any(|address| address.link == link.index && !address.is_ipv6_link_local())
+    addresses.any(|address| !address.is_ipv6_link_local())
 }
 
 #[cfg(test)]
