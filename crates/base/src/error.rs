@@ -50,6 +50,15 @@ impl Error {
         }
     }
 
+    /// Returns an error that reads the same, for a failure that several operations share.
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
+        Self {
+            hints: self.hints.clone(),
+            ..Self::new(self.kind, self.to_string())
+        }
+    }
+
     pub fn failed(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Failed, message)
     }

@@ -127,6 +127,17 @@ impl Context {
         self.lock_base_links(netlink, names, &self.interrupt)
     }
 
+    /// Locks links like [`Context::lock_links`], but no signal ends the wait.
+    pub fn lock_links_uninterruptibly(
+        &self,
+        netlink: &mut NetlinkSocket,
+        names: &BTreeSet<&IfName>,
+    ) -> Result<(Vec<FileLock>, HostLinksByName)> {
+        self.lock_base_links(netlink, names, &Interrupt::default())
+    }
+
+    /// Locks the link `name` or, for a VLAN link, the NIC below it. A single name yields exactly
+    /// one lock.
     fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
         let names = BTreeSet::from([name]);
         let (mut locks, _) =
@@ -209,6 +220,16 @@ impl Context {
 
     pub fn lock_tunnel(&self, name: &IfName) -> Result<FileLock> {
         lock::acquire_exclusive(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
+    }
+
+    /// Locks several tunnels in the order that prevents deadlock. No signal ends the wait.
+    pub fn lock_tunnels_uninterruptibly(&self, names: &[&IfName]) -> Result<Vec<FileLock>> {
+        let names = names.iter().map(|name| name.as_str());
+        let by_bucket =
+            BTreeMap::from_iter(names.map(|name| (lock::hash_name_to_lock_bucket(name), name)));
+        let acquire =
+            |name| lock::acquire_exclusive(&self.state_dir, "tunnel", name, &Interrupt::default());
+        by_bucket.into_values().map(acquire).collect()
     }
 }
 

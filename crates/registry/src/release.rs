@@ -20,7 +20,7 @@
 //! as `lab`, and under its link on this host, such as `br0@h1`. The module `segment` explains why.
 //! Both records have to go.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::guarded_write::DiskSyncMode;
@@ -29,11 +29,21 @@ use crate::reservation::VersionedAddressRecord;
 use crate::segment::attachment_address_spaces;
 use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
-use netpipe_store::{Compare, Op, Txn};
+use netpipe_store::{Compare, Op, RangeRequest, Txn};
 
 /// The maximum number of addresses freed in one transaction. etcd allows 128 operations: each
 /// address takes up to two, and the record and its index entries take a few more.
 const MAX_ADDRESSES_PER_TXN: usize = 62;
+
+const MAX_DELETION_OPS_PER_TXN: usize = 2 * MAX_ADDRESSES_PER_TXN;
+
+fn written_key(op: &Op) -> Option<&[u8]> {
+    match op {
+        Op::Put(put) => Some(&put.key),
+        Op::DeleteRange(delete) => Some(&delete.key),
+        _ => None,
+    }
+}
 
 /// Returns the keys of an attachment's addresses, including the addresses of any record that it
 /// replaces.
@@ -78,10 +88,8 @@ impl Registry<'_> {
             let mut marked = Vec::with_capacity(attachment_ids.len());
             let mut compares = Vec::new();
             let mut ops = Vec::new();
-            for id in attachment_ids {
-                let Some(pair) = self.kv.get(&keys::attachment_key(id))? else {
-                    continue;
-                };
+            let record_keys = attachment_ids.iter().map(|id| keys::attachment_key(id));
+            for pair in self.read_ranges(record_keys.map(RangeRequest::for_key))? {
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
                 // A record that is already marked needs no write, but is returned with the others.
                 if !record.detaching {
@@ -136,6 +144,58 @@ impl Registry<'_> {
             }
         }
         Err(concurrent_change_error())
+    }
+
+    /// Works like [`Registry::delete_attachment`] for each record, with as few transactions as fit.
+    pub fn delete_attachments(&self, records: &[&AttachmentRecord]) -> Result<()> {
+        if let [record] = records {
+            return self.delete_attachment(record);
+        }
+
+        let address_keys = records
+            .iter()
+            .flat_map(|record| attachment_address_keys(record));
+        let mut entries = BTreeMap::new();
+        for entry in self.read_versioned_addresses(&address_keys.collect())? {
+            entries.insert(entry.key.clone(), entry);
+        }
+
+        let mut batches: Vec<(Txn, Vec<&AttachmentRecord>)> = Vec::new();
+        let mut alone = Vec::new();
+        let mut written_keys = BTreeSet::new();
+        for &record in records {
+            let record_keys = attachment_address_keys(record);
+            let owned = record_keys.iter().filter_map(|key| entries.get(key));
+            let owned = owned.filter(|entry| entry.record.has_owner(&record.owner));
+            let mut txn =
+                self.build_free_owned_txn(record, &record.owner, owned.cloned().collect())?;
+            txn.success.extend(self.build_delete_record_ops(record)?);
+
+            // Rivals share an address's key, which a transaction may write only once.
+            let mut op_keys = txn.success.iter().filter_map(written_key);
+            let has_own_keys = op_keys.all(|key| written_keys.insert(key.to_vec()));
+            let op_count = txn.success.len();
+            match batches.last_mut() {
+                _ if !has_own_keys || op_count > MAX_DELETION_OPS_PER_TXN => alone.push(record),
+                Some((batch, members))
+                    if batch.success.len() + op_count <= MAX_DELETION_OPS_PER_TXN =>
+                {
+                    batch.compares.extend(txn.compares);
+                    batch.success.extend(txn.success);
+                    members.push(record);
+                }
+                _ => batches.push((txn, vec![record])),
+            }
+        }
+
+        for (txn, members) in batches {
+            if !self.kv.txn(&txn)?.succeeded {
+                alone.extend(members);
+            }
+        }
+        alone
+            .into_iter()
+            .try_for_each(|record| self.delete_attachment(record))
     }
 
     /// Builds the transaction that removes `owner` from the `owned` addresses, if they are unchanged.
@@ -194,15 +254,9 @@ impl Registry<'_> {
         address_keys: &BTreeSet<Vec<u8>>,
         owner: &AttachmentId,
     ) -> Result<Vec<VersionedAddressRecord>> {
-        let mut owned = Vec::with_capacity(address_keys.len());
-        for key in address_keys {
-            if let Some(entry) = self.read_versioned_address(key)?
-                && entry.record.has_owner(owner)
-            {
-                owned.push(entry);
-            }
-        }
-        Ok(owned)
+        let mut entries = self.read_versioned_addresses(address_keys)?;
+        entries.retain(|entry| entry.record.has_owner(owner));
+        Ok(entries)
     }
 
     /// Builds the operations that free the addresses of the attachment that `record` replaces.
@@ -388,6 +442,31 @@ mod tests {
 
         registry.delete_attachment(&record).unwrap();
         assert_eq!(current_revision(&kv), before + 1);
+        assert!(kv.get_prefix(b"").unwrap().is_empty());
+    }
+
+    #[test]
+    fn many_attachments_are_deleted_in_few_changes_and_free_only_their_own_addresses() {
+        let (_dir, kv) = open_temp_store();
+        let registry = Registry::new(&kv, "h");
+        let mut records = Vec::new();
+        for (number, address) in sample_record(61).addresses.into_iter().enumerate() {
+            let mut record = sample_record(0);
+            record.owner.target = format!("netns:n{number}").parse().unwrap();
+            record.addresses = vec![address];
+            assert!(registry.reserve_attachments(&[&record]).unwrap());
+            records.push(record);
+        }
+        let kept = records.pop().unwrap();
+        records[0].addresses.extend(&kept.addresses);
+        let before = current_revision(&kv);
+
+        registry
+            .delete_attachments(&Vec::from_iter(&records))
+            .unwrap();
+        assert_eq!(current_revision(&kv), before + 2);
+        assert!(registry.find_lost_addresses(&kept).unwrap().is_empty());
+        registry.delete_attachment(&kept).unwrap();
         assert!(kv.get_prefix(b"").unwrap().is_empty());
     }
 

@@ -123,6 +123,7 @@ impl AddressRecord {
 }
 
 /// An address record with its key and the revision at which it was last modified.
+#[derive(Clone)]
 pub(super) struct VersionedAddressRecord {
     pub key: Vec<u8>,
     pub revision: Revision,
@@ -130,6 +131,14 @@ pub(super) struct VersionedAddressRecord {
 }
 
 impl VersionedAddressRecord {
+    fn from_pair(pair: netpipe_store::KeyValue) -> Result<Self> {
+        Ok(Self {
+            record: decode(&pair.key, &pair.value)?,
+            revision: pair.mod_revision,
+            key: pair.key,
+        })
+    }
+
     pub fn unchanged_guard(&self) -> Compare {
         Compare::mod_revision_equals(self.key.clone(), self.revision)
     }
@@ -174,15 +183,25 @@ impl Registry<'_> {
         &self,
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
-        let Some(pair) = self.kv.get(key)? else {
-            return Ok(None);
-        };
+        self.kv
+            .get(key)?
+            .map(VersionedAddressRecord::from_pair)
+            .transpose()
+    }
 
-        Ok(Some(VersionedAddressRecord {
-            record: decode(&pair.key, &pair.value)?,
-            revision: pair.mod_revision,
-            key: pair.key,
-        }))
+    pub(super) fn read_versioned_addresses(
+        &self,
+        address_keys: &std::collections::BTreeSet<Vec<u8>>,
+    ) -> Result<Vec<VersionedAddressRecord>> {
+        let requests = address_keys
+            .iter()
+            .cloned()
+            .map(netpipe_store::RangeRequest::for_key);
+        let pairs = self.read_ranges(requests)?;
+        pairs
+            .into_iter()
+            .map(VersionedAddressRecord::from_pair)
+            .collect()
     }
 
     /// Returns the reservation of `ip`, whose store key is `key`, if the attachment requested the

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use super::group::ReplacedRecord;
 use super::open::open_target_for_requests;
 use super::{AttachChangeKind, AttachOutcome, create_attachment};
-use crate::change::{remove, repair};
+use crate::change::{kernel_removal, remove, repair};
 use crate::inspect::self_managed::has_container_moved_default_route;
 use crate::{access, dhcp};
 use netpipe_base::{Error, ErrorKind, Result, command};
@@ -85,7 +85,8 @@ fn release_leases_and_tear_down(
 ) -> Result<AttachmentRecord> {
     let leases = dhcp::find_leases_to_release(record, request);
     let presence = TargetPresence::Here(resolved_target);
-    let mut failed_steps = remove::release_dhcp_leases_best_effort(ctx, presence, record, &leases);
+    let mut failed_steps =
+        kernel_removal::release_dhcp_leases_best_effort(ctx, presence, record, &leases);
     // A lease that could not be released stops the replacement, before the link is touched.
     if let Some((_step, error)) = failed_steps.pop() {
         return Err(error);

@@ -2,13 +2,13 @@
 //!
 //! All their records are marked first, so that a killed command is finished like a single detach.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     InterfaceSelector, delete_dismissed_markers, delete_freed_compose_objects, detach_interfaces,
     format_error_prefix, load_detachable_records, select_own_links_and_incoming_veths,
 };
-use crate::change::remove;
+use crate::change::remove_together::{self, RemovalRequest};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
@@ -22,7 +22,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, Mac, Target};
 use netpipe_sys::link;
 
-/// Each target of a batch takes up to three descriptors, of a usual limit of 1024.
+/// Each target of a batch takes up to four descriptors, of a usual limit of 1024.
 const MAX_TARGETS_PER_BATCH: usize = 128;
 
 type DetachRequest<'a> = (&'a Target, &'a InterfaceSelector);
@@ -66,16 +66,35 @@ fn detach_ready_targets(
 
     // No engine may be asked once a target is locked.
     let mut lookups = Vec::new();
+    let snapshot = ctx.records.take_snapshot()?;
     for (position, request) in requests.iter().enumerate() {
         ctx.interrupt.fail_if_interrupted()?;
         if let Ok(Some(lookup)) = resolve_unless_veth_peer(ctx, *request) {
             lookups.push((position, lookup));
         }
     }
-    let mut targets = Vec::new();
+    drop(snapshot);
+
+    let mut locked = Vec::new();
     for (position, (resolved_target, recorded_name)) in lookups {
+        // Waiting for one target would keep all the others locked.
+        if let Ok(Some(lock)) = ctx.try_lock_target(&recorded_name) {
+            locked.push((position, resolved_target, recorded_name, lock));
+        }
+    }
+
+    let snapshot = ctx.records.take_snapshot()?;
+    let mut targets = Vec::new();
+    for (position, resolved_target, recorded_name, lock) in locked {
         let (_, selector) = requests[position];
-        if let Ok(Some(ready)) = lock_if_ready(ctx, resolved_target, &recorded_name, selector) {
+        if let Ok(records) = load_detachable_records(ctx, &recorded_name, selector)
+            && fits_batch(&resolved_target, &records)
+        {
+            let ready = ReadyTarget {
+                resolved_target,
+                records,
+                _lock: lock,
+            };
             targets.push((position, ready));
         }
     }
@@ -87,14 +106,21 @@ fn detach_ready_targets(
     for record in records {
         record.detaching = true;
     }
+    drop(snapshot);
 
     let mut deletion = Some(delete_links_in_batch(ctx, &marked));
+    let mut removals = Vec::new();
+    for (_, ready) in &targets {
+        let presence = TargetPresence::Here(&ready.resolved_target);
+        removals.extend(ready.records.iter().map(|record| (presence, record)));
+    }
+    let mut outcomes = finish_removals(ctx, &removals).into_iter();
+
     for (position, ready) in targets {
         let (target, selector) = requests[position];
-        let presence = TargetPresence::Here(&ready.resolved_target);
         let deletion = deletion.take().unwrap_or(Ok(()));
         let result = with_error_context(&format_error_prefix(target), || {
-            let removed = finish_removals(ctx, presence, ready.records, deletion)?;
+            let removed = collect_removed(ready.records, &mut outcomes, deletion)?;
             delete_dismissed_markers(ctx, target, selector, &removed)
         });
         results.insert(position, result);
@@ -116,47 +142,31 @@ fn resolve_unless_veth_peer(
     Ok(Some((resolved_target, recorded_name)))
 }
 
-fn lock_if_ready(
-    ctx: &Context,
-    resolved_target: ResolvedTarget,
-    recorded_name: &Target,
-    selector: &InterfaceSelector,
-) -> Result<Option<ReadyTarget>> {
-    // Waiting for one target would keep all the others locked.
-    let Some(lock) = ctx.try_lock_target(recorded_name)? else {
-        return Ok(None);
-    };
-
-    let records = load_detachable_records(ctx, recorded_name, selector)?;
-    let fits_batch = |record: &AttachmentRecord| {
+fn fits_batch(resolved_target: &ResolvedTarget, records: &[AttachmentRecord]) -> bool {
+    let fits = |record: &AttachmentRecord| {
         record.container == resolved_target.container && batchable_host_end(record).is_some()
     };
-    let is_ready = !records.is_empty()
-        && records.iter().all(fits_batch)
-        && resolved_target.still_has_same_netns();
-    Ok(is_ready.then_some(ReadyTarget {
-        resolved_target,
-        records,
-        _lock: lock,
-    }))
+    !records.is_empty() && records.iter().all(fits) && resolved_target.still_has_same_netns()
 }
 
 /// Detaches the given attachments of one target. The caller holds the target's lock.
 pub(super) fn remove_attachments(
     ctx: &Context,
     presence: TargetPresence<'_>,
-    records: Vec<AttachmentRecord>,
+    mut records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     // Check for a signal now: once the records are marked as detaching, the detach runs to
     // completion.
     ctx.interrupt.fail_if_interrupted()?;
-    if records.len() < 2 {
-        return finish_removals(ctx, presence, records, Ok(()));
+    let mut deletion = Ok(());
+    if records.len() > 1 {
+        records = mark_detaching(ctx, records.iter())?;
+        deletion = delete_links_in_batch(ctx, &records);
     }
 
-    let marked = mark_detaching(ctx, records.iter())?;
-    let deletion = delete_links_in_batch(ctx, &marked);
-    finish_removals(ctx, presence, marked, deletion)
+    let removals = Vec::from_iter(records.iter().map(|record| (presence, record)));
+    let mut outcomes = finish_removals(ctx, &removals).into_iter();
+    collect_removed(records, &mut outcomes, deletion)
 }
 
 fn mark_detaching<'r>(
@@ -167,18 +177,31 @@ fn mark_detaching<'r>(
     ctx.registry()?.mark_detaching(&owners)
 }
 
-/// Removes what the batch has left of each attachment. Goes on after a failure, including that of
-/// `batch_deletion`, so that one broken link does not keep the others attached.
-fn finish_removals(
-    ctx: &Context,
-    presence: TargetPresence<'_>,
+/// Removes what the batch has left of each attachment, in rounds that take one from each target.
+/// Goes on after a failure, so that one broken link does not keep the others attached.
+fn finish_removals(ctx: &Context, removals: &[RemovalRequest<'_>]) -> Vec<Result<()>> {
+    let mut results = BTreeMap::new();
+    let mut waiting = Vec::from_iter(removals.iter().copied().enumerate());
+    while !waiting.is_empty() {
+        let mut targets = BTreeSet::new();
+        let round = waiting.extract_if(.., |(_, (_, record))| targets.insert(&record.owner.target));
+        let (positions, round): (Vec<_>, Vec<_>) = round.unzip();
+        let outcomes = remove_together::remove_attachments(ctx, &round);
+        results.extend(positions.into_iter().zip(outcomes));
+    }
+    results.into_values().collect()
+}
+
+/// Takes an outcome for each of a target's `records`. Returns the records, or all errors as one.
+fn collect_removed(
     records: Vec<AttachmentRecord>,
+    outcomes: &mut impl Iterator<Item = Result<()>>,
     batch_deletion: Result<()>,
 ) -> Result<Vec<AttachmentRecord>> {
     let mut errors = Vec::from_iter(batch_deletion.err());
     let mut removed = Vec::new();
-    for record in records {
-        match remove::remove_attachment(ctx, presence, &record) {
+    for (record, outcome) in records.into_iter().zip(outcomes) {
+        match outcome {
             Ok(()) => removed.push(record),
             Err(error) => {
                 let owner = &record.owner;

@@ -17,7 +17,7 @@
 //!   have become unused.
 
 use super::InterfaceSelector;
-use crate::change::remove;
+use crate::change::kernel_removal;
 use crate::detach;
 use crate::link::{displaced_config, nic_side, steps};
 use netpipe_base::{Error, NsenterPrefix, Result};
@@ -140,7 +140,7 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
     if records.iter().all(|record| record.host_end().is_ok()) {
         Ok(())
     } else {
-        Err(remove::engine_unreachable_error())
+        Err(kernel_removal::engine_unreachable_error())
     }
 }
 
@@ -201,7 +201,7 @@ impl<'a> DetachSimulation<'a> {
                 .iter()
                 .any(|link| link_has_name(link, ifname))
             {
-                steps.extend(remove::plan_lease_release(
+                steps.extend(kernel_removal::plan_lease_release(
                     ctx,
                     record,
                     &record.leasing.requested_kinds,
