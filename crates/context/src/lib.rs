@@ -107,13 +107,13 @@ pub struct Context {
     /// The container engines' most recent answers. An engine must not be asked while a container's
     /// lock is held, so code under that lock uses these.
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
-    pub bulk_removal: Option<Rc<BulkRemoval>>,
+    pub bulk_change: Option<Rc<BulkChange>>,
 }
 
-/// The removal of many tunnels, bridges or networks. Its caller does once what each would repeat,
+/// A change of many tunnels, bridges or networks. Its caller does once what each would repeat,
 /// and so updates the tunnels' nftables table and the engines' files after the last.
 #[derive(Debug, Default)]
-pub struct BulkRemoval {
+pub struct BulkChange {
     /// The links that can all be deleted without cutting the host off.
     pub dispensable_links: Vec<IfName>,
 }
@@ -139,7 +139,7 @@ impl Context {
             bridge_mtu_limits: Rc::default(),
             bridge_port_samples: port_sample::BridgePortSamples::get_shared_or_new(),
             engine_answers: Rc::default(),
-            bulk_removal: None,
+            bulk_change: None,
         }
     }
 

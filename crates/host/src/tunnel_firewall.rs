@@ -31,7 +31,7 @@ pub fn sync_table(ctx: &Context) -> Result<()> {
 
 /// Updates the table after a record has been deleted or restored. No signal interrupts this.
 pub fn sync_table_or_warn(ctx: &Context) {
-    if ctx.bulk_removal.is_none()
+    if ctx.bulk_change.is_none()
         && let Err(error) = sync_table(&ctx.to_uninterruptible())
     {
         ctx.warn(format!("{error}; run `netpipe check --repair`"));

@@ -6,7 +6,7 @@
 //!
 //! That leaves a race. Just after this host has found the network `shop` unused, a Compose service
 //! on another host may start to use it. So reading the engine records also yields conditions that
-//! none has been written since, and `delete_network_if_unused` makes the deletion depend on them.
+//! none has been written since, and `delete_networks_if_unused` makes the deletion depend on them.
 
 use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;
@@ -18,6 +18,9 @@ use crate::{Registry, keys, prefix_unchanged_since_guard};
 use netpipe_base::Result;
 use netpipe_spec::NetworkName;
 use netpipe_store::{Compare, Op, RangeRequest, Txn};
+
+/// Each network takes two of the 128 comparisons that etcd allows in a transaction.
+pub const MAX_NETWORKS_PER_DELETION: usize = 60;
 
 /// The records of Compose services and Docker networks.
 #[derive(Debug, Default)]
@@ -88,28 +91,32 @@ impl Registry<'_> {
         Ok(records)
     }
 
-    /// Deletes a network, unless its record or any of the `engine_records` has changed since being
-    /// read. Returns whether the network was deleted.
+    /// Deletes all `networks` or none: none if one of their records or of the `engine_records` has
+    /// changed since being read. Returns whether they were deleted. The caller passes at most
+    /// [`MAX_NETWORKS_PER_DELETION`].
     ///
     /// # Errors
-    /// A conflict if an address in the network is still in use.
-    pub fn delete_network_if_unused(
+    /// A conflict if an address in one of the networks is still in use.
+    pub fn delete_networks_if_unused(
         &self,
-        name: &NetworkName,
-        record: &NetworkRecord,
+        networks: &[(&NetworkName, &NetworkRecord)],
         engine_records: &ComposeAndDockerRecords,
     ) -> Result<bool> {
-        let mut txn = build_network_delete_txn(&[name]);
+        let names = Vec::from_iter(networks.iter().map(|(name, _)| *name));
+        let mut txn = build_network_delete_txn(&names);
         txn.compares
             .extend(engine_records.unchanged_guards.iter().cloned());
 
-        let guard = RecordGuard::new(keys::network_key(name), record)?;
-        if self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
+        let mut guards = Vec::new();
+        for (name, record) in networks {
+            guards.push(RecordGuard::new(keys::network_key(name), *record)?);
+        }
+        if self.commit_if_unchanged(&guards, txn, DiskSyncMode::Now)? {
             return Ok(true);
         }
 
         // The transaction has failed. Report it as an error if an address in use was the cause.
-        self.require_no_used_addresses(&[name])?;
+        self.require_no_used_addresses(&names)?;
         Ok(false)
     }
 

@@ -187,6 +187,31 @@ impl Registry<'_> {
         self.commit_with_address_ops(NO_GUARDS, txn, entries, DiskSyncMode::Now)
     }
 
+    /// Works like [`Registry::delete_record`] for each record, with as few transactions as fit.
+    pub fn delete_records<T: KeyedRecord>(&self, records: &[T]) -> Result<()> {
+        let mut ops = Vec::new();
+        for record in records {
+            let entries = host_address_diff_ops(Some(record), None)?;
+            if ops.len() + entries.len() < MAX_ADDRESS_OPS_PER_TXN {
+                ops.push(Op::delete(record.key()));
+                ops.extend(entries);
+                continue;
+            }
+
+            let txn = Txn::unconditional(std::mem::take(&mut ops));
+            self.commit_unless_empty(&txn)?;
+            self.delete_record(record)?;
+        }
+        self.commit_unless_empty(&Txn::unconditional(ops))
+    }
+
+    fn commit_unless_empty(&self, txn: &Txn) -> Result<()> {
+        if !txn.success.is_empty() {
+            self.commit_txn(txn, DiskSyncMode::Now)?;
+        }
+        Ok(())
+    }
+
     /// Deletes the record and its address entries, without checking that the stored record is
     /// unchanged.
     pub fn delete_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {

@@ -13,6 +13,7 @@
 
 pub mod access;
 pub mod address_reuse;
+pub mod bulk_deletion;
 mod change_plan;
 pub mod compose_provider;
 pub mod connection_rate_limit;

@@ -208,9 +208,9 @@ fn attempt_removal(
         && !network.spec.is_managed()
         && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records
     {
-        let is_deleted =
-            ctx.registry()?
-                .delete_network_if_unused(name, network, usage_on_all_hosts)?;
+        let is_deleted = ctx
+            .registry()?
+            .delete_networks_if_unused(&[(name, network)], usage_on_all_hosts)?;
         if !is_deleted {
             return Ok(ReleaseAttempt::ReadAgain);
         }

@@ -120,7 +120,8 @@ fn what_left_the_file_goes_whatever_kills_it() {
     let host = Host::new();
     scene(
         &host,
-        "networks: {lab: {subnet: 10.0.0.0/24, bridge: br0}}\nbridges: {br0: {address: \
+        "networks: {lab: {subnet: 10.0.0.0/24, bridge: br0}, spare: {subnet: 10.0.9.0/24}}\n\
+         bridges: {br1: {}, br0: {address: \
          10.0.0.1/24}}\nattachments:\n  netns:blue:\n    - {link: \"net:lab\", address: auto, ifname: \
          eth1}\n    - {link: br0, address: 10.0.1.5/24, ifname: eth2}\n  netns:red: \
          [{link: br0, address: 10.0.1.6/24}]\n",

@@ -100,6 +100,55 @@ fn a_prune_deletes_the_links_of_all_targets_at_once() {
 }
 
 #[test]
+fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
+    host.sh("ip address add 192.0.2.1/24 dev nic0");
+    let file = host.directory().join("shop.yaml");
+    let apply = format!("apply --prune -f {}", file.display());
+    let kept = "version: 1\nname: shop\nbridges:\n  kept: {}\n";
+    std::fs::write(&file, kept).unwrap();
+    host.netpipe(&apply).status(0);
+
+    let [mut bridges, mut networks, mut links] = [const { String::new() }; 3];
+    let _containers = [1, 2, 3, 4].map(|nth| {
+        bridges += &format!("  br{nth}: {{}}\n");
+        networks += &format!("  n{nth}: {{bridge: br{nth}, subnet: 10.0.{nth}.0/24}}\n");
+        links += &format!("  netns:c{nth}: [{{link: 'net:n{nth}', address: 10.0.{nth}.2/24}}]\n");
+        host.add_container(&format!("c{nth}"))
+    });
+    let tunnels = "tunnels:
+  vx1: {kind: vxlan, remote: 192.0.2.2, vni: 1, bridge: kept, mtu: 1400}
+  vx2: {kind: vxlan, remote: 192.0.2.3, vni: 2, bridge: kept, mtu: 1300}\n";
+    let text = format!("{kept}{bridges}networks:\n{networks}{tunnels}attachments:\n{links}");
+    std::fs::write(&file, text).unwrap();
+    host.netpipe(&apply).status(0);
+    host.sh("ip link set nic1 master br4");
+    let staying = host.add_container("db");
+    host.netpipe("attach netns:db kept 10.0.9.2/24 --no-probe")
+        .status(0);
+    staying.sh("ip link show eth1 | grep -q 'mtu 1300'");
+
+    std::fs::write(&file, kept).unwrap();
+    let calls = trace_calls(&host, "-e trace=sendto,close_range,fdatasync", &apply);
+    // The bridge with a foreign port goes alone.
+    assert_eq!(calls.matches("RTM_DELLINK").count(), 4);
+    // One for the attachments, two for each tunnel, two for the bridges, one for the networks, and
+    // one for the MTU of `db`.
+    assert_eq!(calls.matches("fdatasync(").count(), 9);
+    staying.sh("ip link show eth1 | grep -q 'mtu 1500'");
+    assert_eq!(host.sh("ip -o link show type bridge").lines().count(), 1);
+    host.sh("ip link show nic1 && ip link show kept | grep -q 'mtu 1500'");
+    assert_eq!(
+        host.netpipe("network list --json").json(),
+        serde_json::json!([])
+    );
+}
+
+#[test]
 fn a_prune_updates_the_table_of_tunnels_once() {
     if !needs("vxlan") {
         return;

@@ -19,12 +19,7 @@ use netpipe_sys::firewall;
 pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
     with_error_context(&format!("cannot remove bridge `{name}`"), || {
         let _lock = ctx.lock_bridge(name)?;
-        if ctx.is_link_used(name)? {
-            return Err(Error::conflict("attachments use it")
-                .with_hint("see `netpipe list`; detach them first"));
-        }
-
-        reject_network_gateway_on_bridge(ctx, name)?;
+        reject_attachments_and_gateways(ctx, name)?;
 
         if ovs {
             ovs_bridge::delete(ctx, name)
@@ -32,6 +27,60 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
             delete_linux_bridge(ctx, name)
         }
     })
+}
+
+/// Removes those of netpipe's Linux bridges among `names` that have no ports and no users, with one
+/// deletion in the kernel, and returns their names. The others need [`delete`]. The caller has
+/// checked that the host needs none of them.
+///
+/// The records go last, so that repeating a killed prune still finds all these bridges.
+pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<Vec<&'n IfName>> {
+    let host = &mut ctx.open_host_netlink()?;
+    let _locks = ctx.lock_links(host, &names.iter().copied().collect())?;
+
+    let snapshot = ctx.records.take_snapshot()?;
+    let mut empty = Vec::new();
+    let mut records = Vec::new();
+    for &name in names {
+        if is_own_and_empty(ctx, name).unwrap_or(false)
+            && let Ok(record) = bridge_record::find(ctx, name)
+        {
+            empty.push(name);
+            records.extend(record);
+        }
+    }
+    drop(snapshot);
+    if empty.is_empty() {
+        return Ok(empty);
+    }
+
+    let mut rules = firewall::list_own_bridge_accept_rules(None)?;
+    rules.retain(|rule| {
+        empty
+            .iter()
+            .any(|name| name.as_str() == rule.bridge.as_str())
+    });
+    let mut steps = Vec::from_iter((!rules.is_empty()).then_some(Step::DelRules(rules)));
+    let names = empty.iter().copied().cloned().collect();
+    steps.push(Step::DelLinks { names });
+
+    let mut executor = Executor::new(host, None, &ctx.interrupt);
+    let mut outcome = executor.run_steps(&steps);
+    // Deleted links cannot be restored, so a late signal must not keep their records.
+    if outcome.is_err() && empty.iter().all(|name| matches!(find(ctx, name), Ok(None))) {
+        outcome = Ok(());
+    }
+    keep_or_roll_back_steps(executor, outcome, || Ok(()))?;
+    ctx.registry()?.delete_records(&records)?;
+    Ok(empty)
+}
+
+fn is_own_and_empty(ctx: &Context, name: &IfName) -> Result<bool> {
+    reject_attachments_and_gateways(ctx, name)?;
+    require_no_tunnel_ports(ctx, name)?;
+    let bridge = find(ctx, name)?.filter(LinuxBridge::is_owned_by_netpipe);
+    Ok(bridge.is_some_and(|bridge| bridge.ports.is_empty())
+        && port::list_nic_port_records_of_bridge(ctx, name)?.is_empty())
 }
 
 /// Works like [`delete`], but leaves a Linux bridge that the host needs to the host, without netpipe's
@@ -79,8 +128,13 @@ fn plan_rule_removal(bridge: &IfName) -> Result<Option<Step>> {
     Ok((!rules.is_empty()).then_some(Step::DelRules(rules)))
 }
 
-/// Fails if the bridge has the gateway of a network that netpipe manages.
-fn reject_network_gateway_on_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+/// Fails if the bridge has attachments, or the gateway of a network that netpipe manages.
+fn reject_attachments_and_gateways(ctx: &Context, name: &IfName) -> Result<()> {
+    if ctx.is_link_used(name)? {
+        return Err(Error::conflict("attachments use it")
+            .with_hint("see `netpipe list`; detach them first"));
+    }
+
     for (network, spec) in ctx.registry()?.readable_networks()? {
         if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
             return Err(

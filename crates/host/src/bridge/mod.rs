@@ -44,7 +44,7 @@ pub(crate) mod recorded_vlans;
 pub mod repair;
 pub mod vlan_filtering;
 
-pub use delete::{delete, delete_or_disown};
+pub use delete::{delete, delete_empty_together, delete_or_disown};
 pub use linux_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;

@@ -72,7 +72,7 @@ pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
 
 /// Works like `sync_cdi_and_podman_networks`, but a failure is only a warning.
 pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
-    if ctx.bulk_removal.is_none()
+    if ctx.bulk_change.is_none()
         && let Err(error) = sync_cdi_and_podman_networks(ctx)
     {
         ctx.warn(format!(

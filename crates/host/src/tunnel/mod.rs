@@ -22,6 +22,7 @@
 //! `add`, `delete` or `list_recorded_and_foreign`.
 
 pub mod amend;
+mod delete_together;
 mod draft;
 mod dry_run;
 pub mod exact;
@@ -42,6 +43,7 @@ mod transition;
 mod unrecorded;
 mod validate;
 
+pub use delete_together::delete_together;
 pub use draft::predict_record;
 pub use dry_run::{dry_run_add, dry_run_delete};
 pub use group::add_group;
@@ -337,11 +339,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 
         let netlink = &mut ctx.open_host_netlink()?;
         let _tunnel_lock = ctx.lock_tunnel(name)?;
-        finish_marked_removal(ctx, netlink, name)?;
-
-        if let Some(bridge) = &record.bridge {
-            restore_bridge_after_removal(ctx, netlink, bridge, &record)?;
-        }
+        finish_marked_removal(ctx, netlink, &record)?;
         Ok(true)
     })
 }
@@ -381,14 +379,22 @@ fn check_removal_keeps_host_online(ctx: &Context, record: &TunnelRecord) -> Resu
 
 /// Removes the links and the record of a tunnel that is marked for removal, unless a repair has
 /// done so meanwhile. The caller holds the tunnel's lock.
-fn finish_marked_removal(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<()> {
-    let current_record = ctx.registry()?.tunnel(name)?;
+fn finish_marked_removal(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    marked: &TunnelRecord,
+) -> Result<()> {
+    let current_record = ctx.registry()?.tunnel(&marked.name)?;
     if let Some(record) = current_record
         && record.removing
     {
         lifecycle::remove_port_route_or_tunnel(ctx, netlink, &record)?;
     }
-    Ok(())
+
+    match &marked.bridge {
+        Some(bridge) => restore_bridge_after_removal(ctx, netlink, bridge, marked),
+        None => Ok(()),
+    }
 }
 
 /// Undoes a removed tunnel's effect on its bridge's MTU. Also deletes the record of an

@@ -27,17 +27,21 @@ use netpipe_attach::attach::compare::keeps_link;
 use netpipe_attach::detach::{self, InterfaceSelector, dry_run};
 use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result, command};
-use netpipe_context::{BulkRemoval, Context, links};
+use netpipe_context::{BulkChange, Context, links};
 use netpipe_host::bridge::{host_paths, ovs_bridge, port};
 use netpipe_host::ovs_port_owner;
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::{setup, tunnel_firewall, vlan};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{AttachRequest, IfName, NetworkName, Target, TopologyName, VlanEdits};
-use netpipe_tenants::compose_provider;
 use netpipe_tenants::object_claims::{
-    self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, RecordedObjectUsers,
+    self, NetworkBridgeOrTunnelName, ObjectUsage, ObjectUsageReader, ObjectUser,
+    RecordedObjectUsers,
 };
+use netpipe_tenants::{bulk_deletion, compose_provider};
+
+/// A batch holds a lock for each object, of a usual limit of 1024 descriptors.
+const MAX_OBJECTS_PER_BATCH: usize = 128;
 
 /// One detach command: the selected interfaces of a target, and their records.
 #[derive(Debug)]
@@ -321,6 +325,15 @@ fn build_removal_report_entry(kind: ResourceKind, name: &dyn ToString) -> Resour
     ResourceChange::new(ChangeAction::Remove, kind, name, String::new())
 }
 
+fn build_object_removal_report_entry(object: &NetworkBridgeOrTunnelName) -> ResourceChange {
+    use NetworkBridgeOrTunnelName::{Bridge, Network, Tunnel};
+    match object {
+        Network(name) => build_removal_report_entry(ResourceKind::Network, name),
+        Bridge(name) => build_removal_report_entry(ResourceKind::Bridge, name),
+        Tunnel(name) => build_removal_report_entry(ResourceKind::Tunnel, name),
+    }
+}
+
 fn build_detach_report_entry(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
     let description = format!("from {}", record.link_label());
@@ -373,15 +386,16 @@ impl PruneSet {
             add_same_result_to_report(changes, result, report);
         }
 
-        let bulk_ctx = context_for_bulk_removal(ctx, &self.tunnels);
-        for name in &self.tunnels {
-            let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
-            let result = self.delete_host_object(&bulk_ctx, &object);
-            report.add_result(
-                build_removal_report_entry(ResourceKind::Tunnel, name),
-                result,
-            );
-        }
+        let tunnels = self
+            .tunnels
+            .iter()
+            .cloned()
+            .map(NetworkBridgeOrTunnelName::Tunnel);
+        self.remove_objects(
+            &context_for_bulk_change(ctx, &self.tunnels),
+            tunnels,
+            report,
+        );
         if !self.tunnels.is_empty() {
             tunnel_firewall::sync_table_or_warn(ctx);
         }
@@ -401,15 +415,16 @@ impl PruneSet {
             remove_vlans_of_one_bridge(ctx, ports, report);
         }
 
-        let bulk_ctx = context_for_bulk_removal(ctx, &self.bridges);
-        for name in &self.bridges {
-            let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
-            let result = self.delete_host_object(&bulk_ctx, &object);
-            report.add_result(
-                build_removal_report_entry(ResourceKind::Bridge, name),
-                result,
-            );
-        }
+        let bridges = self
+            .bridges
+            .iter()
+            .cloned()
+            .map(NetworkBridgeOrTunnelName::Bridge);
+        self.remove_objects(
+            &context_for_bulk_change(ctx, &self.bridges),
+            bridges,
+            report,
+        );
 
         self.remove_networks(ctx, self.other_networks(), report);
         for (object, change) in &self.shared {
@@ -437,18 +452,41 @@ impl PruneSet {
         names: impl Iterator<Item = &'n NetworkName>,
         report: &mut ApplyReport,
     ) {
-        let names = Vec::from_iter(names);
-        let bulk_ctx = context_for_bulk_removal(ctx, &[]);
-        for &name in &names {
-            let object = NetworkBridgeOrTunnelName::Network(name.clone());
-            let result = self.delete_host_object(&bulk_ctx, &object);
-            report.add_result(
-                build_removal_report_entry(ResourceKind::Network, name),
-                result,
-            );
-        }
-        if !names.is_empty() {
+        let networks = Vec::from_iter(names.cloned().map(NetworkBridgeOrTunnelName::Network));
+        if !networks.is_empty() {
+            self.remove_objects(&context_for_bulk_change(ctx, &[]), networks, report);
             setup::sync_cdi_and_podman_networks_or_warn(ctx);
+        }
+    }
+
+    fn remove_objects(
+        &self,
+        bulk_ctx: &Context,
+        objects: impl IntoIterator<Item = NetworkBridgeOrTunnelName>,
+        report: &mut ApplyReport,
+    ) {
+        // With `--prune=all`, a network needs the checks of `network del`.
+        let is_unused = |object: &_, usage: &_| match &self.user {
+            Some(topology) => is_last_user(topology, usage),
+            None => !matches!(object, NetworkBridgeOrTunnelName::Network(_)),
+        };
+        let objects = Vec::from_iter(objects);
+        for batch in objects.chunks(MAX_OBJECTS_PER_BATCH) {
+            // An object that the batch has left is removed alone, and then reports its own error.
+            let mut finished = Vec::new();
+            if batch.len() > 1 {
+                let _ = bulk_ctx.run_unless_interrupted(|| {
+                    bulk_deletion::delete_unused_objects(bulk_ctx, batch, is_unused, &mut finished)
+                });
+            }
+
+            for object in batch {
+                let result = match finished.iter().position(|(other, _)| other == object) {
+                    Some(index) => finished.swap_remove(index).1,
+                    None => self.delete_host_object(bulk_ctx, object),
+                };
+                report.add_result(build_object_removal_report_entry(object), result);
+            }
         }
     }
 
@@ -475,7 +513,7 @@ impl PruneSet {
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<bool> {
         // `user` is `None` with `--prune=all`.
-        let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
+        let Some(topology) = &self.user else {
             prepare_deletion(ctx, object)?;
             object_claims::delete_object_despite_claims(ctx, object)?;
             return Ok(true);
@@ -483,18 +521,20 @@ impl PruneSet {
 
         let _lock = object_claims::lock_all_claims_on_host(ctx)?;
         let usage = ObjectUsageReader::new(ctx).read_usage(object)?;
-        // Treat an object with no recorded users as owned by this topology. A tunnel may have no
-        // record, but the snapshot that selected the object for pruning knows its owner.
-        let is_owner =
-            usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
-        let is_last_user = usage.is_removed_when_released_by(&user, is_owner);
+        let is_last_user = is_last_user(topology, &usage);
 
         // Prepare only if the object will really go, because the preparation takes a bridge's NIC
         // ports out.
         if is_last_user {
             prepare_deletion(ctx, object)?;
         }
-        object_claims::release_and_delete_if_last_user(ctx, object, &user, is_owner)?;
+        let user = ObjectUser::Topology(topology.clone());
+        object_claims::release_and_delete_if_last_user(
+            ctx,
+            object,
+            &user,
+            is_owner(topology, &usage),
+        )?;
         Ok(is_last_user)
     }
 
@@ -554,14 +594,26 @@ impl PruneSet {
     }
 }
 
+/// An object with no recorded users counts as the topology's. A tunnel may have no record, but the
+/// snapshot that selected the object for pruning knows its owner.
+fn is_owner(topology: &TopologyName, usage: &ObjectUsage) -> bool {
+    usage.recorded.owner.as_ref() == Some(topology)
+        || usage.recorded == RecordedObjectUsers::default()
+}
+
+fn is_last_user(topology: &TopologyName, usage: &ObjectUsage) -> bool {
+    let user = ObjectUser::Topology(topology.clone());
+    usage.is_removed_when_released_by(&user, is_owner(topology, usage))
+}
+
 /// If the host needs one of `links`, each removal is checked on its own, and that one is refused.
-fn context_for_bulk_removal(ctx: &Context, links: &[IfName]) -> Context {
-    let mut bulk = BulkRemoval::default();
+pub(super) fn context_for_bulk_change(ctx: &Context, links: &[IfName]) -> Context {
+    let mut bulk = BulkChange::default();
     if links.len() > 1 && host_paths::are_links_dispensable(ctx, links) {
         bulk.dispensable_links = links.to_vec();
     }
     let mut bulk_ctx = ctx.clone();
-    bulk_ctx.bulk_removal = Some(bulk.into());
+    bulk_ctx.bulk_change = Some(bulk.into());
     bulk_ctx
 }
 

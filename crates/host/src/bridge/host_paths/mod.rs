@@ -61,7 +61,7 @@ pub fn are_links_dispensable(ctx: &Context, names: &[IfName]) -> bool {
 }
 
 fn is_known_to_be_harmless(ctx: &Context, step: &Step) -> bool {
-    match (step, &ctx.bulk_removal) {
+    match (step, &ctx.bulk_change) {
         (_, None) => false,
         (Step::DelLink { name, .. } | Step::Tunnel(TunnelStep::Del { name, .. }), Some(bulk)) => {
             bulk.dispensable_links.contains(name)
