@@ -128,6 +128,10 @@ fn lock_targets_and_attach_batch(
 
 /// Recovers the unfinished records of all targets, opens the targets, and creates the attachments.
 fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<BatchOutcome> {
+    // The snapshot saves two requests for each target, and ends when the links are locked.
+    let saves_requests = jobs.len() > 2 && ctx.records.is_shared();
+    let _snapshot = saves_requests.then(|| ctx.records.take_snapshot());
+
     // Three loops are needed, because each list borrows from the previous one. The first loop
     // finishes or undoes interrupted commands, which yields each target's records.
     let mut records_per_job = Vec::new();

@@ -20,14 +20,14 @@ use std::collections::BTreeSet;
 use super::host_object_task::{HostObjectTask, TaskGroups};
 use super::snapshot::HostRecordsSnapshot;
 use super::{
-    ApplyReport, ChangeResult, ResourceChange, ResourceKind, SectionPlan, bridges, networks,
+    ApplyReport, ChangeResult, ResourceChange, ResourceKind, SectionPlan, bridges, networks, prune,
     tunnels, vlans,
 };
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::vlan_notrack;
 use netpipe_host::bridge::{self, DesiredBridgeConfig};
-use netpipe_host::vlan;
+use netpipe_host::{setup, vlan};
 
 /// The functions that plan the file's sections, in the order for a dry run.
 pub(super) const SECTION_PLANNERS: [SectionPlanner; 5] = [
@@ -95,6 +95,11 @@ pub(super) fn apply_network_and_link_sections(
             netpipe_sys::snapshot::end();
         }
         report.unchanged += unchanged_count;
+        let is_network = |(change, _): &(ResourceChange, _)| change.kind == ResourceKind::Network;
+        let defers_engine_files = tasks.len() > 1 && tasks.iter().all(is_network);
+        let bulk_ctx = defers_engine_files.then(|| prune::context_for_bulk_change(ctx, &[]));
+        let task_ctx = bulk_ctx.as_ref().unwrap_or(ctx);
+
         let _notrack_update = (tasks.len() > 1).then(vlan_notrack::defer_updates);
         let mut groups = TaskGroups::default();
         let mut tasks = tasks.into_iter();
@@ -125,7 +130,9 @@ pub(super) fn apply_network_and_link_sections(
 
             let result = match groups.run(ctx, &task, tasks.as_slice()) {
                 Some(result) => result,
-                None => ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?)),
+                None => {
+                    ctx.run_unless_interrupted(|| apply_network_or_link_change(task_ctx, &task?))
+                }
             };
             if only_follows_links && result.is_ok() {
                 report.unchanged += 1;
@@ -140,6 +147,9 @@ pub(super) fn apply_network_and_link_sections(
                 });
             }
             report.add_result(change, result);
+        }
+        if defers_engine_files {
+            setup::sync_cdi_and_podman_networks_or_warn(ctx);
         }
     }
 
