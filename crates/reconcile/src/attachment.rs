@@ -372,8 +372,7 @@ pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<Recon
         if record.is_unfinished() {
             continue;
         }
-        // `record.firewall` says that netpipe adds accept rules for this attachment's bridge.
-        if record.kind == LinkKind::Bridge && record.firewall {
+        if needs_bridge_rules(&record) {
             bridges.insert(record.link.clone());
         }
         if record.is_port_secured() {
@@ -390,6 +389,26 @@ pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<Recon
     }
     Ok(objects)
 }
+
+fn needs_bridge_rules(record: &AttachmentRecord) -> bool {
+    record.kind == LinkKind::Bridge && record.firewall && !record.is_unfinished()
+}
+
+/// Lists the object for the accept rules of `bridge`, if it needs them.
+pub(super) fn list_rules_of_bridge(ctx: &Context, bridge: IfName) -> Result<ReconciledObjects> {
+    let registry = ctx.registry()?;
+    for owner in registry.attachment_ids_on_link(&bridge)? {
+        if let Ok(Some(record)) = registry.attachment(&owner)
+            && needs_bridge_rules(&record)
+        {
+            return Ok(vec![Box::new(BridgeFirewallRules { bridge })]);
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// The start of the label, and so of the key, of a bridge's accept rules.
+pub(super) const BRIDGE_RULES_LABEL_PREFIX: &str = "firewall of ";
 
 /// The firewall rules of a bridge that has attachments. A firewall reload affects all of the
 /// bridge's attachments alike, so this object needs one comparison instead of one per attachment.
@@ -417,7 +436,7 @@ impl BridgeFirewallRules {
 
 impl ReconciledObject for BridgeFirewallRules {
     fn label(&self) -> String {
-        format!("firewall of {}", self.bridge)
+        format!("{BRIDGE_RULES_LABEL_PREFIX}{}", self.bridge)
     }
 
     fn json_id_fields(&self) -> Value {

@@ -26,7 +26,7 @@ use netpipe_exec::vlan_notrack;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_registry::record::AttachmentId;
-use netpipe_spec::TenantName;
+use netpipe_spec::{IfName, TenantName};
 use netpipe_tenants::ConvergeComponentId;
 
 /// A kind of reconciled object. Kinds are repaired in the order listed here, and pruned in the
@@ -281,6 +281,7 @@ impl ObjectId {
                 let strays = stray_links::find_in_host_and_netns(ctx, netns_cookie)?;
                 box_as_reconciled_objects(strays.into_iter().map(Ok))
             }
+            ParsedKey::BridgeRules(bridge) => attachment::list_rules_of_bridge(ctx, bridge)?,
             ParsedKey::Other => self.kind.list_objects(ctx)?,
         };
 
@@ -296,7 +297,10 @@ enum ParsedKey {
     Attachment(AttachmentId),
     /// The key of a link without a record, which is the JSON pair `[netns_cookie, owner_mark]`. The
     /// cookie is the kernel's ID of the link's namespace, or `None` for the host.
-    StrayLink { netns_cookie: Option<u64> },
+    StrayLink {
+        netns_cookie: Option<u64>,
+    },
+    BridgeRules(IfName),
     /// The object can only be found by listing all objects of its kind.
     Other,
 }
@@ -305,6 +309,11 @@ impl ParsedKey {
     fn parse(key: &[u8]) -> Self {
         if let Some(attachment_id) = keys::parse_attachment_id(key) {
             return Self::Attachment(attachment_id);
+        }
+        if let Some(name) = key.strip_prefix(attachment::BRIDGE_RULES_LABEL_PREFIX.as_bytes())
+            && let Ok(bridge) = String::from_utf8_lossy(name).parse()
+        {
+            return Self::BridgeRules(bridge);
         }
         match serde_json::from_slice::<(Option<u64>, String)>(key) {
             Ok((netns_cookie, _owner_mark)) => Self::StrayLink { netns_cookie },
