@@ -261,6 +261,12 @@ impl WorkInbox {
         previous != Some(topics)
     }
 
+    /// Returns whether `key` subscribes to exactly these topics.
+    pub fn has_subscription(&self, key: &WorkKey, topics: &[WatchKey]) -> bool {
+        let subscriptions = lock_ignoring_poison(&self.subscriptions);
+        subscriptions.get(key).is_some_and(|known| known == topics)
+    }
+
     pub fn unsubscribe(&self, key: &WorkKey) {
         lock_ignoring_poison(&self.subscriptions).remove(key);
     }

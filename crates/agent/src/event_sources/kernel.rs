@@ -315,10 +315,11 @@ impl KernelEventSource {
             RtnetlinkEvent::AddressDeleted(index) | RtnetlinkEvent::Qdisc(index) => {
                 self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
                 // If the change was on a router's uplink, also mark that link as changed. Routers
-                // subscribe to their own uplinks, not to all routing changes.
+                // subscribe to their own uplinks, not to all routing changes. So do bridges and
+                // tunnels that are in order.
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
                 if let Some(link) = self.links.get(&index).cloned()
-                    && link.name.starts_with(prefix)
+                    && (link.name.starts_with(prefix) || link.is_bridge() || is_tunnel_link(&link))
                 {
                     self.mark_link_changed(link);
                 }

@@ -29,6 +29,7 @@ mod dhcp_renewal;
 mod discovery;
 mod docker;
 mod heartbeat;
+mod link_survey;
 mod name_claims;
 mod object_repair;
 mod ports;
@@ -359,6 +360,9 @@ impl AgentSharedResources {
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Port), vec![WatchKey::VlanLinks]);
+        for kind in link_survey::SURVEYED_KINDS {
+            self.subscribe_key_to_topics(WorkKey::Kind(kind), vec![WatchKey::Routing]);
+        }
     }
 
     /// Queues the checks of the store, of each kind of object, and of each engine.
@@ -426,11 +430,11 @@ impl AgentSharedResources {
     /// Enqueues the objects of a kind, including those whose records were deleted, so that their
     /// reported problems are cleared.
     fn queue_objects_of_kind(&self, kind: ObjectKind) -> Result<WorkOutcome> {
-        let objects = match self
+        let (objects, ctx) = match self
             .open_read_context(None)
-            .and_then(|ctx| kind.list_objects(&ctx))
+            .and_then(|ctx| Ok((kind.list_objects(&ctx)?, ctx)))
         {
-            Ok(objects) => objects.into_iter(),
+            Ok(listed) => listed,
             // Report the outage once, under `WorkKey::Store`. A full pass follows when the store
             // returns.
             Err(error) if error.kind() == netpipe_base::ErrorKind::Unreachable => {
@@ -440,7 +444,18 @@ impl AgentSharedResources {
             }
             Err(error) => return Err(error),
         };
-        let keys = objects.map(|object| {
+        if link_survey::SURVEYED_KINDS.contains(&kind) {
+            link_survey::queue_unsettled_objects(
+                self,
+                &ctx,
+                kind,
+                &objects,
+                object_repair::is_in_sync,
+            );
+            return self.flush_context(&ctx, Ok(WorkOutcome::Done));
+        }
+
+        let keys = objects.into_iter().map(|object| {
             WorkKey::Object(ObjectId {
                 kind,
                 key: object.unique_key(),

@@ -25,7 +25,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{AgentSharedResources, canonical_socket_path, dhcp_renewal, docker};
+use super::{AgentSharedResources, canonical_socket_path, dhcp_renewal, docker, link_survey};
 use crate::inbox::{ContainerStateHint, IDLE_ROUTER_TIMEOUT, REMOVED_CONTAINER_GRACE, WorkKey};
 use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
 use crate::status::WorkSubject;
@@ -129,6 +129,7 @@ fn compare_to_depth_and_repair_one(
         diff_and_choose_action(&read_ctx, &*object, depth),
     )?
     else {
+        link_survey::leave_routing_to_survey(shared, &read_ctx, id, &*object);
         let delay = object.recheck_delay(&read_ctx);
         return Ok(delay.map_or(WorkOutcome::Done, WorkOutcome::Again));
     };
@@ -191,6 +192,13 @@ fn act_when_undisturbed(
         }
         waited => waited?,
     }
+    // Usually the difference was that command's work. The cache shows so without a connection to the
+    // store.
+    let cached = id.load_object(&shared.open_read_context(None)?)?;
+    if cached.is_none_or(|cached| cached.attachment_record() != object.attachment_record()) {
+        return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY));
+    }
+
     // The user can pause the agent for a single object, under any name that refers to it.
     let names = netpipe_reconcile::list_names_referring_to_object(&ctx, object);
     if let Some(paused) = shared.retry_outcome_if_paused(&names)? {
@@ -392,6 +400,14 @@ fn diff_and_choose_action(
 
     let action = action_for_remedy(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
+}
+
+/// Returns whether the usual comparison finds nothing to do.
+pub(super) fn is_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> bool {
+    matches!(
+        diff_and_choose_action(ctx, object, ComparisonDepth::Skeleton),
+        Ok(None)
+    )
 }
 
 /// Reloads the object, and compares it again. Returns `None` if it no longer exists or needs no

@@ -249,12 +249,16 @@ impl RecordStore {
             (None, None) => self.open_embedded()?,
         };
         self.run_pending_migration(&*kv)?;
-        kv = Box::new(SnapshotStore {
-            kv,
-            host: self.config.host.clone(),
-            source: self.snapshot_source,
-            is_remote: self.is_shared() && !self.is_offline(),
-        });
+        // The cache is in memory already, and lacks some keys that a snapshot would fetch.
+        if self.cache_if_read_only().is_none() {
+            kv = Box::new(SnapshotStore {
+                kv,
+                host: self.config.host.clone(),
+                source: self.snapshot_source,
+                is_remote: self.is_shared() && !self.is_offline(),
+            });
+        }
+        // In a dry run, wrap the store so that no write reaches it.
         if dry_run::is_enabled() {
             kv = Box::new(dry_run_store::DryRunStore(kv));
         }

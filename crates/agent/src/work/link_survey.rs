@@ -1,0 +1,72 @@
+//! Finds the bridges or tunnels that need a check of their own, with one read of the kernel for all.
+//!
+//! Any change of the host's routing may concern any of them, and each check reads whole tables. So
+//! only an object whose last check found a difference follows the routing itself.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::AgentSharedResources;
+use crate::inbox::WorkKey;
+use netpipe_context::Context;
+use netpipe_reconcile::{ObjectId, ObjectKind, ReconciledObject, WatchKey};
+use netpipe_sys::snapshot;
+
+pub(super) const SURVEYED_KINDS: [ObjectKind; 2] = [ObjectKind::Bridge, ObjectKind::Tunnel];
+
+fn topics_when_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> Vec<WatchKey> {
+    let mut topics = object.watch_keys(ctx);
+    topics.retain(|topic| *topic != WatchKey::Routing);
+    topics
+}
+
+/// Called when an object's check has found nothing to do.
+pub(super) fn leave_routing_to_survey(
+    shared: &AgentSharedResources,
+    ctx: &Context,
+    id: &ObjectId,
+    object: &dyn ReconciledObject,
+) {
+    if SURVEYED_KINDS.contains(&id.kind) {
+        let topics = topics_when_in_sync(ctx, object);
+        shared.subscribe_key_to_topics(WorkKey::Object(id.clone()), topics);
+    }
+}
+
+/// Queues those of the `objects` that are new or differ from the host, and those that are gone.
+pub(super) fn queue_unsettled_objects(
+    shared: &AgentSharedResources,
+    ctx: &Context,
+    kind: ObjectKind,
+    objects: &[Box<dyn ReconciledObject>],
+    is_in_sync: fn(&Context, &dyn ReconciledObject) -> bool,
+) {
+    // These are queued before any comparison, so that they keep their rank after a boot.
+    let mut gone = BTreeSet::from_iter(shared.inbox.subscribed_keys_of_kind(kind));
+    let mut settled = Vec::new();
+    for object in objects {
+        let key = WorkKey::Object(ObjectId {
+            kind,
+            key: object.unique_key(),
+        });
+        gone.remove(&key);
+        if shared
+            .inbox
+            .has_subscription(&key, &topics_when_in_sync(ctx, &**object))
+        {
+            settled.push((key, object));
+        } else {
+            shared.inbox.add(key, Duration::ZERO);
+        }
+    }
+    for key in gone {
+        shared.inbox.add(key, Duration::ZERO);
+    }
+
+    let _snapshot = snapshot::begin();
+    for (key, object) in settled {
+        if !is_in_sync(ctx, &**object) {
+            shared.inbox.add(key, Duration::ZERO);
+        }
+    }
+}
