@@ -4,6 +4,7 @@
 //! passes the checks and phases of [`add`](super::add), and succeeds or fails by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use super::draft::{self, TunnelDraft};
 use super::footprint::Footprint;
@@ -19,6 +20,9 @@ use netpipe_sys::netlink::NetlinkSocket;
 
 /// Other commands wait for the bridges of a whole group.
 const MAX_GROUP_TUNNELS: usize = 64;
+
+/// A probe for a loop waits for its frames, so a group with probes gives up its locks after this long.
+const GROUP_PROBING_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RecordsByName = BTreeMap<IfName, Result<TunnelRecord>>;
 
@@ -81,13 +85,14 @@ fn lock_and_add(
 
     let netlink = &mut ctx.open_host_netlink()?;
     let _tunnel_locks = lock_tunnels(ctx, candidates)?;
-    let _bridge_locks = ctx.lock_links(netlink, &bridges)?;
+    let (_bridge_locks, bridge_links) = ctx.lock_links(netlink, &bridges)?;
     let drafts = draft_independent_tunnels(ctx, netlink, candidates)?;
 
     let mut records = RecordsByName::new();
     let reserved = reserve(ctx, drafts, &mut records)?;
     let mut admitted = admit(ctx, netlink, reserved, &mut records).into_iter();
     let mut are_tables_written = false;
+    let deadline = Instant::now() + GROUP_PROBING_TIMEOUT;
 
     for draft in admitted.by_ref() {
         let write_tables = || {
@@ -101,9 +106,16 @@ fn lock_and_add(
         let TunnelDraft { record, steps, .. } = &draft;
         let creation = lifecycle::create_reserved(ctx, netlink, None, record, steps, write_tables);
 
+        // A bridge that comes with its tunnel has no other port, and so no loop to wait for.
+        let bridge_link = record
+            .bridge
+            .as_ref()
+            .and_then(|name| bridge_links.get(name));
+        let is_overdue = bridge_link.is_some_and(Option::is_some) && Instant::now() >= deadline;
+
         let name = record.name.clone();
         let result = super::finish_creation(ctx, draft, creation);
-        let ends_group = result.as_ref().is_err_and(is_interruption);
+        let ends_group = is_overdue || result.as_ref().is_err_and(is_interruption);
         records.insert(name, result);
         if ends_group {
             break;
