@@ -70,6 +70,7 @@ type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 ///
 /// - `clone` shares the open records, the locks and the warnings.
 /// - `for_origin` shares the same, but attributes the request to another origin.
+/// - `ignoring_signals` shares the same, but no signal interrupts it.
 /// - `with_record_store` shares no state, and uses the store that the caller has opened.
 /// - `with_new_store_connection` shares no state, and opens the same store again.
 /// - `to_uninterruptible` does that too, and also ignores signals.
@@ -147,6 +148,16 @@ impl Context {
     pub fn for_origin(&self, origin: RequestOrigin) -> Self {
         Self {
             origin,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a context for finishing what has begun, which shares this context's records, locks
+    /// and warnings.
+    #[must_use]
+    pub fn ignoring_signals(&self) -> Self {
+        Self {
+            interrupt: Interrupt::default(),
             ..self.clone()
         }
     }

@@ -28,12 +28,8 @@ pub fn add_group<'a>(
     specs: impl Iterator<Item = &'a TunnelSpec>,
 ) -> BTreeMap<IfName, Result<()>> {
     let results = tunnel::add_group(ctx, specs, write_container_drop_nft_rules);
-    if results.is_empty() {
-        return results;
-    }
-    match ctx.interrupt.fail_if_interrupted() {
-        Ok(()) => sync_nat_with_host_routing(ctx),
-        Err(_) => sync_nat_with_host_routing(&ctx.to_uninterruptible()),
+    if !results.is_empty() {
+        sync_nat_with_host_routing(&ctx.ignoring_signals());
     }
     results
 }

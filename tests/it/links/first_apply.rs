@@ -140,6 +140,31 @@ fn tunnels_that_are_added_together_survive_a_fault() {
     }
 }
 
+#[test]
+fn containers_fit_a_tunnel_that_was_finished_before_a_signal() {
+    let host = wired();
+    let container = host.add_container("c1");
+    host.netpipe("attach netns:c1 br1 10.0.0.2/24 --no-probe")
+        .status(0);
+    let tunnels = numbered(2, &format!("vx#: {{{VXLAN}, vni: #, bridge: br#}}"));
+    let apply = write_topology(&host, &format!("tunnels:\n{tunnels}"));
+
+    let list_tunnels = || host.sh("ip -br link show type vxlan | cut -d ' ' -f 1 | xargs");
+    for point in 3..30 {
+        let fault = format!("int:{point}");
+        let run = host
+            .command(apply.as_str())
+            .inject_fault(fault.as_str())
+            .run();
+        assert_ne!(run.code(), Some(0), "{fault}");
+        if !list_tunnels().trim().is_empty() {
+            break;
+        }
+    }
+    assert_eq!(list_tunnels().trim(), "vx1");
+    container.sh("ip link show eth1 | grep -q 'mtu 1450'");
+}
+
 fn host_with_ports(count: usize) -> Host {
     let host = Host::new();
     let ports = numbered(count, "ip link add p# master br0 type veth peer name q#");

@@ -39,6 +39,9 @@ pub fn add_group<'a>(
     }
     // `add` reports an error from before the first change.
     let mut records = lock_and_add(ctx, &candidates, write_guards).unwrap_or_default();
+
+    // The finished tunnels stay after a signal, so the host must be fitted to them.
+    let ctx = &ctx.ignoring_signals();
     if records.values().any(Result::is_ok) {
         hosts::note_or_warn(ctx);
     }
