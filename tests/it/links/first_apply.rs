@@ -205,6 +205,26 @@ fn the_vlans_of_each_port_read_no_more_on_a_larger_bridge() {
 }
 
 #[test]
+fn vlans_that_a_killed_apply_has_recorded_are_probed_for_a_loop() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let host = Host::new();
+    host.sh(
+        "ip link add br0 up type bridge vlan_filtering 1 vlan_default_pvid 0 && \
+         ip link add p1 up master br0 type veth peer name p2 && ip link set p2 up master br0",
+    );
+    let before = list_vlans(&host);
+    let vlans = numbered(2, "p#: {bridge: br0, tagged: 10}");
+    let apply = write_topology(&host, &format!("vlans:\n{vlans}"));
+    let killed = host.command(apply.as_str()).inject_fault("kill:1").run();
+    assert_ne!(killed.code(), Some(0));
+
+    host.netpipe(apply).stderr_has("would close a loop");
+    assert_eq!(list_vlans(&host), before);
+}
+
+#[test]
 fn tunnels_and_containers_of_one_bridge_get_only_their_vlans() {
     if !needs("vlan_filtering") {
         return;

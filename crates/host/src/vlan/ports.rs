@@ -11,7 +11,7 @@ use crate::loop_detection::LoopCheck;
 use crate::tunnel::amend;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
-use netpipe_plan::Step;
+use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_spec::{IfName, VlanEdits};
 
@@ -96,7 +96,7 @@ pub(super) fn plan(
     let new_edits = replacements.iter().map(|(port, edits)| (*port, &edits.new));
     let (record_before, record_after) =
         recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, new_edits.clone())?;
-    let adds_vlans = new_edits.into_iter().any(|(port, new)| {
+    let records_new_vlans = new_edits.into_iter().any(|(port, new)| {
         let recorded = recorded_edits(record_before.as_ref(), port);
         !new.added.all_vlans().is_subset(&recorded.added.all_vlans())
     });
@@ -104,12 +104,25 @@ pub(super) fn plan(
     let to_undo = |port: &IfName| replacements.get(port).map(|edits| &edits.to_undo);
     let steps = recorded_vlans::plan_port_vlan_changes(ctx, &record_after, to_undo)?;
     bridge::host_paths::check_steps(ctx, &steps)?;
+    // A killed command may have recorded VLANs that it has neither set nor probed.
+    let adds_vlans = records_new_vlans
+        || steps
+            .iter()
+            .any(|step| adds_recorded_vlan(step, &record_after));
     Ok(PortsChange {
         record_before,
         record_after,
         adds_vlans,
         steps,
     })
+}
+
+fn adds_recorded_vlan(step: &Step, record: &BridgeRecord) -> bool {
+    let Step::Vlan(VlanStep::SetPortVlans { port, before, .. }) = step else {
+        return false;
+    };
+    let recorded = recorded_edits(Some(record), port).added;
+    !recorded.all_vlans().is_subset(&before.all_vlans())
 }
 
 /// Applies and records the replacements, which are computed under the bridge's lock. Returns the steps.
