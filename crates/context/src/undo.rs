@@ -7,6 +7,8 @@ use netpipe_exec::{Executor, FailedSteps};
 use netpipe_plan::Step;
 use netpipe_sys::netlink::NetlinkSocket;
 
+const NOT_UNDONE_PREFIX: &str = "not undone: ";
+
 /// Runs steps on the host, and rolls them all back if one fails.
 ///
 /// # Errors
@@ -50,7 +52,7 @@ pub fn add_failed_undo_hints(
     let mut error = error;
     for (step, cause) in failed_undo_steps {
         error = error.with_hint(format!(
-            "not undone: `{}`: {cause}",
+            "{NOT_UNDONE_PREFIX}`{}`: {cause}",
             step.to_shell_command(NsenterPrefix::NONE)
         ));
     }
@@ -61,6 +63,14 @@ pub fn add_failed_undo_hints(
             "the reservation remains ({cause}); `netpipe gc` removes it"
         )),
     }
+}
+
+/// Returns whether the rollback after `error` has left a step in the kernel.
+pub fn has_failed_undo_step(error: &Error) -> bool {
+    error
+        .hints()
+        .iter()
+        .any(|hint| hint.starts_with(NOT_UNDONE_PREFIX))
 }
 
 /// Combines errors into one: the first is the message, and the rest become hints.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::{ResourceChange, bridges, networks, tunnels};
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_context::undo::has_failed_undo_step;
 use netpipe_host::vlan;
 use netpipe_spec::topology::PortVlanItem;
 use netpipe_spec::{IfName, TunnelSpec};
@@ -84,8 +85,12 @@ impl TaskGroups {
             ctx.run_unless_interrupted(|| vlan::replace_vlans_of_ports(ctx, bridge, &edits));
         // After a failure, each port gets its own verdict.
         for (port, _) in edits {
-            let outcome = match result {
+            let outcome = match &result {
                 Ok(()) => GroupOutcome::Finished(Ok(())),
+                // Alone, a port would find its VLANs set, and so pass without a probe.
+                Err(error) if has_failed_undo_step(error) => {
+                    GroupOutcome::Finished(Err(error.duplicate()))
+                }
                 Err(_) => GroupOutcome::RunsAlone,
             };
             self.0.insert(port.clone(), outcome);
