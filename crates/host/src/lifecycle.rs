@@ -70,6 +70,12 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// Plans removing the parts of the object that exist in the kernel.
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
+    /// Repeats the checks that another host may have raced, once the record is stored. The `later`
+    /// records are stored too, but get their own check after this one.
+    fn check_reserved(&self, _ctx: &Context, _later: &[&Self]) -> Result<()> {
+        Ok(())
+    }
+
     /// Prepares the installation, once the record is stored and before any step runs.
     fn prepare_install(&self, _ctx: &Context) -> Result<()> {
         Ok(())
@@ -244,10 +250,19 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx.registry()?.upsert_record(previous, record)?;
 
     create_reserved(ctx, netlink, previous, record, steps, || {
-        check_reservation(ctx, previous, record)?;
-        write_guards(ctx)?;
-        record.prepare_install(ctx)
+        check_reservation(ctx, previous, record, &[])?;
+        write_tables(ctx, record, write_guards)
     })
+}
+
+/// Writes the firewall tables that must exist before the first step. They cover all stored records.
+pub(crate) fn write_tables(
+    ctx: &Context,
+    record: &impl RecordedPortRouteOrTunnel,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<()> {
+    write_guards(ctx)?;
+    record.prepare_install(ctx)
 }
 
 fn check_new_addresses<T: RecordedPortRouteOrTunnel>(
@@ -269,9 +284,11 @@ pub(crate) fn check_reservation<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     previous: Option<&T>,
     record: &T,
+    later: &[&T],
 ) -> Result<()> {
     fault_injection::inject_if_due("the reservation")?;
-    check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Recorded)
+    check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Recorded)?;
+    record.check_reserved(ctx, later)
 }
 
 /// Runs `prepare` and the steps of an object whose pending record is stored, and marks that record

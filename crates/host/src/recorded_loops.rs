@@ -133,12 +133,28 @@ pub(crate) fn check_tunnel(
     before: Option<&TunnelRecord>,
     after: &TunnelRecord,
 ) -> Result<()> {
+    check_tunnel_ahead_of(ctx, before, after, &[])
+}
+
+/// Works like [`check_tunnel`], as if the `later` tunnels had no records yet.
+pub(crate) fn check_tunnel_ahead_of(
+    ctx: &Context,
+    before: Option<&TunnelRecord>,
+    after: &TunnelRecord,
+    later: &[&TunnelRecord],
+) -> Result<()> {
     let keeps_path = before.is_some_and(|before| has_same_path(before, after));
-    if after.bridge.is_none() || keeps_path || !may_have_way_back(ctx)? || is_only_path(ctx, after)?
+    if after.bridge.is_none()
+        || keeps_path
+        || !may_have_way_back(ctx)?
+        || (before.is_none() && is_only_path(ctx, after)?)
     {
         return Ok(());
     }
     let mut old_paths = read_tunnels_and_fabric(ctx.records.kv()?)?;
+    for record in later {
+        old_paths.remove_tunnel(&record.host, &record.name);
+    }
     let mut paths = old_paths.clone();
     paths.set_tunnel(after.clone());
     match before {

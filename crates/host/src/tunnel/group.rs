@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use super::draft::{self, TunnelDraft};
 use super::footprint::Footprint;
 use super::{ExistingTunnelPolicy, cannot_add_tunnel_error_prefix, hosts, normalise_and_validate};
-use crate::lifecycle::{self, WriteFirewallGuardsFn};
-use crate::{bridge, recorded_loops, tunnel_firewall};
+use crate::lifecycle::{self, RecordedPortRouteOrTunnel as _, WriteFirewallGuardsFn};
+use crate::{bridge, tunnel_firewall};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_registry::tunnel::TunnelRecord;
@@ -100,8 +100,7 @@ fn lock_and_add(
     for draft in admitted.by_ref() {
         let write_tables = || {
             if !are_tables_written {
-                write_guards(ctx)?;
-                tunnel_firewall::sync_table(ctx)?;
+                lifecycle::write_tables(ctx, &draft.record, write_guards)?;
                 are_tables_written = true;
             }
             Ok(())
@@ -206,28 +205,33 @@ fn reserve(
 fn admit(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    mut drafts: Vec<TunnelDraft>,
+    drafts: Vec<TunnelDraft>,
     failures: &mut RecordsByName,
 ) -> Vec<TunnelDraft> {
     let _snapshot = ctx.records.take_snapshot();
-    // Backwards, so that of two tunnels that close a loop together, the later one is refused.
-    for index in (0..drafts.len()).rev() {
-        let record = &drafts[index].record;
-        let admission = lifecycle::check_reservation(ctx, None, record)
-            .and_then(|()| recorded_loops::check_tunnel(ctx, None, record));
-        if admission.is_err() {
+    let mut admitted = Vec::new();
+    let mut waiting = drafts.into_iter();
+    while let Some(draft) = waiting.next() {
+        // Of two tunnels that close a loop together, the later one is refused.
+        let later = Vec::from_iter(waiting.as_slice().iter().map(|draft| &draft.record));
+        let record = &draft.record;
+        let admission = lifecycle::check_reservation(ctx, None, record, &later);
+        if admission.is_ok() {
+            admitted.push(draft);
+        } else {
             let failure = lifecycle::create_reserved(ctx, netlink, None, record, &[], || admission);
-            failures.insert(drafts.remove(index).record.name, failure);
+            failures.insert(draft.record.name, failure);
         }
     }
-    drafts
+    admitted
 }
 
 /// Deletes the records of tunnels for which no step has run.
 fn cancel_reservations(ctx: &Context, drafts: &[TunnelDraft]) {
+    let mut bulk_ctx = ctx.clone();
+    bulk_ctx.bulk_change.get_or_insert_default();
     for TunnelDraft { record, .. } in drafts {
-        let deletion = ctx.registry().and_then(|store| store.delete_record(record));
-        if let Err(error) = deletion {
+        if let Err(error) = record.delete_record(&bulk_ctx) {
             let name = &record.name;
             ctx.warn(format!(
                 "cannot delete the record of `{name}`: {error}; run `netpipe gc`"

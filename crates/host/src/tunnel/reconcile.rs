@@ -294,8 +294,11 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         lock_bridge_if_any(ctx, self.bridge.as_ref())
     }
 
+    fn check_reserved(&self, ctx: &Context, later: &[&Self]) -> Result<()> {
+        crate::recorded_loops::check_tunnel_ahead_of(ctx, None, self, later)
+    }
+
     fn prepare_install(&self, ctx: &Context) -> Result<()> {
-        crate::recorded_loops::check_tunnel(ctx, None, self)?;
         tunnel_firewall::sync_table(ctx)
     }
 
