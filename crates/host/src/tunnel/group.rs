@@ -147,10 +147,16 @@ fn draft_independent_tunnels(
     let (is_ovs, policy) = (false, ExistingTunnelPolicy::Respect);
     let mut drafts = Vec::new();
     let mut footprints: Vec<Footprint> = Vec::new();
-    let mut busy_bridges = BTreeSet::new();
+    let mut deferred: Vec<&TunnelSpec> = Vec::new();
     for spec in specs {
-        if busy_bridges.contains(&spec.bridge) {
+        if deferred.iter().any(|other| other.bridge == spec.bridge) {
+            deferred.push(spec);
             continue;
+        }
+        // A deferred tunnel keeps the first claim to its key or VNI.
+        let has_same_key = |other: &&TunnelSpec| (other.key, other.vni) == (spec.key, spec.vni);
+        if deferred.iter().any(has_same_key) {
+            break;
         }
         if !matches!(ctx.registry()?.tunnel(&spec.name), Ok(None)) {
             break;
@@ -176,7 +182,7 @@ fn draft_independent_tunnels(
             drafts.push(draft);
             footprints.push(footprint);
         } else {
-            busy_bridges.insert(&spec.bridge);
+            deferred.push(spec);
         }
     }
     Ok(drafts)
