@@ -70,6 +70,15 @@ struct EditReplacement {
     new: VlanEdits,
 }
 
+impl EditReplacement {
+    fn of_all(recorded: VlanEdits, new: &VlanEdits) -> Self {
+        Self {
+            to_undo: recorded,
+            new: new.clone(),
+        }
+    }
+}
+
 /// Adds a port to VLANs or removes it from them, unless `dry_run` is set. Returns the equivalent
 /// shell commands.
 pub fn change_port_vlans(
@@ -119,10 +128,7 @@ pub fn replace_port_vlans(
 ) -> Result<Vec<String>> {
     let compute_edits = |recorded: &VlanEdits| {
         admit_edits(require_editable_port(ctx, bridge, port), edits)?;
-        Ok(EditReplacement {
-            to_undo: recorded.clone(),
-            new: edits.clone(),
-        })
+        Ok(EditReplacement::of_all(recorded.clone(), edits))
     };
     let error_prefix = format!("cannot set the VLANs of `{port}` of `{bridge}`");
     with_error_context(&error_prefix, || {

@@ -74,11 +74,8 @@ fn compute_replacements<'a>(
             return Err(Error::conflict(format!("`{port}` is a tunnel")));
         }
         check_port(port, edits)?;
-        let replacement = EditReplacement {
-            to_undo: recorded_edits(record.as_ref(), port),
-            new: edits.clone(),
-        };
-        replacements.insert(port, replacement);
+        let recorded = recorded_edits(record.as_ref(), port);
+        replacements.insert(port, EditReplacement::of_all(recorded, edits));
     }
     Ok(replacements)
 }
