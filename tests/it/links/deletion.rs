@@ -100,6 +100,36 @@ fn a_prune_deletes_the_links_of_all_targets_at_once() {
 }
 
 #[test]
+fn a_bridge_that_cannot_be_locked_keeps_only_its_own_attachments() {
+    let host = Host::new();
+    let _containers = ["c1", "c2"].map(|name| host.add_container(name));
+    host.sh("ip link add br1 up type bridge && ip link add br2 up type bridge");
+    let file = host.directory().join("shop.yaml");
+    let apply = format!("apply --prune -f {}", file.display());
+    let empty = "version: 1\nname: shop\n";
+    let links = "attachments:
+  netns:c1: [{link: br1, address: 10.0.1.2/24, no-probe: true}]
+  netns:c2: [{link: br2, address: 10.0.2.2/24, no-probe: true}]\n";
+    std::fs::write(&file, format!("{empty}{links}")).unwrap();
+    host.netpipe(&apply).status(0);
+
+    // The file is named after the first byte of the MD5 of `br1`.
+    let lock = host.state_dir().join("locks/bridge-f3");
+    std::fs::remove_file(&lock).unwrap();
+    std::fs::create_dir(&lock).unwrap();
+    std::fs::write(&file, empty).unwrap();
+    assert_ne!(host.netpipe(&apply).code(), Some(0));
+
+    std::fs::remove_dir(&lock).unwrap();
+    let listed = host.netpipe("list --json").json().to_string();
+    assert!(
+        listed.contains("br1") && !listed.contains("br2"),
+        "{listed}"
+    );
+    host.netpipe(&apply).status(0);
+}
+
+#[test]
 fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
     if !needs("vxlan") {
         return;

@@ -7,7 +7,7 @@ use super::{kernel_removal, network_dns};
 use crate::access::labels;
 use crate::link::{displaced_config, promiscuous};
 use crate::publish;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_host::dns::bypass_guard;
@@ -22,23 +22,36 @@ pub(crate) fn remove_attachments(
     ctx: &Context,
     requests: &[RemovalRequest<'_>],
 ) -> Vec<Result<()>> {
-    let mut progress = Progress {
-        removals: Vec::new(),
-        results: requests.iter().map(|_| Ok(())).collect(),
-    };
-    if let Err(error) = run_phases(ctx, requests, &mut progress) {
-        progress.fail_all(0..requests.len(), &error);
+    if requests.len() > 1
+        && let Ok(results) = run_phases(ctx, requests)
+    {
+        return results;
     }
-    progress.results
+
+    // One link's lock must not fail the other links' attachments, nor be waited for by each of its own.
+    let mut timeouts: BTreeMap<_, Error> = BTreeMap::new();
+    let mut results = Vec::new();
+    for &(presence, record) in requests {
+        if let Some(error) = timeouts.get(&record.link) {
+            results.push(Err(error.duplicate()));
+            continue;
+        }
+        match run_phases(ctx, &[(presence, record)]) {
+            Ok(result) => results.extend(result),
+            Err(error) => {
+                if error.kind() == ErrorKind::Unreachable {
+                    timeouts.insert(&record.link, error.duplicate());
+                }
+                results.push(Err(error));
+            }
+        }
+    }
+    results
 }
 
 /// # Errors
 /// No removal has begun.
-fn run_phases<'a>(
-    ctx: &Context,
-    requests: &[RemovalRequest<'a>],
-    progress: &mut Progress<'a>,
-) -> Result<()> {
+fn run_phases(ctx: &Context, requests: &[RemovalRequest<'_>]) -> Result<Vec<Result<()>>> {
     let registry = ctx.registry()?;
     let records = || requests.iter().map(|(_, record)| *record);
     let target_locks = records().map(|record| ctx.lock_target_and_peer(record));
@@ -52,6 +65,10 @@ fn run_phases<'a>(
         ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?
     };
 
+    let mut progress = Progress {
+        removals: Vec::new(),
+        results: requests.iter().map(|_| Ok(())).collect(),
+    };
     // Use the records as they are stored now: detaching another attachment may have added routes or
     // sysctls to restore.
     let owners = Vec::from_iter(records().map(|record| &record.owner));
@@ -90,7 +107,7 @@ fn run_phases<'a>(
             network_dns::withdraw_nameservers(ctx, &removal.record);
         }
     }
-    Ok(())
+    Ok(progress.results)
 }
 
 /// A link with access lists has tables in the container.
