@@ -50,6 +50,24 @@ pub fn has_owner_mark(link: &Link) -> bool {
     alias.is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
 }
 
+/// Returns the names whose present link passes its test, for a deletion by name: another program may
+/// have a link of that name by now. A link that cannot be looked up is left out.
+pub fn select_own(
+    netlink: &mut NetlinkSocket,
+    candidates: impl IntoIterator<Item = (IfName, impl Fn(&Link) -> bool)>,
+) -> Vec<IfName> {
+    let mut names = Vec::new();
+    for (name, is_own) in candidates {
+        if let Ok(Some(link)) = find(netlink, &name)
+            && is_own(&link)
+        {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// Looks up a host link that must exist.
 pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
     find(netlink, name)?.ok_or_else(|| {
         Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")

@@ -222,13 +222,13 @@ impl Context {
         lock::acquire_exclusive(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
     }
 
-    /// Locks several tunnels in the order that prevents deadlock. No signal ends the wait.
-    pub fn lock_tunnels_uninterruptibly(&self, names: &[&IfName]) -> Result<Vec<FileLock>> {
+    /// Locks several tunnels in the order that prevents deadlock.
+    pub fn lock_tunnels(&self, names: &[&IfName]) -> Result<Vec<FileLock>> {
         let names = names.iter().map(|name| name.as_str());
         let by_bucket =
             BTreeMap::from_iter(names.map(|name| (lock::hash_name_to_lock_bucket(name), name)));
         let acquire =
-            |name| lock::acquire_exclusive(&self.state_dir, "tunnel", name, &Interrupt::default());
+            |name| lock::acquire_exclusive(&self.state_dir, "tunnel", name, &self.interrupt);
         by_bucket.into_values().map(acquire).collect()
     }
 }

@@ -179,6 +179,37 @@ fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
 }
 
 #[test]
+fn a_signal_does_not_keep_the_mtu_of_pruned_tunnels() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name nic1; ip link set nic1 up");
+    host.sh("ip address add 192.0.2.1/24 dev nic0");
+    let file = host.directory().join("shop.yaml");
+    let apply = format!("apply --prune -f {}", file.display());
+    let kept = "version: 1\nname: shop\nbridges: {br1: {}, br2: {}}\n";
+    let tunnels = "tunnels:
+  vx1: {kind: vxlan, remote: 192.0.2.2, vni: 1, bridge: br1, mtu: 1400}
+  vx2: {kind: vxlan, remote: 192.0.2.3, vni: 2, bridge: br2, mtu: 1300}\n";
+    std::fs::write(&file, format!("{kept}{tunnels}")).unwrap();
+    host.netpipe(&apply).status(0);
+    let container = host.add_container("db");
+    for nth in 1..=2 {
+        let link = format!("br{nth} 10.0.{nth}.2/24 --ifname eth{nth} --no-probe");
+        host.netpipe(format!("attach netns:db {link}")).status(0);
+    }
+
+    std::fs::write(&file, kept).unwrap();
+    let _ = host.command(apply.as_str()).inject_fault("int:1").run();
+    assert_eq!(host.sh("ip link show type vxlan").trim(), "");
+    for nth in 1..=2 {
+        container.sh(&format!("ip link show eth{nth} | grep -q 'mtu 1500'"));
+        host.sh(&format!("ip link show br{nth} | grep -q 'mtu 1500'"));
+    }
+}
+
+#[test]
 fn a_prune_updates_the_table_of_tunnels_once() {
     if !needs("vxlan") {
         return;

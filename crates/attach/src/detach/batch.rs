@@ -10,17 +10,17 @@ use super::{
 };
 use crate::change::remove_together::{self, RemovalRequest};
 use netpipe_base::Result;
-use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_context::undo::{first_error_with_rest_as_hints, first_failed_step_error};
+use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind, Mac, Target};
-use netpipe_sys::link;
+use netpipe_sys::link::Link;
 
 /// Each target of a batch takes up to four descriptors, of a usual limit of 1024.
 const MAX_TARGETS_PER_BATCH: usize = 128;
@@ -228,20 +228,13 @@ fn batchable_host_end(record: &AttachmentRecord) -> Option<(&IfName, Mac)> {
 
 fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
-    let mut names = Vec::new();
-    for record in records {
-        let Some((name, mac)) = batchable_host_end(record) else {
-            continue;
-        };
-        // Another program may have a link of that name by now.
+    let candidates = records.iter().filter_map(|record| {
+        let (name, mac) = batchable_host_end(record)?;
         let mark = record.owner_mark();
-        if let Ok(Some(link)) = link::find(&mut netlink, name.as_str())
-            && link.matches_mac_or_owner_mark(Some(mac), Some(&mark))
-        {
-            names.push(name.clone());
-        }
-    }
-
+        let is_own = move |link: &Link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark));
+        Some((name.clone(), is_own))
+    });
+    let names = links::select_own(&mut netlink, candidates);
     if names.is_empty() {
         return Ok(());
     }

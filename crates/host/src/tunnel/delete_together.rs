@@ -2,13 +2,17 @@
 //!
 //! All their records are marked first, so that a killed command is finished like a single removal.
 
+use std::collections::BTreeSet;
+
 use super::{cannot_remove_tunnel_error_prefix, finish_marked_removal, mark_for_removal, port_mtu};
 use netpipe_base::Result;
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::Step;
+use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
+use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Works like [`super::delete`] for each tunnel, and returns the results of those whose removal has
@@ -26,6 +30,8 @@ pub fn delete_together<'n>(
         }
     }
 
+    // A marked removal runs to completion.
+    let ctx = &ctx.ignoring_signals();
     // If the snapshot fails, so does each read.
     let snapshot = ctx.records.take_snapshot();
     for (_, record) in &marked {
@@ -34,7 +40,7 @@ pub fn delete_together<'n>(
     drop(snapshot);
 
     let names = Vec::from_iter(marked.iter().map(|(name, _)| *name));
-    let _tunnel_locks = ctx.lock_tunnels_uninterruptibly(&names)?;
+    let _tunnel_locks = ctx.lock_tunnels(&names)?;
     // Each removal deletes what is left of its links, and then reports its own error.
     let _ = delete_marked_links(ctx, netlink, &names);
 
@@ -57,15 +63,14 @@ fn delete_marked_links(
     let mut records = ctx.registry()?.tunnels()?;
     records.retain(|record| record.removing && !record.ovs && tunnels.contains(&&record.name));
 
-    let mut names = Vec::new();
-    for record in &records {
-        for link_record in record.per_link_records() {
-            let link = links::find(netlink, &link_record.name)?;
-            if link.is_some_and(|link| link.alias == Some(link_record.owner_mark())) {
-                names.push(link_record.name.clone());
-            }
-        }
-    }
+    let bridges = BTreeSet::from_iter(records.iter().filter_map(|record| record.bridge.as_ref()));
+    let _bridge_locks = ctx.lock_links(netlink, &bridges)?;
+    let link_records = records.iter().flat_map(TunnelRecord::per_link_records);
+    let candidates = link_records.map(|record| {
+        let mark = Some(record.owner_mark());
+        (record.name, move |link: &Link| link.alias == mark)
+    });
+    let names = links::select_own(netlink, candidates);
 
     let no_target = None;
     Executor::new(netlink, no_target, &ctx.interrupt)

@@ -15,7 +15,6 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec};
-use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Other commands wait for the bridges of a whole group.
@@ -87,7 +86,8 @@ fn lock_and_add(
     }
 
     let netlink = &mut ctx.open_host_netlink()?;
-    let _tunnel_locks = lock_tunnels(ctx, candidates)?;
+    let names = Vec::from_iter(candidates.iter().map(|spec| &spec.name));
+    let _tunnel_locks = ctx.lock_tunnels(&names)?;
     let (_bridge_locks, bridge_links) = ctx.lock_links(netlink, &bridges)?;
     let drafts = draft_independent_tunnels(ctx, netlink, candidates)?;
 
@@ -125,15 +125,6 @@ fn lock_and_add(
     }
     cancel_reservations(ctx, admitted.as_slice());
     Ok(records)
-}
-
-fn lock_tunnels(ctx: &Context, specs: &[TunnelSpec]) -> Result<Vec<FileLock>> {
-    let names = specs.iter().map(|spec| &spec.name);
-    let by_bucket = names.map(|name| (lock::hash_name_to_lock_bucket(name.as_str()), name));
-    BTreeMap::from_iter(by_bucket)
-        .into_values()
-        .map(|name| ctx.lock_tunnel(name))
-        .collect()
 }
 
 /// Stops at the first tunnel that exists, cannot be planned, or may depend on an earlier one. If it
