@@ -13,6 +13,7 @@ use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::record::format_owner_mark;
 use netpipe_spec::{IfName, OWNER_MARK_PREFIX};
 use netpipe_sys::firewall;
+use netpipe_sys::link::Link;
 
 /// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether the bridge or
 /// its recorded options existed.
@@ -40,12 +41,17 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
 
     let snapshot = ctx.records.take_snapshot()?;
     let mut empty = Vec::new();
+    let mut candidates = Vec::new();
     let mut records = Vec::new();
     for &name in names {
-        if is_own_and_empty(ctx, name).unwrap_or(false)
+        if let Ok(Some(bridge)) = find_own_and_empty(ctx, name)
             && let Ok(record) = bridge_record::find(ctx, name)
         {
             empty.push(name);
+            let is_same = move |link: &Link| {
+                link.index == bridge.link.index && link.alias == bridge.link.alias
+            };
+            candidates.push((name.clone(), is_same));
             records.extend(record);
         }
     }
@@ -54,18 +60,28 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
         return Ok(empty);
     }
 
+    // A store that takes no write must fail the removal before the kernel changes.
+    if let Some(record) = records.first() {
+        ctx.registry()?.update_record_without_sync(record, record)?;
+    }
+
     let mut rules = firewall::list_own_bridge_accept_rules(None)?;
     rules.retain(|rule| {
         empty
             .iter()
             .any(|name| name.as_str() == rule.bridge.as_str())
     });
-    let mut steps = Vec::from_iter((!rules.is_empty()).then_some(Step::DelRules(rules)));
-    let names = empty.iter().copied().cloned().collect();
-    steps.push(Step::DelLinks { names });
+    let rule_steps = Vec::from_iter((!rules.is_empty()).then_some(Step::DelRules(rules)));
 
     let mut executor = Executor::new(host, None, &ctx.interrupt);
-    let mut outcome = executor.run_steps(&steps);
+    let mut outcome = executor.run_steps(&rule_steps).and_then(|()| {
+        // Deleting the rules may have taken long.
+        let names = links::select_own(&mut ctx.open_host_netlink()?, candidates);
+        if names.len() < empty.len() {
+            return Err(Error::conflict("a bridge has changed in the meantime"));
+        }
+        executor.run_steps(&[Step::DelLinks { names }])
+    });
     // Deleted links cannot be restored, so a late signal must not keep their records.
     if outcome.is_err() && empty.iter().all(|name| matches!(find(ctx, name), Ok(None))) {
         outcome = Ok(());
@@ -75,12 +91,13 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
     Ok(empty)
 }
 
-fn is_own_and_empty(ctx: &Context, name: &IfName) -> Result<bool> {
+fn find_own_and_empty(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     reject_attachments_and_gateways(ctx, name)?;
     require_no_tunnel_ports(ctx, name)?;
-    let bridge = find(ctx, name)?.filter(LinuxBridge::is_owned_by_netpipe);
-    Ok(bridge.is_some_and(|bridge| bridge.ports.is_empty())
-        && port::list_nic_port_records_of_bridge(ctx, name)?.is_empty())
+    if !port::list_nic_port_records_of_bridge(ctx, name)?.is_empty() {
+        return Ok(None);
+    }
+    Ok(find(ctx, name)?.filter(|bridge| bridge.is_owned_by_netpipe() && bridge.ports.is_empty()))
 }
 
 /// Works like [`delete`], but leaves a Linux bridge that the host needs to the host, without netpipe's
