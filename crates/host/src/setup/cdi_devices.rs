@@ -75,9 +75,22 @@ pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
     if ctx.bulk_change.is_none()
         && let Err(error) = sync_cdi_and_podman_networks(ctx)
     {
-        ctx.warn(format!(
+        ctx.warn_once(format!(
             "the CDI devices were not updated: {error}; see `netpipe setup`"
         ));
+    }
+}
+
+/// Writes the files that a killed command has left outdated. Compares before it takes the lock, which
+/// would end the caller's snapshot of the store.
+pub fn sync_if_outdated_or_warn(ctx: &Context) {
+    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
+        return;
+    };
+    let is_current = matches!(render_spec_if_outdated(ctx, &path), Ok(None))
+        && list_out_of_sync_podman_network_files(ctx).is_ok_and(|paths| paths.is_empty());
+    if !is_current {
+        sync_cdi_and_podman_networks_or_warn(ctx);
     }
 }
 

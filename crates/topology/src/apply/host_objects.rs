@@ -152,6 +152,9 @@ pub(super) fn apply_network_and_link_sections(
             setup::sync_cdi_and_podman_networks_or_warn(ctx);
         }
     }
+    if !host_records.topology.networks.is_empty() {
+        setup::cdi_devices::sync_if_outdated_or_warn(ctx);
+    }
 
     DeferredBridgeAddresses(deferred)
 }
