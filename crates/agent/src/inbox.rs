@@ -135,6 +135,8 @@ impl RankedWorkKey for WorkKey {
     fn rank(&self) -> Option<u8> {
         match self {
             Self::Object(id) => Some(id.kind as u8),
+            // These find the bridges and tunnels to repair, so whatever builds on those waits.
+            Self::Kind(ObjectKind::Bridge | ObjectKind::Tunnel) => Some(ObjectKind::Bridge as u8),
             _ => None,
         }
     }

@@ -315,13 +315,14 @@ impl KernelEventSource {
             RtnetlinkEvent::AddressDeleted(index) | RtnetlinkEvent::Qdisc(index) => {
                 self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
                 // If the change was on a router's uplink, also mark that link as changed. Routers
-                // subscribe to their own uplinks, not to all routing changes. So do bridges and
-                // tunnels that are in order.
+                // subscribe to their own uplinks, not to all routing changes.
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
-                if let Some(link) = self.links.get(&index).cloned()
-                    && (link.name.starts_with(prefix) || link.is_bridge() || is_tunnel_link(&link))
-                {
-                    self.mark_link_changed(link);
+                if let Some(link) = self.links.get(&index).cloned() {
+                    self.changed
+                        .insert(WatchKey::LinkSettings(link.name.clone()));
+                    if link.name.starts_with(prefix) {
+                        self.mark_link_changed(link);
+                    }
                 }
             }
             // Something has changed in another namespace, which matters if that namespace is

@@ -17,6 +17,12 @@ pub(super) const SURVEYED_KINDS: [ObjectKind; 2] = [ObjectKind::Bridge, ObjectKi
 fn topics_when_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> Vec<WatchKey> {
     let mut topics = object.watch_keys(ctx);
     topics.retain(|topic| *topic != WatchKey::Routing);
+    // A deleted address is repaired at once, even while changing routes throttle the survey.
+    let settings = topics.iter().filter_map(|topic| match topic {
+        WatchKey::Link(name) => Some(WatchKey::LinkSettings(name.clone())),
+        _ => None,
+    });
+    topics.extend(Vec::from_iter(settings));
     topics
 }
 
@@ -28,6 +34,8 @@ pub(super) fn leave_routing_to_survey(
     object: &dyn ReconciledObject,
 ) {
     if SURVEYED_KINDS.contains(&id.kind) {
+        // Other repairs wait for a survey, so it follows the routing only once it has an object.
+        shared.subscribe_key_to_topics(WorkKey::Kind(id.kind), vec![WatchKey::Routing]);
         let topics = topics_when_in_sync(ctx, object);
         shared.subscribe_key_to_topics(WorkKey::Object(id.clone()), topics);
     }

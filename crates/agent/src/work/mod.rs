@@ -360,9 +360,6 @@ impl AgentSharedResources {
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Port), vec![WatchKey::VlanLinks]);
-        for kind in link_survey::SURVEYED_KINDS {
-            self.subscribe_key_to_topics(WorkKey::Kind(kind), vec![WatchKey::Routing]);
-        }
     }
 
     /// Queues the checks of the store, of each kind of object, and of each engine.
