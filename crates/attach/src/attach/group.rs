@@ -215,11 +215,15 @@ pub fn create_attachments(
     let (link_locks, mut host_snapshot) =
         lock_and_snapshot_host_links(ctx, &mut targets, batch_mode)?;
 
-    // Plan every attachment before any of them is reserved or created.
+    // Each attachment in a VLAN reads all ports of its bridge.
+    let requests = targets.iter().flat_map(|target| target.requests);
+    let vlan_count = requests.filter(|request| request.vlan.is_some()).count();
+    let snapshot = (vlan_count > 2).then(|| ctx.records.take_snapshot());
     let mut plans: Vec<TargetAttachPlan> = targets
         .iter_mut()
         .map(|target| target.plan_attachments(ctx, &mut host_snapshot, batch_mode))
         .collect::<Result<_>>()?;
+    drop(snapshot);
     check_macs_and_schedule_probes(ctx, &mut targets, &plans)?;
 
     // A batch must fit into one store transaction.

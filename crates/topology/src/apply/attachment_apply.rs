@@ -20,8 +20,8 @@ use netpipe_attach::record_update::update_attachment_record_only;
 use netpipe_attach::services::backend;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_exec::vlan_notrack;
 use netpipe_lookup::ResolvedTarget;
-use netpipe_sys::lock;
 
 /// Runs the plans of all targets, and adds the result of each change to `report`.
 ///
@@ -49,6 +49,7 @@ pub(super) fn apply_plans(
 
     // Attach the batches first. After a signal, put the current batch back, so that the loop below
     // reports it.
+    let notrack_update = (batch_queue.len() > 1).then(vlan_notrack::defer_updates);
     while let Some(batch) = take_next_batch(&mut batch_queue) {
         if note_pending_signal_in_report(ctx, report) {
             batch_queue.extend(batch);
@@ -57,6 +58,7 @@ pub(super) fn apply_plans(
         finished_count += attach_batch(ctx, batch, &mut batch_queue, report);
         progress(finished_count, total);
     }
+    drop(notrack_update);
 
     // Run the unbatchable plans one by one. `batch_queue` has plans left only after a signal, and
     // those are reported as not started.
@@ -141,25 +143,19 @@ fn count_plan_txn_ops(plan: &TargetChangePlan) -> usize {
         .sum()
 }
 
-/// Removes and returns the next plans that fit into one transaction, and whose targets do not share
-/// a lock file. Returns `None` if the queue is empty.
+/// Removes and returns the next plans that fit into one transaction, and whose targets differ.
 fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetChangePlan>> {
     let mut batch = Vec::new();
-    let mut lock_buckets = BTreeSet::new();
+    let mut targets = BTreeSet::new();
     let mut remaining_ops = MAX_TXN_OPS;
 
     while let Some(plan) = plans.front() {
         let op_count = count_plan_txn_ops(plan);
-        // A batch holds the locks of all its targets at once. Names are hashed into a limited
-        // number of lock files, and a process that took the same file twice would wait for itself.
-        let has_distinct_lock = match &plan.resolved_target {
-            Ok(resolved_target) => {
-                let bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
-                lock_buckets.insert(bucket)
-            }
+        let is_new_target = match &plan.resolved_target {
+            Ok(resolved_target) => targets.insert(resolved_target.target.clone()),
             Err(_) => true,
         };
-        let fits_into_batch = op_count <= remaining_ops && has_distinct_lock;
+        let fits_into_batch = op_count <= remaining_ops && is_new_target;
         // The first plan is taken even if it does not fit, so that the queue keeps shrinking.
         if !fits_into_batch && !batch.is_empty() {
             break;
