@@ -1,28 +1,8 @@
-//! The things that the *agent*, netpipe's daemon, can be asked to check, and the inbox through
-//! which its threads ask.
+//! The things that the agent can be asked to check, and the inbox through which its threads ask.
 //!
-//! The agent does not repair anything directly from an event. If someone deletes the bridge `br0`,
-//! the thread that watches the kernel only reports that the *topic* "link `br0`" has changed. A
-//! topic, or `WatchKey`, can also be a file or a container. Each `WorkKey` that has subscribed to
-//! the topic is then queued, such as the key of the bridge's record. The key does not say what
-//! happened, so its handler compares the record with the host from scratch. A key can also be
-//! queued directly, as after an event from Docker.
-//!
-//! In the keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a
-//! container.
-//!
-//! The keys touch every part of netpipe, and their descriptions use these terms:
-//!
-//! - The *store* is netpipe's database. Its *local copy* on disk is used during an outage.
-//! - An *attachment* is an interface that netpipe gave to a container.
-//! - A *tenant* is an isolated group of networks. Its *router* enforces the *access lists*
-//!   (firewall rules).
-//! - A *fabric* is a group of hosts that share one store. A tenant can span it.
-//! - A *backend* is a container that receives a service's connections, unless the user has
-//!   *drained* its host.
-//! - A Compose project's *hooks* are `netpipe attach` commands that run when its containers start.
-//! - The *discovery API* is a read-only Docker API that netpipe offers to containers such as
-//!   proxies.
+//! An event only reports that a *topic* (`WatchKey`) has changed, which queues each `WorkKey` that
+//! subscribes to it. The key's handler then compares the record with the host from scratch. In the
+//! keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -198,7 +178,6 @@ impl WorkInbox {
             .send(WorkQueueMessage::Add(key, delay, WorkPriority::Event));
     }
 
-    /// Enqueues a key with the lowest priority.
     pub fn add_in_background(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Background);
         let _ = self.queue.send(message);
@@ -214,7 +193,6 @@ impl WorkInbox {
         let _ = self.queue.send(message);
     }
 
-    /// If `key` is a router, makes its next check compare all access lists.
     pub fn request_full_router_check(&self, key: &WorkKey) {
         if let WorkKey::Object(id) = key
             && id.kind == ObjectKind::Router
@@ -237,7 +215,6 @@ impl WorkInbox {
     pub fn set_container_hint(&self, container: &str, hint: ContainerStateHint) {
         let mut hints = lock_ignoring_poison(&self.hints);
         let stored = hints.entry(container.to_owned()).or_insert(hint);
-        // The greater hint is the one that assumes less.
         *stored = hint.max(*stored);
     }
 
@@ -263,7 +240,6 @@ impl WorkInbox {
         previous != Some(topics)
     }
 
-    /// Returns whether `key` subscribes to exactly these topics.
     pub fn has_subscription(&self, key: &WorkKey, topics: &[WatchKey]) -> bool {
         let subscriptions = lock_ignoring_poison(&self.subscriptions);
         subscriptions.get(key).is_some_and(|known| known == topics)
@@ -280,7 +256,6 @@ impl WorkInbox {
         subscriptions.keys().filter(is_of_kind).cloned().collect()
     }
 
-    /// Enqueues the keys that subscribe to any of the `changed` topics.
     pub fn enqueue_subscribers(&self, changed: &BTreeSet<WatchKey>) {
         for (key, topics) in lock_ignoring_poison(&self.subscriptions).iter() {
             // The first changed topic in the key's list decides how urgent the key is.

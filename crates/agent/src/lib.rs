@@ -2,24 +2,13 @@
 //! plugin calls. It must not know how an object is compared or repaired: `netpipe_reconcile` does
 //! that. Start reading at `run_agent`.
 //!
-//! `netpipe agent` is netpipe's daemon. netpipe's commands work without it: they set things up, and
-//! write a *record* of each into netpipe's database, the *store*. But a container that restarts
-//! comes back without its links, and a firewall reload wipes rules. The agent notices such things,
-//! and puts them right.
+//! The agent is level-triggered. The `event_sources` only add keys to a single `queue`. The `work`
+//! for a key then compares the current record with the host's current state, and repairs the
+//! difference. So it does not matter how many events arrive, or in which order.
 //!
-//! It is level-triggered. When the container `web` restarts, the `event_sources` only add a key for
-//! it to a single `queue`. The `work` for that key then compares the current record with the host's
-//! current state, and repairs the difference. So it does not matter how many events arrive, or in
-//! which order.
-//!
-//! The agent has more to do in a *fabric*, a group of hosts that share a store:
-//!
-//! - Each *tenant*, an isolated group of networks, has a router on each of its hosts. `mesh_sync`
-//!   keeps this host's routers in step with the *mesh*, which is what this host knows of the other
-//!   hosts' records.
-//! - `host_probes` pings the other hosts, so that a dead one gets no more connections.
-//! - The agent maintains a *heartbeat*, the entry in the store that shows the other hosts that it
-//!   is alive.
+//! In a fabric, `mesh_sync` keeps this host's routers in step with the other hosts' records,
+//! `host_probes` pings those hosts so that a dead one gets no more connections, and a heartbeat in
+//! the store shows them that this agent is alive.
 
 mod container_health;
 mod discovery;
@@ -57,13 +46,12 @@ use netpipe_sys::{process, watchdog};
 use status::AgentReporter;
 use work::AgentSharedResources;
 
-/// How long the agent's start waits for the DNS server.
 const DNS_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the agent until a signal arrives or its settings change.
 ///
 /// `settings` is what `options` and the host's settings file resolved to at the start.
-/// `plugin_socket` overrides the path of the plugin's socket. `log` receives each event.
+/// `plugin_socket` overrides the path of the plugin's socket.
 pub fn run_agent(
     options: &HostGlobalOptions,
     mut settings: ResolvedHostOptions,
@@ -72,26 +60,21 @@ pub fn run_agent(
     log: impl Fn(&AgentEvent) + Send + Sync + 'static,
     dns_mode: dns::DnsServerMode,
 ) -> Result<()> {
-    // Start the watchdog, and refuse a kernel that netpipe does not support.
     let watchdog_pings = watchdog::start_systemd_pings_and_hang_killer();
     settings
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
 
-    // Every thread asks for checks through `inbox`, and reports events and warnings through
-    // `reporter`.
     let (message_tx, message_rx) = tokio::sync::mpsc::unbounded_channel();
     let inbox = Arc::new(WorkInbox::new(message_tx));
     let reporter = Arc::new(AgentReporter::new(log));
 
-    // Start serving Docker's plugin calls. The guard lets this process hold sockets that reserve the
-    // published ports, until the agent exits.
+    // The guard lets this process hold sockets that reserve the published ports, until it exits.
     let _port_guard =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
     let plugin = start_docker_plugin(options, &settings, plugin_socket, &inbox, &reporter)?;
     let docker_driver = &plugin.driver;
 
-    // Become the host's only agent, and start the helper processes.
     let _agent_locks = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent is already running on this host")
             .with_hint("netpipe agent status")
@@ -101,7 +84,6 @@ pub fn run_agent(
     #[cfg(feature = "cluster")]
     netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
 
-    // Start the threads that follow the store.
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     // `router_sync_tx` and `mesh_saver` are `None` unless this host is in a fabric.
@@ -119,7 +101,6 @@ pub fn run_agent(
         )?;
     }
 
-    // Start the event sources, which put work on the agent's queue.
     let engine_sockets = choose_engine_sockets(options, &settings)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _status_socket =
@@ -134,7 +115,6 @@ pub fn run_agent(
     );
     spawn_stop_on_signal(interrupt.clone(), inbox.clone());
 
-    // Gather what the handlers of the queued work need.
     let shared = Arc::new(AgentSharedResources {
         started: Instant::now(),
         initial_fingerprint: work::SettingsFingerprint::new(options, &settings),
@@ -153,11 +133,8 @@ pub fn run_agent(
 
     prepare_first_check(&shared, &dns_ready)?;
 
-    // Process the queue until the agent is asked to stop.
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(watchdog_pings);
-    // Tell systemd that the agent has started. The `false` keeps `NOTIFY_SOCKET` set for later
-    // notifications.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
     let result = runtime.block_on(async {
         tokio::select! {
@@ -177,8 +154,6 @@ pub fn run_agent(
     result
 }
 
-/// Starts the server for Docker's plugin calls. Its failed cleanups go to `inbox`, and its warnings
-/// to `reporter`.
 fn start_docker_plugin(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
@@ -197,8 +172,6 @@ fn start_docker_plugin(
     )
 }
 
-/// Waits briefly for the store and the DNS server, starts watching the engines, and queues a check
-/// of everything.
 fn prepare_first_check(
     shared: &Arc<AgentSharedResources>,
     dns_ready: &std::sync::mpsc::Receiver<()>,
@@ -221,7 +194,6 @@ fn queue_docker_cleanup(inbox: &WorkInbox, cleanup: DockerCleanupTask) {
     inbox.add(WorkKey::Cleanup(cleanup), delay);
 }
 
-/// Returns the sockets of the container engines to watch.
 fn choose_engine_sockets(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
@@ -235,7 +207,6 @@ fn choose_engine_sockets(
     engine_socket::sockets_to_watch(engine)
 }
 
-/// Starts the container health tracker, and one event watcher for each container engine.
 fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
     let tracker = container_health::start_tracker(shared.clone())?;
     for socket in &shared.engines {
@@ -258,7 +229,6 @@ fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
     Ok(())
 }
 
-/// Spawns a thread that asks the agent to stop when a signal arrives.
 fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
     thread::spawn(move || {
         while interrupt.fail_if_interrupted().is_ok() {

@@ -1,10 +1,8 @@
-//! Tells the user what the *agent*, netpipe's daemon, is doing, for commands such as
-//! `netpipe agent status`.
+//! Logs and counts the agent's events, and remembers the problems that remain unsolved.
 //!
-//! The agent's threads pass each event to the `AgentReporter`, which logs it, counts it, and
-//! remembers the problems that remain unsolved. A command connects to a socket in the state
-//! directory that only root can use, and sends nothing. It receives the current status as one line
-//! of JSON, and then a line for each new event for as long as it stays connected.
+//! A command such as `netpipe agent status` connects to a root-only socket in the state directory,
+//! and sends nothing. It receives the status as one line of JSON, and then a line for each new
+//! event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, ErrorKind, Read, Write};
@@ -29,7 +27,6 @@ use netpipe_registry::record::AttachmentId;
 /// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a client may take to read the status.
 const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for the DNS server's warnings. It is short, so that a hung DNS server does not
@@ -46,7 +43,6 @@ pub const DISK_WRITE_HINT: &str = "make sure that the file system is writable an
 pub struct WorkSubject {
     pub kind: &'static str,
     pub label: String,
-    /// The attachment that the work concerns, if any.
     pub owner: Option<AttachmentId>,
     /// What the user can do if the work keeps failing. May be empty.
     pub hint: String,
@@ -82,7 +78,6 @@ struct ReporterState {
     problems: BTreeMap<WorkKey, UnrepairedProblemReport>,
 }
 
-/// Logs the agent's events, and keeps the state that the status socket serves.
 pub struct AgentReporter {
     log: Box<dyn Fn(&AgentEvent) + Send + Sync>,
     state: Mutex<ReporterState>,
@@ -200,7 +195,6 @@ impl AgentReporter {
         Ok(StatusSocketGuard(path))
     }
 
-    /// Sends the status as the first line, and subscribes the client to the events that follow.
     fn send_status_and_subscribe(&self, mut stream: UnixStream, status: &mut AgentStatus) {
         let state = lock_ignoring_poison(&self.state);
         status.connected = status.engines.clone();
@@ -229,8 +223,6 @@ impl AgentReporter {
     }
 }
 
-/// Updates the parts of `status` that come from the state directory, from the agent's warnings and
-/// from the DNS server.
 fn refresh_pauses_dns_and_warnings(status: &mut AgentStatus, state_dir: &std::path::Path) {
     status.paused = pause::list_active_agent_pauses(state_dir).unwrap_or_default();
     status.dns = FallbackDnsBlockSymlinkDir::new(state_dir).is_active();

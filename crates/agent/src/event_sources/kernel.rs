@@ -1,27 +1,8 @@
 //! Notices when something that netpipe has set up is changed behind its back.
 //!
-//! An administrator may run `ip link delete br0`, flush the firewall, or remove an address inside a
-//! container. The agent, netpipe's daemon, should repair that at once, without checking everything
-//! all the time. So one thread listens to the kernel: for the host's links, addresses, routes and
-//! firewall, for changes inside the network namespaces that it was asked to watch, and for changes
-//! to files.
-//!
-//! Most events become a *topic* (`WatchKey`), which names what has changed, such as `Link("br0")`.
-//! The agent's checks (`WorkKey`) subscribe to the topics that they depend on, so just the checks
-//! that involve `br0` are queued. If the kernel drops events, there is no telling what has changed,
-//! and everything is checked.
-//!
-//! The watched namespaces are those of containers and of *routers*. A router is the namespace that
-//! connects the networks of one *tenant*, an isolated group of networks, and its *uplink* is the
-//! veth pair to the host.
-//!
-//! Start at `spawn_watcher`. Its thread reads three sources:
-//!
-//! - rtnetlink reports links, addresses and routes, as after `ip link delete br0`. See
-//!   `handle_netlink_event`.
-//! - The firewall subscription reports in which namespace rules have changed. See
-//!   `collect_firewall_events`.
-//! - inotify reports changes in the watched directories. See `collect_file_events`.
+//! One thread reads rtnetlink, the firewall's notifications and inotify, for the host and the
+//! watched namespaces. Most events become a topic (`WatchKey`), which queues its subscribers. If
+//! the kernel drops events, everything is checked.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
@@ -46,13 +27,11 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{link, watch};
 
 struct WatchedNamespace {
-    /// The kernel's unique ID for the namespace, by which topics refer to it.
     cookie: u64,
     /// The tenant, if the namespace is a tenant's router.
     router: Option<TenantName>,
 }
 
-/// The namespaces and directories that are watched.
 pub struct WatchedNamespacesAndFiles {
     /// The watched namespaces, keyed by their ID on the host (nsid).
     namespaces: Mutex<HashMap<i32, WatchedNamespace>>,
@@ -127,7 +106,6 @@ impl WatchedNamespacesAndFiles {
     }
 }
 
-/// The state of the thread that reads the kernel's events.
 struct KernelEventSource {
     inbox: Arc<WorkInbox>,
     watches: Arc<WatchedNamespacesAndFiles>,
@@ -141,8 +119,7 @@ struct KernelEventSource {
     overflowed: bool,
 }
 
-/// Starts the thread that reads the kernel's events. Returns the handle through which namespaces
-/// and files are added to the watch.
+/// The returned handle adds namespaces and files to the watch.
 pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFiles>> {
     let failure_message = || "cannot subscribe to the kernel's events".to_owned();
     let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
@@ -211,7 +188,6 @@ fn is_tunnel_link(link: &Link) -> bool {
 }
 
 impl KernelEventSource {
-    /// Turns kernel events into work keys, until reading them fails.
     fn run_until_error(&mut self) -> io::Error {
         loop {
             if let Err(error) = self.wait_and_collect_events() {
@@ -233,7 +209,6 @@ impl KernelEventSource {
         }
     }
 
-    /// Waits for kernel events, and adds their topics to `changed`.
     fn wait_and_collect_events(&mut self) -> io::Result<()> {
         let mut fds = vec![self.rtnetlink.as_fd(), self.watches.inotify.as_fd()];
         fds.extend(self.firewall.fds());
@@ -249,7 +224,6 @@ impl KernelEventSource {
         Ok(())
     }
 
-    /// Adds a topic for each changed firewall, on the host or in a watched namespace.
     fn collect_firewall_events(&mut self) -> io::Result<()> {
         for nsid in self.firewall.take_changed_namespaces()? {
             // A change on the host has no namespace ID, or the host's own.
@@ -281,8 +255,6 @@ impl KernelEventSource {
         }
     }
 
-    /// Adds the topics for one rtnetlink event, and keeps the known links and namespaces up to
-    /// date.
     fn handle_netlink_event(&mut self, event: RtnetlinkEvent) {
         let watches = Arc::clone(&self.watches);
         let mut namespaces = lock_ignoring_poison(&watches.namespaces);
@@ -325,8 +297,6 @@ impl KernelEventSource {
                     }
                 }
             }
-            // Something has changed in another namespace, which matters if that namespace is
-            // watched.
             RtnetlinkEvent::OtherNamespace(nsid, link_index) => {
                 let Some(WatchedNamespace { cookie, router }) = namespaces.get(&nsid) else {
                     return;
@@ -395,7 +365,6 @@ impl KernelEventSource {
         }
     }
 
-    /// Adds a topic for the link's name and for each of its alternative names.
     fn mark_link_changed(&mut self, link: Link) {
         if link.vlan.is_some() {
             self.changed.insert(WatchKey::VlanLinks);

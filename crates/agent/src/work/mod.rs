@@ -1,25 +1,8 @@
-//! The work that the agent, netpipe's daemon, does for each key of its queue.
+//! The work that the agent does for each key of its queue. Start at
+//! `AgentSharedResources::dispatch`.
 //!
-//! The agent keeps the host as its records describe it. A `WorkKey` names one thing to look at,
-//! such as a bridge or a container engine. A key subscribes to *topics*, things like a file or a
-//! link whose change puts the key into the queue. For example, when the user deletes one of
-//! netpipe's bridges by hand, the bridge's key is queued, and its run repairs the bridge. Not every
-//! change raises an event, so a *full pass* queues everything every five minutes.
-//!
-//! Each run has its own thread, and opens its own *contexts*, which give access to the store and to
-//! an engine. The store may be shared by a *fabric*, a group of hosts, and is then run by some of
-//! them, the *managers*. During an outage a context uses the *local copy*, this host's copy of the
-//! records on disk. The `engine` argument of the `open_*_context` methods is the socket of the
-//! engine to query, or `None` for the configured one.
-//!
-//! There are two usual kinds of context:
-//!
-//! - `open_read_context` reads the in-memory cache if that is current. It is quick, but may lag
-//!   behind the store.
-//! - `open_write_context` uses the store itself, or the local copy during an outage.
-//!   `flush_context` finishes it.
-//!
-//! Start at `AgentSharedResources::dispatch`.
+//! Each run has its own thread, and opens its own contexts. The `engine` argument of the
+//! `open_*_context` methods is the socket of the engine to query, or `None` for the configured one.
 
 mod announced_services;
 mod boot_grace;
@@ -77,7 +60,6 @@ const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 /// failure.
 const STORE_STARTUP_GRACE: Duration = Duration::from_secs(15);
 
-/// The resources that all runs of the agent's work share.
 pub struct AgentSharedResources {
     pub settings: ResolvedHostOptions,
     /// The fingerprint of the settings at the agent's start, against which later changes are
@@ -86,7 +68,6 @@ pub struct AgentSharedResources {
     pub started: Instant,
     pub cache: RecordCache,
     pub interrupt: Interrupt,
-    /// The sockets of the engines that the agent watches.
     pub engines: Vec<PathBuf>,
     pub inbox: Arc<WorkInbox>,
     pub reporter: Arc<AgentReporter>,
@@ -200,7 +181,6 @@ fn canonical_socket_path(socket: &Path) -> PathBuf {
 }
 
 impl AgentSharedResources {
-    /// Does the work for `key`. Returns what the work concerned, for reports, and its outcome.
     pub fn dispatch(&self, key: &WorkKey) -> (WorkSubject, WorkOutcome) {
         let mut subject = describe_work_key(key);
         let outcome = match key {
@@ -272,7 +252,6 @@ impl AgentSharedResources {
     /// managers' agents.
     fn is_dependency_starting(&self, key: &WorkKey) -> bool {
         match key {
-            // `membership` is set if this host belongs to a fabric.
             WorkKey::Store => {
                 self.settings.membership.is_some() && self.started.elapsed() < STORE_STARTUP_GRACE
             }
@@ -282,9 +261,6 @@ impl AgentSharedResources {
         }
     }
 
-    /// Subscribes to the files that need a full pass when they change, and queues the periodic
-    /// checks: of each kind of object, of each engine, and of the store. Also renews the DNS claims
-    /// of stopped Compose containers.
     fn queue_full_pass(&self) -> WorkOutcome {
         self.subscribe_full_pass_topics();
 
@@ -303,8 +279,7 @@ impl AgentSharedResources {
             }
         }
 
-        // Check the published ports. A port without containers behind it is checked later, because
-        // they may be about to be replaced.
+        // A port without containers behind it is checked later: they may be about to be replaced.
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
         self.inbox
             .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
@@ -339,7 +314,6 @@ impl AgentSharedResources {
         )
     }
 
-    /// Subscribes the full pass, and the checks of devices, rules and ports, to what may call for them.
     fn subscribe_full_pass_topics(&self) {
         let state_dir = &self.settings.state_dir;
         // Also watch the files of the local store member: when a member takes over the store, the
@@ -362,7 +336,6 @@ impl AgentSharedResources {
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Port), vec![WatchKey::VlanLinks]);
     }
 
-    /// Queues the checks of the store, of each kind of object, and of each engine.
     fn queue_periodic_checks(&self) {
         let keys = [
             WorkKey::Settings,
@@ -425,7 +398,8 @@ impl AgentSharedResources {
     }
 
     /// Enqueues the objects of a kind, including those whose records were deleted, so that their
-    /// reported problems are cleared.
+    /// reported problems are cleared. Bridges and tunnels that the survey finds in sync are left
+    /// out.
     fn queue_objects_of_kind(&self, kind: ObjectKind) -> Result<WorkOutcome> {
         let (objects, ctx) = match self
             .open_read_context(None)
@@ -458,8 +432,7 @@ impl AgentSharedResources {
                 key: object.unique_key(),
             })
         });
-        // Add the keys that were checked before, which include objects whose record is gone.
-        // Attachments (container interfaces) and record checks get the lowest priority.
+        // The keys that were checked before include objects whose record is gone.
         for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
                 ObjectKind::Attachment | ObjectKind::Records => self.inbox.add_in_background(key),
@@ -509,8 +482,6 @@ impl AgentSharedResources {
         self.open_write_context(engine)
     }
 
-    /// Opens a context with the given access to the store. `engine` replaces the engine in the
-    /// agent's settings.
     fn open_context(&self, access_mode: StoreAccessMode, engine: Option<&Path>) -> Result<Context> {
         let mut settings = self.settings.clone();
         if let Some(socket) = engine {

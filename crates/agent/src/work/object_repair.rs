@@ -1,26 +1,9 @@
-//! Decides what the agent, netpipe's daemon, does when an object on the host may no longer match
-//! its record.
+//! Decides what the agent does when an object on the host may no longer match its record.
 //!
-//! An *object* is something that netpipe has recorded, such as a bridge, a router, or an
-//! *attachment*, which is an interface that it gave to a container. A difference leads to one of
-//! these actions:
-//!
-//! - *Repair*, as when a container has restarted and lost the interface. The host is made to match
-//!   the record.
-//! - *Prune*, as when a stopped container leaves a moved NIC to clean up. The attachment is
-//!   released.
-//! - Prune after a grace period, when a container was removed and may yet be recreated.
-//! - *Report*, as when an address has two owners. A person must decide.
-//!
-//! Acting at once would often be wrong. The difference may be a `netpipe` command that is half
-//! done, Docker may be removing the link itself, or a removed container may be recreated a moment
-//! later. So a first comparison uses cached records. If it finds something, the agent waits for
-//! grace periods, running commands and pauses to end, compares again, and acts if the same action
-//! is still called for. Start at `reconcile_one_object`.
-//!
-//! For a veth pair between two containers, `peer_view` is the record as seen from the other end. A
-//! record has a `sandbox` if an engine's plugin call created it. A *backend* is a container that
-//! gets a share of a load-balanced service's connections.
+//! Acting at once would often be wrong: a command may be half done, Docker may be removing the link
+//! itself, or a removed container may be recreated. So a first comparison uses cached records. If
+//! it finds something, the agent waits for grace periods, running commands and pauses to end,
+//! compares again, and acts if the same action is still called for.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -78,9 +61,6 @@ pub(super) fn reconcile_one_object(
     outcome
 }
 
-/// Compares one object on the host with its record, in as much detail as `depth` says. If they
-/// differ, waits until running commands, pauses and grace periods have ended. Then repairs the
-/// object, prunes it, or reports the difference.
 fn compare_to_depth_and_repair_one(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -92,8 +72,6 @@ fn compare_to_depth_and_repair_one(
     // gone.
     let gone_since = lock_ignoring_poison(&shared.memory.gone_since).remove(id);
     let read_ctx = shared.open_read_context(None)?;
-    // The record has been deleted, so stop following the object. If it used DHCP, have its lease
-    // renewal checked too.
     let Some(object) = id.load_object(&read_ctx)? else {
         shared.inbox.unsubscribe(&key);
         dhcp_renewal::queue_if_using_dhcp(shared, id, None);
@@ -123,7 +101,6 @@ fn compare_to_depth_and_repair_one(
         watch_and_detect_dead_namespace(shared, &read_ctx, record, has_new_subscription)?;
     }
 
-    // Compare the object with the host, and stop if nothing needs to be done.
     let Some((action, diff)) = shared.flush_context(
         &read_ctx,
         diff_and_choose_action(&read_ctx, &*object, depth),
@@ -158,7 +135,6 @@ fn compare_to_depth_and_repair_one(
     act_when_undisturbed(shared, id, &*object, depth, action, subject)
 }
 
-/// Watches an attachment's namespaces, and marks it as stopped if its namespace has died.
 fn watch_and_detect_dead_namespace(
     shared: &AgentSharedResources,
     reader: &Context,
@@ -175,7 +151,6 @@ fn watch_and_detect_dead_namespace(
     watch_attachment_namespaces(shared, reader, record)
 }
 
-/// Performs `action` once running commands have finished, unless the agent is paused.
 fn act_when_undisturbed(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -220,7 +195,6 @@ fn act_when_undisturbed(
     shared.flush_context(&ctx, result)
 }
 
-/// Returns the object's record if the object is a container's link to a Docker network.
 fn docker_endpoint_record(object: &dyn ReconciledObject) -> Option<&AttachmentRecord> {
     object
         .attachment_record()
@@ -300,7 +274,6 @@ fn action_for_gone_target(record: &AttachmentRecord, boot_id: &str) -> Option<Re
     Some(ReconcileAction::Report)
 }
 
-/// Returns the sockets of the engines that must be queried about an attachment and its peer.
 fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
     let mut ends: Vec<_> = record
         .peer_view()
@@ -332,9 +305,7 @@ fn watch_attachment_namespaces(
     record: &AttachmentRecord,
 ) -> Result<()> {
     for end in record.peer_view().iter().chain([record]) {
-        // Watch each end that is not in the host's own namespace, is not watched yet, and whose
-        // container or namespace can be found. The `None` below says that the namespace is no
-        // router.
+        // The `None` says that the namespace is no router.
         if !end.is_host_target()
             && !shared.watches.has_namespace(end.netns_cookie)
             && let Ok(Some(resolved_target)) =
@@ -360,8 +331,7 @@ fn mark_dead_backend_stopped(
     let is_running = record
         .tracked_health()
         .is_some_and(|health| health != BackendHealth::Stopped);
-    // Nothing is to be marked if the record says stopped already or tracks no health. Also leave a
-    // link alone that has not been moved into its container yet, or that a command is working on.
+    // Leave a link alone that is not in its container yet, or that a command is working on.
     if !is_running || record.awaits_engine_move() || record.is_unfinished() {
         return Ok(());
     }
@@ -386,8 +356,6 @@ fn mark_dead_backend_stopped(
     Ok(())
 }
 
-/// Compares the object with the host, and returns the action with the difference. Returns `None` if
-/// nothing should be done for now.
 fn diff_and_choose_action(
     ctx: &Context,
     object: &dyn ReconciledObject,
@@ -402,7 +370,7 @@ fn diff_and_choose_action(
     Ok(action.map(|action| (action, diff)))
 }
 
-/// Returns whether the usual comparison finds nothing to do.
+/// Returns whether the usual comparison finds nothing to do. An error counts as a difference.
 pub(super) fn is_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> bool {
     matches!(
         diff_and_choose_action(ctx, object, ComparisonDepth::Skeleton),
@@ -423,8 +391,6 @@ fn reload_and_choose_action(
     }
 }
 
-/// Watches the object's own namespace, if it has one. Also queues the checks of its DHCP leases,
-/// and of whether a fabric host still needs this router.
 fn watch_netns_and_queue_related_checks(
     shared: &AgentSharedResources,
     reader: &Context,
@@ -590,7 +556,6 @@ fn recheck_then_repair_or_prune(
     }
 }
 
-/// Prunes the object, and emits an event if that has released anything.
 fn prune_and_report(
     shared: &AgentSharedResources,
     ctx: &Context,
