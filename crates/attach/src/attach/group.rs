@@ -1,20 +1,13 @@
-//! Creates new interfaces for containers, one at a time or many in one store transaction.
+//! Creates new attachments, one at a time or many in one store transaction.
 //!
-//! Each new interface, called an *attachment*, passes through `create_attachments`: it locks the
-//! host's links, drafts and plans each request, reserves the addresses, and runs the steps. A plain
-//! `netpipe attach` calls it with one request for one *target* (a container, process or namespace).
-//! `netpipe batch` brings many, and each target then gets all of its attachments or none.
+//! In a batch, each target gets all of its attachments or none, and is locked, entered and read
+//! only once. So its second link is planned against a snapshot to which the first has been added by
+//! simulation. If a request needs more, the batch gives up before it has created any, and the
+//! caller runs the requests one by one. That happens, among other cases, when:
 //!
-//! A batch is fast because each target is locked, entered and read only once. So when `web` gets
-//! two links, the second is planned before the first exists, against a snapshot to which the first
-//! has been added by simulation.
-//!
-//! That works for simple requests. If one turns out to need more, the batch gives up before it has
-//! created any, and the caller runs the requests one by one. That happens, among other cases, when:
-//!
-//! - A request changes an existing attachment, or its link sits on a NIC (`draft_attachment`).
-//! - A step creates something shared, such as a bridge, or has to wait (`step_prevents_batching`).
-//! - The records do not fit into one transaction of the *store*, netpipe's database.
+//! - A request changes an attachment, or its link sits on a NIC (`draft_attachment`).
+//! - A step creates something shared, or has to wait (`step_prevents_batching`).
+//! - The records do not fit into one transaction.
 //! - A container has restarted meanwhile, or an address is taken.
 
 use std::collections::BTreeSet;
@@ -56,7 +49,6 @@ type JobResult = Result<Vec<AttachOutcome>>;
 /// Each target's outcomes, or an address conflict that prevented all attachments.
 type BatchOutcome = ReservationOutcome<PerTargetResults<AttachOutcome>>;
 
-/// One target's part of a batch.
 #[derive(Debug)]
 pub struct TargetAttachJob<'a> {
     pub resolved_target: ResolvedTarget,
@@ -70,7 +62,6 @@ pub fn is_request_batchable(request: &AttachRequest) -> bool {
     !request.touches_shared_resources() && !request.wants_auto_address()
 }
 
-/// Returns the number of store transaction operations that a batchable request needs.
 pub fn count_txn_ops(request: &AttachRequest) -> usize {
     // The attachment's record, and its entry in the index of attachments by link.
     const FIXED_OPS: usize = 2;
@@ -126,7 +117,6 @@ fn lock_targets_and_attach_batch(
     Some(job_results)
 }
 
-/// Recovers the unfinished records of all targets, opens the targets, and creates the attachments.
 fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<BatchOutcome> {
     // The snapshot saves two requests for each target, and ends when the links are locked.
     let saves_requests = jobs.len() > 2 && ctx.records.is_shared();
@@ -163,7 +153,6 @@ fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<
     create_attachments(ctx, targets, AttachBatchMode::Batched)
 }
 
-/// Prefixes the error with the job's target and its link, or its number of links.
 fn add_job_prefix(error: Error, job: &TargetAttachJob<'_>) -> Error {
     let target = &job.resolved_target.target;
     let prefix = match job.requests.as_slice() {
@@ -180,7 +169,6 @@ pub struct ReplacedRecord<'a> {
     pub torn_down: &'a AttachmentRecord,
 }
 
-/// An open, locked target and the requests for its new attachments.
 pub struct OpenTargetWithRequests<'n, 'p> {
     pub open_target: &'n mut OpenTarget<'p>,
     pub requests: &'n [&'n AttachRequest],
@@ -226,7 +214,6 @@ pub fn create_attachments(
     drop(snapshot);
     check_macs_and_schedule_probes(ctx, &mut targets, &plans)?;
 
-    // A batch must fit into one store transaction.
     let records = plans.iter().flat_map(|plan| &plan.records);
     if batch_mode == AttachBatchMode::Batched
         && records.map(reservation_op_count).sum::<usize>() > MAX_TXN_OPS
@@ -234,9 +221,7 @@ pub fn create_attachments(
         return Err(not_batchable_error());
     }
 
-    // Create the load-balanced services that the new attachments stand behind, then reserve the
-    // addresses and run the steps. If any attachment fails, remove those new services that nothing
-    // uses.
+    // If any attachment fails, the new services that nothing uses are removed again.
     let mut created_services = CreatedServiceIds::default();
     let result = ensure_planned_services(ctx, &mut plans, &mut created_services)
         .and_then(|()| reserve_apply_and_commit_plans(ctx, targets, plans, link_locks));
@@ -289,7 +274,6 @@ fn reserve_apply_and_commit_plans(
     Ok(outcome.map(|committed| combine_records_and_warnings(committed, plans)))
 }
 
-/// Turns each committed record into an outcome, with the warnings that were planned for it.
 fn combine_records_and_warnings(
     committed: PerTargetResults<AttachmentRecord>,
     plans: Vec<TargetAttachPlan>,
@@ -382,7 +366,6 @@ fn lock_and_snapshot_host_links(
     Ok((link_locks, HostLinksAndNetworks::read(ctx, links)?))
 }
 
-/// The planned attachments of one target.
 #[derive(Default)]
 struct TargetAttachPlan {
     records: Vec<AttachmentRecord>,
@@ -392,7 +375,6 @@ struct TargetAttachPlan {
 }
 
 impl OpenTargetWithRequests<'_, '_> {
-    /// Drafts and plans the attachment of each request, in order.
     fn plan_attachments(
         &mut self,
         ctx: &Context,
@@ -421,8 +403,6 @@ impl OpenTargetWithRequests<'_, '_> {
                 known_records.push(planned.record.clone());
             }
 
-            // Warn if this link takes the default route from published ports, or if another network
-            // undermines its VLAN.
             planned
                 .warnings
                 .extend(multihomed::ports_lose_default_route_warning(
@@ -484,7 +464,6 @@ impl OpenTargetWithRequests<'_, '_> {
         Ok(draft)
     }
 
-    /// Chooses the draft's addresses and plans its steps.
     fn plan_drafted_attachment(
         &mut self,
         ctx: &Context,
@@ -511,10 +490,7 @@ impl OpenTargetWithRequests<'_, '_> {
     }
 }
 
-/// Stores the replaced record in the new one.
-///
-/// If the container is a backend of a load-balanced service, its health carries over, provided that
-/// its namespace is still the same.
+/// A backend's health carries over to the new record, provided that its namespace is the same.
 fn inherit_from_replaced_record(
     record: &mut AttachmentRecord,
     previous: Option<&AttachmentRecord>,
@@ -540,7 +516,6 @@ fn other_network_bypasses_vlan_warning(
     let Target::Container(name) = &request.target else {
         return None;
     };
-    // The warning is just for a request with a VLAN.
     request.port_vlan()?;
 
     let netns_state = &open_target.netns_state;
@@ -549,7 +524,6 @@ fn other_network_bypasses_vlan_warning(
             .iter()
             .any(|record| record.owner.ifname.as_str() == link.name)
     };
-    // Look for a link that is neither the loopback nor netpipe's, and that has an address.
     let mut foreign_links = netns_state
         .links
         .iter()
@@ -646,7 +620,6 @@ fn add_extend_existing_link_hint(
     }
 }
 
-/// Puts the likeliest remedy before the error's other hints.
 fn prepend_hint(error: Error, hint: String) -> Error {
     let other_hints = error.hints().to_vec();
     other_hints

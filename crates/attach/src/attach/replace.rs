@@ -19,8 +19,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::AttachRequest;
 use netpipe_tenants::services;
 
-/// The maximum number of retries when restoring the old attachment after a failed replacement,
-/// while the store is unreachable.
+/// Restoring the old attachment is retried only while the store is unreachable.
 const MAX_RESTORE_RETRIES: u32 = 5;
 
 /// Tears down the old attachment and creates the new one. On failure, tries to restore the old
@@ -95,7 +94,6 @@ fn release_leases_and_tear_down(
     remove::tear_down_for_replacement(ctx, resolved_target, record)
 }
 
-/// Opens the target again, as the teardown left it, and creates the new attachment there.
 fn create_replacement(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -123,8 +121,6 @@ fn create_replacement(
     )
 }
 
-/// Restores the old attachment after a failed replacement. Returns `error` with a hint that says
-/// whether that worked.
 fn restore_and_add_hint(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -159,7 +155,6 @@ fn validate_replacement_request(
 
     services::allocate::check_named_network_allows_backends(ctx, &request.services, network)
         .map_err(|error| {
-            // The hint applies if the services are those of the old attachment.
             if request.services == record.service_names() {
                 error
                     .with_hint("a replacement keeps the services; to leave them, pass --no-service")
@@ -178,7 +173,6 @@ fn list_freed_addresses(old: &AttachmentRecord, new: &AttachmentRecord) -> Vec<I
         .collect()
 }
 
-/// Restores the old attachment, retrying while the store is unreachable.
 fn restore_with_retries(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -191,7 +185,6 @@ fn restore_with_retries(
     for _ in 0..MAX_RESTORE_RETRIES {
         let is_store_unreachable =
             matches!(&result, Err(error) if error.kind() == ErrorKind::Unreachable);
-        // Stop on success, on any other error, or on an interrupt during the pause.
         if !is_store_unreachable || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
             break;
         }

@@ -23,7 +23,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall, link};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Removes an attachment from the kernel. The caller holds the locks of its target and its link.
+/// The caller holds the locks of the attachment's target and its link.
 pub(super) fn tear_down_kernel_state(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -115,13 +115,11 @@ fn fail_if_any_step_failed(failed: FailedSteps) -> Result<()> {
     Err(first_error_with_rest_as_hints(errors))
 }
 
-/// Runs steps that need no target, and returns those that failed.
 fn run_on_host(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> FailedSteps {
     let no_target = None;
     Executor::new(host, no_target, &ctx.interrupt).run_steps_best_effort(steps)
 }
 
-/// Returns whether the link is a veth pair with one end in the host's namespace.
 fn has_veth_end_on_host(record: &AttachmentRecord) -> bool {
     record.host_end().is_ok()
 }
@@ -137,7 +135,6 @@ enum LinkNetns {
     Gone,
 }
 
-/// Finds the namespace in which the record's link must be deleted.
 fn find_link_netns(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -173,7 +170,6 @@ fn remove_link(
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    // Choose the namespace that the steps run in. `None` means that they run on the host alone.
     let target_netns = match (link_netns, presence) {
         (LinkNetns::Gone, _) if record.kind == LinkKind::Phys => {
             return physical_nic::restore_nic_on_host(ctx, host, record);
@@ -438,7 +434,6 @@ fn shim_and_vlan_deletion_steps(
     let parent = link::find(host, record.parent_link().as_str()).or_fail_with(error_message)?;
     let is_parent_a_vlan = parent.is_some_and(|link| link.vlan.is_some());
     if !may_have_created_links && !is_parent_a_vlan {
-        // The link is directly on the NIC, so nothing was created for it.
         return Ok(Vec::new());
     }
 
@@ -455,16 +450,12 @@ fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> F
     for (step, error) in unreachable {
         ctx.warn(format!(
             "not done: `{}`: {error}; `netpipe gc` does it once Open vSwitch answers",
-            // The `""` stands for the command that enters the target, which these steps do not
-            // need.
             step.to_shell_command(NsenterPrefix::NONE)
         ));
     }
     failed
 }
 
-/// Returns the error for a link that is inside a target which cannot be resolved because the
-/// container engine is unreachable.
 pub(crate) fn engine_unreachable_error() -> Error {
     Error::unreachable("the container engine does not respond, and the link is in the target")
         .with_hint("repeat the command when the engine is up")

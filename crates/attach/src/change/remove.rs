@@ -20,8 +20,7 @@ use netpipe_sys::link::Link;
 /// Detaches one attachment. The caller holds the target's lock. The record is first marked as
 /// detaching, so that another command can finish the removal after a crash.
 ///
-/// # Errors Says what could not be removed. The record is kept, so that the command can be
-/// repeated.
+/// After a failure the record is kept, so that the command can be repeated.
 pub fn remove_attachment(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -75,8 +74,7 @@ pub fn roll_back_replacement(
 /// exists. That is possible if the host lacks the link, or if the link is still marked as moved
 /// into a target.
 ///
-/// `host_link` is the result of looking the NIC up on the host. Without a lookup, the result is
-/// `false`.
+/// `host_link` is `None` without a lookup, and `Some(None)` if the lookup found no link.
 pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Option<Link>>) -> bool {
     let is_marked_as_moved = |link: &Link| {
         link.alias
@@ -85,13 +83,9 @@ pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Opti
             .is_some()
     };
     let may_move = matches!(request.link.kind, None | Some(LinkKind::Phys));
-    // The outer `Option` says whether there was a lookup, and the inner one whether it found the
-    // link.
     may_move && host_link.is_some_and(|host_link| host_link.as_ref().is_none_or(is_marked_as_moved))
 }
 
-/// Moves the request's NIC back to the host through [`free_nic_held_by_gone_target`], if the NIC
-/// may still belong to another attachment.
 pub fn free_nic_if_gone_target_holds_it(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,

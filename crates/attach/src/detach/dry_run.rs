@@ -1,20 +1,9 @@
 //! `netpipe detach --dry-run`, which prints the shell commands that would do what the detach does.
 //!
-//! A real detach looks at the host again after each removal. Suppose `web` has two interfaces on
-//! `br0`, a bridge that netpipe created for them. The bridge is deleted with the second interface,
-//! because by then the first is gone. A dry run removes nothing, so it would see the bridge as in
-//! use both times.
-//!
-//! `DetachSimulation` therefore keeps its own copy of the host's links, of the namespace of the
-//! *target* (the container, process or namespace that has the links) and of the stored records.
-//! Each step is planned against the state that the previous steps would leave, with the same checks
-//! and in the same order as in a real detach:
-//!
-//! - `simulate_link_removal` releases the leases and deletes the links of all selected interfaces,
-//!   the *attachments*.
-//! - `simulate_cleanup` then takes each attachment in turn. It restores the routes and sysctls that
-//!   the attachment had *displaced*, such as Docker's default route, and removes host links that
-//!   have become unused.
+//! A real detach looks at the host again after each removal, and so sees when a bridge has lost its
+//! last user. `DetachSimulation` therefore keeps its own copy of the host's links, the target's
+//! namespace and the records. Each step is planned against the state that the previous steps would
+//! leave, with the same checks and in the same order as in a real detach.
 
 use super::InterfaceSelector;
 use crate::change::kernel_removal;
@@ -36,7 +25,6 @@ use netpipe_spec::{IfName, LinkKind, Target};
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 
-/// Returns the steps that a detach would run, as shell commands. Nothing is changed.
 pub fn plan_detach_commands(
     ctx: &Context,
     target: &Target,
@@ -81,7 +69,6 @@ fn plan_commands_for_target(
     let (lookup, records) =
         detach::load_and_check_records_to_detach(ctx, lookup, &recorded_target, selector)?;
     let Some(presence) = detach::target_lookup_to_presence(&lookup, &records) else {
-        // The lookup has failed with a fatal error, so return that.
         return lookup.map(|_| Vec::new());
     };
     if records.is_empty() {
@@ -103,7 +90,6 @@ fn plan_commands_for_target(
     Ok(messages::steps_to_shell_commands(&steps, &nsenter))
 }
 
-/// The simulated state of the host and the target during a dry run of a detach.
 struct DetachSimulation<'a> {
     /// The state of the target's namespace, or `None` if the target cannot be entered.
     netns_state: Option<NetnsSnapshot>,
@@ -111,7 +97,6 @@ struct DetachSimulation<'a> {
     target_links: Vec<Link>,
     /// The host's links, without those that the simulated steps have deleted.
     host_links: Vec<Link>,
-    /// The Open vSwitch bridges and ports of the attachments.
     ovs_state: AttachmentOvsBridgesSnapshot,
     /// All of the target's records that the simulated store still has.
     stored_records: Vec<AttachmentRecord>,
@@ -183,12 +168,10 @@ impl<'a> DetachSimulation<'a> {
         })
     }
 
-    /// Returns the attachments that have been detached so far.
     fn detached(&self) -> &'a [AttachmentRecord] {
         self.selected.get(..self.detached_count).unwrap_or_default()
     }
 
-    /// Returns the steps that release the leases and delete the links of all attachments.
     fn simulate_link_removal(&mut self, ctx: &Context) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         for record in self.selected {
@@ -215,7 +198,6 @@ impl<'a> DetachSimulation<'a> {
         Ok(steps)
     }
 
-    /// Returns the steps that delete an attachment's link, if it still exists.
     fn simulate_link_deletion(&mut self, record: &AttachmentRecord) -> Result<Vec<Step>> {
         // The primary link is the host's end of a veth pair, or else the interface in the target.
         let (side, name, mac) = record.primary_link();
@@ -266,7 +248,6 @@ impl<'a> DetachSimulation<'a> {
         Ok(Vec::new())
     }
 
-    /// Returns the steps that restore a moved NIC, if the kernel has returned it to the host.
     fn returned_nic_steps(&self, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let mark = record.owner_mark();
         let has_mark = |link: &&Link| link.alias.as_ref() == Some(&mark);
@@ -286,8 +267,6 @@ impl<'a> DetachSimulation<'a> {
         Ok(steps.map(on_host).into())
     }
 
-    /// Returns the steps that restore the sysctls that attaching a veth pair changed in the
-    /// namespace of its peer end.
     fn peer_restore_steps(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let Some(peer_record) = record.peer_view() else {
             return Ok(Vec::new());
@@ -337,10 +316,8 @@ impl<'a> DetachSimulation<'a> {
         Ok(steps)
     }
 
-    /// Returns the steps that remove the host links that only the detached attachments were using.
-    ///
-    /// These are a bridge or, on a NIC, VLAN links and the shim, through which the host reaches its
-    /// containers there.
+    /// Returns the steps that remove the bridge, VLAN links or shim that only the detached
+    /// attachments were using.
     fn simulate_host_link_cleanup(
         &mut self,
         ctx: &Context,
@@ -384,7 +361,6 @@ impl<'a> DetachSimulation<'a> {
         }
     }
 
-    /// Removes the links that `steps` delete from the simulated host.
     fn drop_deleted_links(&mut self, steps: &[Step]) {
         for step in steps {
             let (Step::DelLink { name, .. }
@@ -396,8 +372,6 @@ impl<'a> DetachSimulation<'a> {
         }
     }
 
-    /// Returns the steps that restore the routes and sysctls that attaching the link replaced in
-    /// the target, such as Docker's default route.
     fn simulate_config_restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
         // Prefer the simulated store's version of the record, which may have inherited saved
         // settings from an attachment that was detached before it.
@@ -407,7 +381,6 @@ impl<'a> DetachSimulation<'a> {
             .iter()
             .find(has_same_id)
             .unwrap_or(record);
-        // Nothing is restored unless the target still has the recorded namespace.
         let netns_state = self.netns_state.as_mut();
         let Some(netns_state) =
             netns_state.filter(|netns_state| record.is_in_netns(boot_id, netns_state.cookie))
