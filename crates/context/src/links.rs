@@ -67,7 +67,6 @@ pub fn select_own(
     names
 }
 
-/// Looks up a host link that must exist.
 pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
     find(netlink, name)?.ok_or_else(|| {
         Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")

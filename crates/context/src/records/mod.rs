@@ -258,7 +258,6 @@ impl RecordStore {
                 is_remote: self.is_shared() && !self.is_offline(),
             });
         }
-        // In a dry run, wrap the store so that no write reaches it.
         if dry_run::is_enabled() {
             kv = Box::new(dry_run_store::DryRunStore(kv));
         }
