@@ -1,17 +1,9 @@
 //! Runs the steps of a plan, and can undo them.
 //!
-//! netpipe first plans a change as a list of *steps*, each one change to the kernel. For
-//! `netpipe attach web br0 10.0.0.5/24`, they create a veth pair, bring it up and add the address.
-//! A step acts on the host or in the *target*, here the network namespace of `web`.
-//!
-//! If a later step fails, the earlier ones must not stay behind. So when `run_steps` runs a step
-//! that changes something, it pushes the step's inverse, if there is one, onto an undo stack. The
-//! caller ends with `commit` or `roll_back`. A step that reports no change gets no inverse, so a
-//! rollback does not delete what was there before. A teardown uses `run_steps_best_effort` instead,
-//! which carries on after a failure.
-//!
-//! The table that exempts VLAN ports from connection tracking has no steps of its own, so every
-//! public method that runs or undoes steps updates it afterwards.
+//! `run_steps` pushes each step's inverse onto an undo stack, and the caller ends with `commit` or
+//! `roll_back`. A step that reports no change gets no inverse, so a rollback does not delete what
+//! was there before. The table that exempts VLAN ports from connection tracking has no steps of its
+//! own, so every public method that runs or undoes steps updates it afterwards.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -37,7 +29,6 @@ use netpipe_sys::{firewall, link, process, qdisc, sysctl};
 /// The steps that failed to run or to be undone, each with its error.
 pub type FailedSteps = Vec<(Step, Error)>;
 
-/// Runs steps on the host and in a target, and keeps the stack of steps that undo them.
 #[derive(Debug)]
 pub struct Executor<'a> {
     pub(super) host: &'a mut NetlinkSocket,
@@ -48,7 +39,6 @@ pub struct Executor<'a> {
     undo: Vec<Step>,
     /// Used sockets, which are closed in the background when the executor is dropped.
     pub(super) used_sockets: Vec<OwnedFd>,
-    /// A cache of interface indices by namespace and name.
     pub(super) ifindex_cache: Vec<(NetnsSide, IfName, u32)>,
     /// By index, the VLANs of the ports that the current run of `SetPortVlans` steps has not reached.
     pub(super) unchanged_port_vlans: HashMap<u32, PortVlans>,
@@ -186,7 +176,6 @@ impl<'a> Executor<'a> {
         Ok(changed)
     }
 
-    /// Makes the steps run so far permanent, by dropping their undo steps.
     pub fn commit(&mut self) {
         self.undo.clear();
     }
@@ -306,7 +295,6 @@ impl<'a> Executor<'a> {
                 mac,
                 addresses,
             } => self.announce_addresses(dev, port.as_ref(), *mac, addresses),
-            // Each of these groups of steps has its own module.
             Step::Router(router, step) => self.apply_router_step(router, step),
             Step::Lan(step) => self.apply_host_ip_config_step(step),
             Step::Ovs(step) => self.apply_ovs_step(step),
@@ -356,7 +344,6 @@ impl<'a> Executor<'a> {
         Ok(index)
     }
 
-    /// Runs `work` with a socket in the link's namespace and the link's index.
     pub(super) fn with_netlink_and_ifindex<T>(
         &mut self,
         side: NetnsSide,

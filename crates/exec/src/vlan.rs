@@ -1,9 +1,8 @@
-//! Runs the steps of a plan that change the VLANs of Linux bridges and their ports.
+//! Runs the steps that change the VLANs of Linux bridges and their ports.
 //!
-//! `netpipe attach web br0 10.0.0.5/24 --vlan 10` needs VLAN filtering on `br0`, and a port that is
-//! in VLAN 10 and in no other. The kernel puts each new port into the bridge's default VLAN, so a
-//! port's VLANs are read first, and the difference to the wanted ones is applied. A step returns
-//! `false` if there was nothing to change, so that a rollback leaves it alone.
+//! The kernel puts each new port into the bridge's default VLAN, so a port's VLANs are read and the
+//! difference is applied. Only a port that the executor has just created is overwritten unread. A
+//! step returns `false` if there was nothing to change, so that a rollback leaves it alone.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -57,8 +56,6 @@ impl Executor<'_> {
         result.map_err(|error| vlan_step_error(step, error))
     }
 
-    /// Turns a bridge's VLAN filtering on or off. Returns false if it was already in that state, so
-    /// that a rollback does not change it either.
     fn set_vlan_filtering(&mut self, bridge: &IfName, on: bool) -> KernelResult<bool> {
         let bridge_link = link::find(self.host, bridge.as_str())?;
         if bridge_link.is_some_and(|link| link.vlan_filtering == on) {

@@ -1,14 +1,9 @@
-//! Keeps the nftables table that exempts the frames of VLAN bridge ports from connection tracking
-//! in sync with the kernel's bridges. `netpipe_plan::vlan_notrack` builds that table, and explains
-//! it.
+//! Keeps the nftables table that exempts VLAN bridge ports from connection tracking in sync with
+//! the kernel's bridges. `netpipe_plan::vlan_notrack` builds and explains it.
 //!
-//! The table lists ports by name, so it goes out of date when, for example, a container is attached
-//! to `br0` with `--vlan 10`. It is derived from the kernel's state alone, so it needs no step,
-//! record or lock. The executor just updates it after any steps that may have changed a VLAN's
-//! ports, and also after undoing them.
-//!
-//! Two commands may do that at the same moment. Each therefore reads the state again after writing,
-//! and repeats until nothing is left to change.
+//! The table is derived from the kernel's state alone, so it needs no step, record or lock. It is
+//! updated after any steps or undo steps that may have changed a VLAN's ports, unless updates are
+//! deferred.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -64,7 +59,6 @@ impl Drop for DeferredNotrackUpdate {
     }
 }
 
-/// Updates the notrack table if `steps` may have made it outdated.
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
     let may_be_outdated = steps
         .iter()
@@ -90,7 +84,8 @@ pub fn sync_nft_table_if_host_has_vlans(host: &mut NetlinkSocket) {
     }
 }
 
-/// Updates the notrack table. A failure is only logged, because VLANs work without the table.
+/// Updates the notrack table, or marks a deferred update as due. A failure is only logged, because
+/// VLANs work without the table.
 pub fn sync_nft_table_or_warn(host: &mut NetlinkSocket) {
     if DEFERRED.get().is_some() {
         DEFERRED.set(Some(true));
@@ -119,7 +114,6 @@ pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     }
 }
 
-/// Returns whether a set element is the name of a link that the host still has.
 fn names_existing_link(element: &SetElement, snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     let [NftValue::Link(name)] = &element.key[..] else {
         return false;
@@ -127,13 +121,11 @@ fn names_existing_link(element: &SetElement, snapshot: &VlanBridgeNotrackSnapsho
     snapshot.links.iter().any(|link| link.name == *name)
 }
 
-/// What an attempt to update the notrack table did.
 enum TableUpdate {
     AlreadyUpToDate,
     Written,
 }
 
-/// Writes the changes that the notrack table needs.
 fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> KernelResult<TableUpdate> {
     match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
         (None, None) => return Ok(TableUpdate::AlreadyUpToDate),
