@@ -1,24 +1,13 @@
 //! Creates and removes bridge ports, direct routes and tunnels in such a way that a crash at any
 //! moment can be cleaned up later.
 //!
-//! A command such as `netpipe tunnel add` makes several changes in the kernel, and can be killed
-//! between any two of them. So it first stores a *record* that describes the whole tunnel, marked
-//! as *pending*. Then it makes the changes, and finally marks the record as *active*. A removal
-//! works the other way round: the record is marked as *leaving*, the tunnel is taken apart, and the
-//! record is deleted last.
+//! The record is stored as *pending* before the kernel changes, and then marked *active*. A removal
+//! marks it as *leaving* first, and deletes it last. `finish_or_undo_interrupted_record` lists the
+//! cases of a recovery.
 //!
-//! Whoever later finds a half-finished record, such as `netpipe gc`, can tell how to continue. A
-//! pending object is kept if the kernel has all of it, and rolled back otherwise. A leaving object
-//! is removed.
-//!
-//! A reboot empties the kernel but keeps the records, so each record names the boot in which it was
-//! written. While `netpipe check --repair` recreates an object after a reboot, the pending record
-//! is also marked as *restoring*. Rolling back such a record must not delete it, because the user
-//! still wants the object.
-//!
-//! Start at `install_port_route_or_tunnel`, `remove_port_route_or_tunnel` and
-//! `finish_or_undo_interrupted_record`, which lists the cases of a recovery. Each `inject_if_due`
-//! call is a point at which tests can inject a fault; its argument names what has just happened.
+//! Each record names the boot in which it was written. While a repair recreates an object after a
+//! reboot, the pending record is also marked as *restoring*. Rolling back such a record must not
+//! delete it, because the user still wants the object.
 
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, NsenterPrefix, Result};
@@ -48,18 +37,14 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// before success is reported.
     const REUSES_RECORD_AFTER_REBOOT: bool = false;
 
-    /// Returns the record's life cycle fields, such as its state and boot ID.
     fn lifecycle(&self) -> RecordLifecycle;
-    /// Returns a copy of the record with other life cycle fields.
     fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self;
 
     /// Returns the object's name for messages, such as "direct route 10.2.0.0/24".
     fn display_name(&self) -> String;
 
-    /// Takes the locks that keep other commands from changing the object.
     fn lock(&self, ctx: &Context) -> Result<Vec<FileLock>>;
 
-    /// Takes any additional lock that removing the object needs.
     fn lock_for_removal(&self, _ctx: &Context) -> Result<Option<FileLock>> {
         Ok(None)
     }
@@ -101,7 +86,6 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// Creates the missing parts of the object, after crash recovery of its record.
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()>;
 
-    /// Lists the links that the object needs but that no longer exist.
     fn missing_links(&self, _netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
         Ok(Vec::new())
     }
@@ -121,7 +105,6 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     }
 }
 
-/// The result of recovering a record after a crash or reboot.
 #[derive(Debug)]
 pub enum CrashRecoveryOutcome<T> {
     /// The record is active and needed no recovery.
@@ -164,7 +147,6 @@ impl<T> CrashRecoveryOutcome<T> {
     }
 }
 
-/// Returns the life cycle state of a new, pending record.
 pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
     Ok(RecordLifecycle {
         state: RecordState::Pending,
@@ -175,7 +157,6 @@ pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
     })
 }
 
-/// Returns whether the record is active and was written in the current boot.
 pub fn is_record_active_in_this_boot(
     ctx: &Context,
     record: &impl RecordedPortRouteOrTunnel,
@@ -233,8 +214,6 @@ pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
 /// link can carry a packet, while that link's locks are held.
 pub type WriteFirewallGuardsFn = fn(&Context) -> Result<()>;
 
-/// Works like [`install_port_route_or_tunnel`], and also calls `write_guards` to write firewall
-/// rules before the steps run.
 pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -245,7 +224,6 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
 ) -> Result<T> {
     ctx.interrupt.fail_if_interrupted()?;
 
-    // Check that the addresses are free, and reserve them by storing the pending record.
     check_new_addresses(ctx, previous, record, HostLinkIpAssignmentStage::Planned)?;
     ctx.registry()?.upsert_record(previous, record)?;
 
@@ -315,7 +293,6 @@ pub(crate) fn create_reserved<T: RecordedPortRouteOrTunnel>(
         }
         Err(error) => {
             let failed_undo_steps = executor.roll_back();
-            // The executor has borrowed `netlink`, which the rest of the rollback needs.
             drop(executor);
             Err(installation.finish_rollback(netlink, error, failed_undo_steps))
         }
@@ -353,7 +330,6 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
         let ctx = self.ctx;
         failed_undo_steps.extend(self.record.clean_up_after_rollback(ctx, netlink));
 
-        // If the kernel is clean again, the store goes back to how it was too.
         let record_rollback_result = if failed_undo_steps.is_empty() {
             restore_previous_record(ctx, self.record, self.previous)
         } else {
@@ -368,7 +344,6 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
     }
 }
 
-/// Stores the record as active, and returns the stored version.
 fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
     let active = record.with_lifecycle(record.lifecycle().to_active());
     // A tunnel's record survives a reboot even while it is pending, so losing this write in a power
@@ -469,7 +444,6 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     Ok(CrashRecoveryOutcome::RolledBack)
 }
 
-/// Returns whether the kernel has every part of the object, so that creating it would take no step.
 pub(crate) fn is_complete_in_kernel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -500,7 +474,6 @@ pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     let _removal_lock = record.lock_for_removal(ctx)?;
 
     let leaving_record = record.with_lifecycle(record.lifecycle().to_leaving());
-    // The record is already marked if an earlier removal was interrupted and is being continued.
     if record.lifecycle().phase() != LifecyclePhase::Leaving {
         ctx.registry()?.update_record(record, &leaving_record)?;
     }
@@ -579,7 +552,6 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
         return Ok(recovery_message);
     };
 
-    // An active record may still describe an abandoned object, which `gc` should remove.
     let removal_reason = record.gc_reason(ctx, &mut netlink)?;
     if removal_reason.is_some() {
         remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
@@ -629,7 +601,6 @@ pub fn describe_kernel_drift_from_record(
     }
 }
 
-/// Recovers a record after a crash, and creates the missing parts of its object.
 pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     listed_record: &T,

@@ -98,7 +98,6 @@ fn read_stp_bridges(ctx: &Context, paths: &mut RecordedPaths) -> Result<()> {
     Ok(())
 }
 
-/// Returns the description and the remedy of each recorded loop that passes this host.
 pub fn list_own_loops(ctx: &Context) -> Result<Vec<RecordedLoop>> {
     if !may_have_way_back(ctx)? {
         return Ok(Vec::new());
@@ -118,7 +117,6 @@ pub fn list_own_loops(ctx: &Context) -> Result<Vec<RecordedLoop>> {
     Ok(loops.iter().map(describe).collect())
 }
 
-/// A loop in the records, for a report.
 pub struct RecordedLoop {
     pub bridge: String,
     /// Whether the fabric is one of the paths, and has therefore stepped back.
@@ -297,7 +295,6 @@ fn reject_blocked_gateway(paths: &RecordedPaths, bridge: &IfName) -> Result<()> 
     .with_hint("or give each VLAN its own --bridge"))
 }
 
-/// Returns whether a change of a network gives the fabric a VLAN to carry.
 pub fn enters_fabric(before: Option<&NetworkSpec>, after: &NetworkSpec) -> bool {
     let place = fabric_vlan_of(after);
     place.is_some() && place != before.and_then(fabric_vlan_of)

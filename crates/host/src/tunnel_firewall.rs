@@ -29,7 +29,8 @@ pub fn sync_table(ctx: &Context) -> Result<()> {
     }
 }
 
-/// Updates the table after a record has been deleted or restored. No signal interrupts this.
+/// Updates the table after a record has been deleted or restored. No signal interrupts this. Does
+/// nothing during a bulk change, whose caller syncs at the end.
 pub fn sync_table_or_warn(ctx: &Context) {
     if ctx.bulk_change.is_none()
         && let Err(error) = sync_table(&ctx.to_uninterruptible())

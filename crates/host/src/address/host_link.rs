@@ -1,14 +1,8 @@
-//! Checks that the IP addresses requested for a bridge, port or tunnel (a *host link*) are free.
+//! Checks that the IP addresses requested for a bridge, port or tunnel are free.
 //!
-//! Suppose `netpipe bridge add` is to give `br0` the address `10.0.0.1/24` and the port `eth1`.
-//! netpipe's records show whether a container has that address. They say nothing about the other
-//! machines behind `eth1`, so netpipe also sends an ARP or neighbour discovery request (a *probe*)
-//! there. Waiting for an answer takes time, so much of this file is about choosing the links on
-//! which a probe can find anything.
-//!
-//! `reclaim_and_check_addresses` does the work, and `free_stale_claims_and_check_link_ips` wraps it
-//! for the addresses of a record. Both can also reclaim an address, by deleting the database entry
-//! of an owner that no longer has it.
+//! The records say nothing about other machines, so netpipe also probes with ARP or neighbour
+//! discovery, but only where that can find anything, because waiting takes time. An address is
+//! reclaimed by deleting the entry of an owner that no longer has it.
 
 use std::net::IpAddr;
 
@@ -72,8 +66,7 @@ pub fn reclaim_and_check_addresses(
     )
 }
 
-/// Runs `reclaim_and_check_addresses` for the host addresses of one record, which all belong to the
-/// same link.
+/// All `addresses` belong to the same link.
 pub fn free_stale_claims_and_check_link_ips(
     ctx: &Context,
     addresses: &[HostAddress],
@@ -131,7 +124,6 @@ fn find_links_to_probe_for_duplicates(
     Ok(probe_links)
 }
 
-/// Returns whether a link or attachment of another host has recorded one of the addresses.
 fn is_any_ip_used_on_other_host(ctx: &Context, query: &AddressConflictQuery<'_>) -> Result<bool> {
     let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?;
     Ok(conflicts.iter().any(|conflict| {

@@ -1,13 +1,9 @@
 //! Asks the network whether an IP address is in use, before netpipe gives it to a container.
 //!
-//! In `netpipe attach web eth0 192.0.2.77/24`, a printer in the LAN may already have that address,
-//! and netpipe has no record of printers. So it sends an ARP or neighbour discovery request, a
-//! *probe*, and listens for a reply. That is worthwhile where unknown machines can exist: behind a
-//! NIC, or behind a bridge port that is not netpipe's.
-//!
-//! A free address shows itself by silence, so a probe must wait for a timeout. Planning holds locks
-//! that other commands need, and should not wait that long. A probe therefore passes through three
-//! fields of `ctx.probes`:
+//! A *probe* is an ARP or neighbour discovery request, and is worthwhile where unrecorded machines
+//! can exist: behind a NIC, or behind a bridge port that is not netpipe's. A free address shows
+//! itself by silence, and planning holds locks that should not be held for that wait. A probe
+//! therefore passes through three fields of `ctx.probes`:
 //!
 //! 1. Planning adds it to `requested` (`reject_used_or_queue_probes`).
 //! 2. `fail_and_schedule_if_pending` moves it to `scheduled` and fails, which releases the locks.
@@ -104,8 +100,6 @@ pub fn reject_ips_taken_before_restore(
     ips: impl Iterator<Item = IpAddr>,
 ) -> Result<()> {
     let mut ips = ips.peekable();
-    // There is nothing to probe if the container was attached with `--no-probe`, or has no address
-    // to restore.
     if record.leasing.no_probe || ips.peek().is_none() {
         return Ok(());
     }
@@ -162,7 +156,6 @@ fn can_send_probes(segment: &ProbeSegment) -> bool {
     is_probed_from_ports(segment) || mac_if_running(&segment.link).is_some()
 }
 
-/// Returns the link's MAC if the link is up and has carrier, so that it can send probes.
 fn mac_if_running(link: &Link) -> Option<Mac> {
     if link.up && link.carrier {
         link.mac
@@ -195,17 +188,14 @@ pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<boo
     Ok(!replies.responders.is_empty())
 }
 
-/// Returns whether a link's segment may have machines that netpipe has no record of.
 pub fn may_reach_unrecorded_hosts(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     link: &Link,
 ) -> Result<bool> {
-    // Any machine may be behind a NIC. For a bridge, the answer depends on its ports.
     Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, netlink, link)?)
 }
 
-/// Finds a host link that has an address overlapping one of the subnets.
 pub fn find_link_in_subnets(
     netlink: &mut NetlinkSocket,
     subnets: &[IpNetwork],

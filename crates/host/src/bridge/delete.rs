@@ -145,7 +145,6 @@ fn plan_rule_removal(bridge: &IfName) -> Result<Option<Step>> {
     Ok((!rules.is_empty()).then_some(Step::DelRules(rules)))
 }
 
-/// Fails if the bridge has attachments, or the gateway of a network that netpipe manages.
 fn reject_attachments_and_gateways(ctx: &Context, name: &IfName) -> Result<()> {
     if ctx.is_link_used(name)? {
         return Err(Error::conflict("attachments use it")
@@ -167,13 +166,11 @@ fn reject_attachments_and_gateways(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a Linux bridge with its firewall rules and records. The caller holds the bridge's lock.
+/// The caller holds the bridge's lock.
 fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     // A port added with `--take-address` has moved the host's own addresses to the bridge. Deleting
     // the bridge would take those addresses with it.
     port::require_no_moved_addresses(ctx, name)?;
-    // Plan the removal: first netpipe's firewall rules for the bridge, and then the bridge if it
-    // still exists.
     let mut steps = Vec::from_iter(plan_rule_removal(name)?);
 
     let bridge = find(ctx, name)?;
@@ -274,7 +271,6 @@ fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool
     Ok(true)
 }
 
-/// Fails if a recorded tunnel is a port of `bridge`.
 fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
     let tunnel = tunnels

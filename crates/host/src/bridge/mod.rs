@@ -1,26 +1,15 @@
-//! Implements `netpipe bridge add`, for Linux and Open vSwitch bridges. The submodules handle
-//! `netpipe bridge del`, ports, VLANs, changes and repairs.
+//! Implements `netpipe bridge add`, for Linux and Open vSwitch bridges.
 //!
-//! A bridge comes about in one of two ways. `netpipe attach web br0 10.0.0.5/24` creates `br0` if
-//! it is missing; such an *automatic* bridge goes away with its last container or tunnel.
-//! `netpipe bridge add br0` makes a *permanent* bridge, which stays until it is deleted. Run on an
-//! automatic bridge, that command makes it permanent, and run a second time, it adds whatever is
-//! missing.
+//! An *automatic* bridge is created for an attachment, and goes away with its last container or
+//! tunnel. `bridge add` makes a *permanent* one. The owner mark tells them apart, and is set last:
+//! a killed command leaves an *unfinished* bridge, which the next recognises, for example by its
+//! MAC.
 //!
-//! netpipe must not change or delete a bridge that someone else has created, and a name proves
-//! nothing. So it labels its bridges with an *owner mark*, such as the link alias `netpipe:bridge`,
-//! which also tells the two kinds apart. The mark is set last. If the command is killed before
-//! that, it leaves an *unfinished* bridge, which the next command recognises, for example by its
-//! MAC, and completes.
-//!
-//! `bridge add` therefore finds a bridge in one of these states:
+//! `bridge add` finds a bridge in one of these states:
 //! - Missing: it is created.
-//! - Automatic or unfinished: it gets the missing settings and the permanent mark. Its *record*,
-//!   the settings that netpipe stores for it, is replaced.
+//! - Automatic or unfinished: it gets the missing settings, the permanent mark and a new record.
 //! - Permanent: it gets the missing settings, and the request is merged into its record.
 //! - Someone else's: the command fails.
-//!
-//! Start at `add`. Messages that other modules share are at the end.
 
 mod add_steps;
 pub mod addresses;
@@ -78,7 +67,6 @@ pub struct DesiredBridgeConfig {
     pub vlans: Option<VlanProtocol>,
     /// The host's existing links that become ports of the bridge.
     pub ports: Vec<IfName>,
-    /// Whether this is an Open vSwitch bridge.
     pub ovs: bool,
     pub datapath: Option<OvsDatapath>,
     /// Whether a change leaves the addresses that netpipe has not recorded.
@@ -106,7 +94,6 @@ impl From<&BridgeItem> for DesiredBridgeConfig {
 }
 
 impl DesiredBridgeConfig {
-    /// Returns the configuration of a Linux bridge without addresses, ports or options.
     pub fn with_defaults(name: &IfName) -> Self {
         Self {
             name: name.clone(),
@@ -123,10 +110,8 @@ impl DesiredBridgeConfig {
     }
 }
 
-/// The result of [`add`].
 #[derive(Debug)]
 pub struct BridgeAddOutcome {
-    /// Whether the bridge was created. False if it already existed.
     pub created: bool,
     /// The shell commands for the changes made to an existing bridge. Empty for a new bridge.
     pub changes: Vec<String>,
@@ -142,13 +127,11 @@ pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutc
     })
 }
 
-/// Does the work of `add` under the bridge's lock: plans, records, and then runs the steps.
 fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     let _lock = ctx.lock_bridge(&desired.name)?;
     let PlannedAdd { state, steps } = plan_add(ctx, desired)?;
     of_network::store_awaited_reports(ctx)?;
 
-    // Check the new addresses before anything is recorded.
     let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
     addresses::check_planned_addresses(ctx, desired, &steps)?;
 
@@ -258,13 +241,11 @@ pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<S
     })
 }
 
-/// The steps that [`add`] runs, and what planning found out about the bridge.
 struct PlannedAdd {
     state: BridgeState,
     steps: Vec<Step>,
 }
 
-/// The state in which [`add`] finds the bridge.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BridgeState {
     Missing,
@@ -274,7 +255,6 @@ enum BridgeState {
 }
 
 impl BridgeState {
-    /// Returns the state of an existing bridge that has `owner_mark`.
     fn from_owner_mark(owner_mark: Option<&str>) -> Self {
         match owner_mark {
             Some(mark) if !is_auto_bridge_mark(mark) => Self::Permanent,
@@ -283,7 +263,6 @@ impl BridgeState {
     }
 }
 
-/// Looks at the bridge, and plans the steps that make it match the request. Changes nothing.
 fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
     if is_declared(ctx)
         && let Some(awaited) = ownership::find_wait_for_recorded_bridge(ctx, &desired.name)?
@@ -329,7 +308,6 @@ pub fn find_existing_linux_bridge(
     }
 }
 
-/// Plans adding a bridge's missing addresses and setting it up.
 pub fn plan_addresses_and_link_up(
     desired: &DesiredBridgeConfig,
     current_addresses: &[InterfaceAddress],
@@ -350,7 +328,6 @@ pub fn plan_addresses_and_link_up(
     steps
 }
 
-/// Fails with a conflict if there are differences between an existing object and the request.
 pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
     if differences.is_empty() {
         return Ok(());
@@ -362,7 +339,6 @@ pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
     )
 }
 
-/// Builds the error for a link that is already a port of another device.
 pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
     Error::conflict(format!("`{port}` is already a port of another device")).with_hint(
         port::build_port_removal_hint(ctx, port.as_str(), "remove it from the bridge first"),

@@ -35,7 +35,6 @@ pub struct BridgeAndPortMtus {
 }
 
 impl BridgeAndPortMtus {
-    /// Reads the bridge, its ports and its tunnels. Returns `None` if there is no such bridge.
     pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
         // Each change of a bridge's tunnels or cards reads it here.
         ctx.bridge_mtu_limits.borrow_mut().clear();

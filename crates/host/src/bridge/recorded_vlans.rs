@@ -1,13 +1,9 @@
 //! Remembers the VLANs of a Linux bridge's ports, and gives them back to a port that has lost them.
 //!
-//! After `netpipe vlan add br0 eth0 10`, the kernel knows that `eth0` is in VLAN 10 only for as
-//! long as `eth0` stays a port. After a reboot, or after leaving the bridge and returning, the port
-//! is back in just the default VLAN. So netpipe stores the port's *edits* in the bridge's record:
-//! what `vlan add` and `vlan del` have changed, compared with the default VLAN. The edits of an
-//! absent port stay recorded until the port returns.
-//!
-//! `plan_port_vlans` compares the recorded edits with the kernel. Callers that change anything hold
-//! the bridge's lock.
+//! The kernel forgets a port's VLANs when it leaves the bridge. So the bridge's record has the
+//! port's *edits*: what `vlan add` and `vlan del` have changed, compared with the default VLAN.
+//! They stay recorded while the port is absent. Callers that change anything hold the bridge's
+//! lock.
 
 use std::collections::HashMap;
 
@@ -115,7 +111,6 @@ pub(crate) fn plan_port_vlan_changes<'a>(
     Ok(steps)
 }
 
-/// Returns a port's VLANs after reverting `old_edits` and then applying `new_edits`.
 fn replace_edits(
     mut vlans: PortVlans,
     old_edits: Option<&VlanEdits>,
@@ -205,7 +200,6 @@ pub(crate) fn bridge_record_with_port_vlan_edits<'a>(
     Ok((before, after))
 }
 
-/// Deletes a port's VLANs from the bridge's record.
 pub(crate) fn delete_recorded_vlans_of_port(
     ctx: &Context,
     bridge: &IfName,

@@ -1,19 +1,8 @@
 //! The part of `netpipe check` and `netpipe check --repair` that looks after bridges.
 //!
-//! `netpipe bridge add` stores the bridge's options in a *record*. The kernel can later *drift*
-//! away from that record: a reboot removes the bridge, or someone deletes one of its addresses by
-//! hand. To find out what is wrong, `plan_repair` turns the record back into a request and plans it
-//! as `bridge add` would. Each planned step stands for something that is missing. These functions
-//! use that plan:
-//! - `find_drift` describes the steps, for `netpipe check`.
-//! - `restore_bridge_from_record` runs them.
-//! - `repair_bridge` does so too, and also finishes a change of options that was killed.
-//! - `recreate_if_missing` runs them only if the whole bridge is gone.
-//!
-//! A repair does as much as it can. Suppose `br0` is recorded with the ports `eth1` and `eth2`, and
-//! `eth2` has been unplugged. The bridge is recreated with `eth1`, so that its containers work
-//! again, and `eth2` is then reported as an error. An address that someone else has taken in the
-//! meantime is handled the same way.
+//! `plan_repair` turns the record back into a request, and plans it as `bridge add` would. Each
+//! step stands for something that is missing. A repair does as much as it can: a port that is gone,
+//! or an address that someone else has taken, is reported as an error after the rest is restored.
 
 use std::net::IpAddr;
 
@@ -40,7 +29,6 @@ use netpipe_spec::{IfName, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb;
 
-/// The steps that restore the missing parts of a bridge, and the problems that cannot be repaired.
 #[derive(Default)]
 struct BridgeRepairPlan {
     steps: Vec<Step>,
@@ -103,7 +91,6 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
 
-    // Whatever could be restored is in place by now, so report the first problem that remains.
     repair_plan.reject_unrepairable()
 }
 
@@ -193,7 +180,6 @@ pub fn plan_linux_recreation_if_missing(
     Ok(Some(PlannedBridgeRecreation { steps, link }))
 }
 
-/// Returns the record of a bridge that is missing and can be recreated.
 fn find_record_to_recreate(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some()
         || ownership::find_wait_for_missing(ctx, name)?.is_some()
@@ -208,7 +194,6 @@ fn warn_not_fully_restored(ctx: &Context, name: &IfName, error: &Error) {
     ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
 }
 
-/// Describes how the kernel's bridge differs from its record. The list is empty if they match.
 pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     // The command that is changing the bridge may still be running. Wait for its lock, then read
     // the record again.
@@ -223,7 +208,7 @@ pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     describe_drift(ctx, record)
 }
 
-/// Returns one line for each difference between the record and the bridge, without taking a lock.
+/// Takes no lock.
 fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if change_steps::is_change_in_progress(record) {
         return Ok(vec!["a command that changed it did not finish".into()]);
@@ -235,7 +220,6 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     Ok(problems)
 }
 
-/// Plans giving the bridge's ports their recorded VLANs.
 fn plan_recorded_vlans(ctx: &Context, record: &BridgeRecord) -> Result<Vec<Step>> {
     recorded_vlans::plan_port_vlans(ctx, record)
 }
@@ -322,7 +306,6 @@ impl BridgeRepairPlan {
         }
     }
 
-    /// Fails with the first problem that no step repairs.
     fn reject_unrepairable(&self) -> Result<()> {
         match self.unrepairable.first() {
             None => Ok(()),
@@ -330,7 +313,6 @@ impl BridgeRepairPlan {
         }
     }
 
-    /// Returns whether the bridge itself is missing.
     fn is_bridge_missing(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(
@@ -340,7 +322,6 @@ impl BridgeRepairPlan {
         })
     }
 
-    /// Returns one line for each problem, whether a step repairs it or not.
     fn describe_problems(&self) -> Vec<String> {
         let mut problems: Vec<_> = self
             .steps
@@ -367,7 +348,6 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     // Refuse a bridge that netpipe created from another network namespace during this boot.
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
-    // Build the request that would create the bridge, without the ports that cannot be added.
     let RestorablePorts {
         ports,
         problems: mut unrepairable,
@@ -384,8 +364,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         datapath: config.datapath,
         keeps_foreign_addresses: false,
     };
-    // Report the IPv6 addresses for which duplicate address detection (DAD) has failed. No step
-    // repairs those.
+    // No step repairs an IPv6 address for which duplicate address detection has failed.
     unrepairable.extend(address_drift::describe_dad_failures(
         &mut ctx.open_host_netlink()?,
         name,
@@ -412,7 +391,6 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     Ok(repair_plan)
 }
 
-/// The recorded ports of a bridge, divided by whether they can be added to it.
 #[derive(Default)]
 struct RestorablePorts {
     ports: Vec<IfName>,
@@ -486,8 +464,6 @@ fn check_port_can_join(
     super::host_paths::guard_repair_steps(ctx, vec![step]).map(drop)
 }
 
-/// Plans recreating an Open vSwitch bridge, or giving an existing one its missing addresses and
-/// ports.
 fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let existing = ovs_bridge::find(ctx, &desired.name)?;
     if existing.is_some() {
@@ -500,8 +476,6 @@ fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Ve
     ovs_bridge::plan_add(ctx, existing.as_ref(), &desired)
 }
 
-/// Plans recreating a Linux bridge, or correcting the settings of an existing one and adding what
-/// it lacks.
 fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let Some(mut existing) = bridge::find_existing_linux_bridge(ctx, &desired)? else {
         let missing_bridge = None;
@@ -560,7 +534,6 @@ fn plan_stp_repair(desired: &DesiredBridgeConfig, link: &Link) -> Option<Step> {
     })
 }
 
-/// Plans setting the bridge's MTU, if that differs from the result of `compute_expected_mtu`.
 fn plan_mtu_repair(
     ctx: &Context,
     desired: &DesiredBridgeConfig,

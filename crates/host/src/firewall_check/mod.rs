@@ -1,25 +1,10 @@
 //! Tells the user which rules of the host's firewall would stop the traffic that netpipe has just
 //! been asked to carry.
 //!
-//! Suppose the user runs `netpipe tunnel add vxlan vx7 --vni 7 --remote 192.0.2.20` on a host whose
-//! firewall drops incoming UDP. The tunnel is created without an error, and then nothing arrives.
-//! To warn of that, this module makes up a typical packet, called a *flow*: here a VXLAN packet
-//! from `192.0.2.20`. A simulator runs the flow through the firewall's rules, and returns each rule
-//! or policy that would stop it (a *blocker*) with a suggested fix. The flow's `scope` says how
-//! narrow the suggested rule can be, such as "from `192.0.2.20`".
-//!
-//! There are similar checks for bridges, DNS, DHCP and routed subnets, and for the traffic within a
-//! *fabric*, a group of hosts that netpipe has joined with tunnels and a shared database.
-//!
-//! This module changes no rules. Elsewhere, netpipe overrides only a DROP policy of the iptables
-//! FORWARD chain; opening the firewall further is the administrator's decision.
-//!
-//! Start at `warn_of_blocking_rules`, which hands its caller a `FirewallBlockerCollector`. The
-//! collector's methods come in layers:
-//! - `find_blocking_rules` simulates one flow, and returns its blockers.
-//! - `add_findings` adds blockers to those that will be reported.
-//! - `check_flow` does both.
-//! - `check_bridge`, `check_tunnel` and the like make up the flows for one kind of object.
+//! A simulator runs a typical packet, a *flow*, through the rules, and returns each rule or policy
+//! that would stop it (a *blocker*) with a suggested fix. The flow's `scope` says how narrow that
+//! can be. This module changes no rules. Elsewhere, netpipe overrides only a DROP policy of the
+//! iptables FORWARD chain; opening the firewall further is the administrator's decision.
 
 mod tunnels;
 
@@ -78,7 +63,6 @@ const UNNAMED_LINK: &str = "";
 pub struct FirewallBlockerCollector<'a> {
     ctx: &'a Context,
     pub simulator: FirewallSimulator,
-    /// The host links that have been looked up so far.
     links: Vec<Link>,
     /// The names of the links of the IPv4 and the IPv6 default route. `None` until looked up.
     pub default_route_links: [Option<String>; 2],
@@ -97,8 +81,6 @@ impl<'a> FirewallBlockerCollector<'a> {
         })
     }
 
-    /// Looks up a host link by name, and remembers it for later checks. Returns `None` if there is
-    /// no such link.
     fn find_link(&mut self, name: &str) -> Result<Option<Link>> {
         if let Some(cached_link) = self.links.iter().find(|link| link.name == name) {
             return Ok(Some(cached_link.clone()));
@@ -134,7 +116,6 @@ impl<'a> FirewallBlockerCollector<'a> {
             .collect())
     }
 
-    /// Returns the firewall rules that would block a flow.
     pub fn find_blocking_rules(
         &mut self,
         flow: &SimulatedFlow,
@@ -169,7 +150,6 @@ impl<'a> FirewallBlockerCollector<'a> {
         }
     }
 
-    /// Adds the rules that would block a flow to `blockers`.
     pub fn check_flow(&mut self, flow: &SimulatedFlow) -> Result<()> {
         let blockers = self.find_blocking_rules(flow)?;
         self.add_findings(blockers);
@@ -206,8 +186,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             }
         }
 
-        // netpipe's daemon, the agent, can answer DNS queries at the bridge's addresses. A rule
-        // that blocks those queries matters only if the agent does serve DNS.
+        // A rule that blocks DNS queries to the bridge's addresses matters only if the agent serves
+        // DNS.
         for server in bridge_addresses.iter().map(IpNetwork::ip) {
             // The bridge's own address stands in for that of a client.
             let blockers = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
@@ -218,7 +198,6 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(())
     }
 
-    /// Checks queries from a container on a bridge to netpipe's DNS server.
     pub fn check_dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
         self.check_flow(&build_dns_flow(bridge, client, server))
     }
@@ -246,8 +225,6 @@ impl<'a> FirewallBlockerCollector<'a> {
             }));
         }
 
-        // Simulate a connection from the network to each of the host's addresses there, for each
-        // allowed service.
         let link = record.owner.ifname.as_str();
         let network = record.link_label();
         for address in &record.addresses {
@@ -344,8 +321,6 @@ impl<'a> FirewallBlockerCollector<'a> {
 
         let describe = |direction: &str| format!("traffic that is routed {direction} {subnet}");
         for (bridge, address) in local_endpoints {
-            // Simulate a packet from the other host's subnet to a local container, and then one
-            // back.
             let flow = SimulatedFlow {
                 description: describe("from"),
                 scope: AllowRuleLinksAndSubnets {
@@ -380,7 +355,6 @@ pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
     let _ = try_warn_nat_networks_unreachable_by_route(ctx);
 }
 
-/// Does the work of `warn_nat_networks_unreachable_by_route`, and returns its errors.
 fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
     let registry = ctx.registry()?;
     let direct_routes =
@@ -423,8 +397,7 @@ pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
     }
 }
 
-/// Returns an address that no firewall rule is likely to name, from the benchmarking ranges (RFC
-/// 2544, RFC 5180).
+/// Returns an address that no firewall rule is likely to name.
 pub fn sample_external_address(ipv6: bool) -> IpAddr {
     if ipv6 {
         SAMPLE_EXTERNAL_IPV6.into()
@@ -451,7 +424,6 @@ fn agent_serves_dns(ctx: &Context) -> bool {
     }
 }
 
-/// Returns whether an IPv4 UDP socket is bound to the DHCP server port.
 fn is_dhcp_server_listening() -> bool {
     let sockets = procfile::read("/proc/thread-self/net/udp").unwrap_or_default();
 

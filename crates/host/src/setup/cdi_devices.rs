@@ -1,20 +1,12 @@
-//! Keeps the devices up to date with which a container asks for a network, as in
-//! `docker run --device netpipe/net=lan`.
+//! Keeps the CDI (Container Device Interface) devices up to date with which a container asks for a
+//! network, as in `docker run --device netpipe/net=lan`, and Podman's network and hook files.
 //!
-//! CDI, the Container Device Interface, lets a JSON file (a *spec*) define devices that add hooks
-//! to a container. netpipe's file has one device per network, whose hook runs `netpipe hook lan`
-//! before the container's program starts. So the file must be rewritten whenever a network is added
-//! or removed. `sync_cdi_and_podman_networks` does that, and updates Podman's network files at the
-//! same time. Podman's hook for annotations is rendered here too.
-//!
-//! The commands that add networks need to know where the file is, and which program its hooks run.
-//! `netpipe setup` decides both, and leaves three things behind:
-//! - The spec itself, below a root directory. That is normally `/`, but may be the root of another
-//!   system.
-//! - A symbolic link to the spec, in the state directory. Without that link, the host is not set up
-//!   and there is nothing to update.
-//! - A backup of the spec, also in the state directory. The hook's command can be read from it if
-//!   the spec itself is lost.
+//! The CDI file, or *spec*, has one device per network, whose hook runs `netpipe hook lan` before
+//! the container's program starts. `netpipe setup` leaves three things behind:
+//! - The spec, below a root directory: normally `/`, but possibly the root of another system.
+//! - A symbolic link to it in the state directory. Without that, the host is not set up.
+//! - A backup in the state directory, from which the hook's command can be read if the spec is
+//!   lost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,14 +29,11 @@ use netpipe_sys::lock::{self, FileLock};
 /// The name of the CDI device for containers that configure their links with labels.
 const LABEL_DEVICE_NAME: &str = "label";
 
-/// The name of the backup of the CDI file in the state directory. A repair reads the hook's command
-/// from it.
 const CDI_SPEC_BACKUP_FILE: &str = "devices.json";
 
 /// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
 /// up.
 pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
-    // A host that is not set up has nothing to update, so return before taking the lock.
     if spec_path_under_saved_setup_root(ctx).is_none() {
         return Ok(());
     }
@@ -70,7 +59,7 @@ pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Works like `sync_cdi_and_podman_networks`, but a failure is only a warning.
+/// Only warns of a failure. Does nothing during a bulk change, whose caller syncs at the end.
 pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
     if ctx.bulk_change.is_none()
         && let Err(error) = sync_cdi_and_podman_networks(ctx)
@@ -94,7 +83,6 @@ pub fn sync_if_outdated_or_warn(ctx: &Context) {
     }
 }
 
-/// Lists the Podman network files that need to be written or removed.
 pub fn list_out_of_sync_podman_network_files(ctx: &Context) -> Result<Vec<PathBuf>> {
     let Some(podman_dirs) = find_podman_network_dirs(ctx) else {
         return Ok(Vec::new());
@@ -118,14 +106,11 @@ pub fn render_spec_if_outdated(ctx: &Context, path: &Path) -> Result<Option<Stri
     Ok((current_text.as_ref() != Some(&desired_text)).then_some(desired_text))
 }
 
-/// The command that a CDI device runs when its container starts.
 struct HookCommand {
     program: PathBuf,
     options: Vec<String>,
 }
 
-/// Reads the hook's command from the backup of the CDI file, or else from `current_text`, the file's
-/// text.
 fn read_hook_command(ctx: &Context, current_text: Option<&str>) -> Result<Option<HookCommand>> {
     let backup_text = read_if_exists(&backup_path(ctx))?;
     for text in [backup_text.as_deref(), current_text].into_iter().flatten() {
@@ -185,7 +170,6 @@ fn remove_symlink_and_backup(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Creates the backup of the CDI file if it is missing.
 pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
     let backup = backup_path(ctx);
     let Some(path) = spec_path_under_saved_setup_root(ctx) else {
@@ -206,7 +190,6 @@ pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
     }
 }
 
-/// Returns the networks that have a device in the CDI file at `path`.
 pub(super) fn read_networks_in_spec(path: &Path) -> Vec<NetworkName> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let file: Value = serde_json::from_str(&text).unwrap_or_default();
@@ -228,7 +211,6 @@ pub fn spec_path_under_saved_setup_root(ctx: &Context) -> Option<PathBuf> {
     read_saved_setup_root(&ctx.state_dir).map(|root| SetupPaths::under_root(&root).cdi_spec_file())
 }
 
-/// Returns Podman's directories under the root that this host was set up for, if it was set up.
 pub fn find_podman_network_dirs(ctx: &Context) -> Option<PodmanNetworkDirs> {
     read_saved_setup_root(&ctx.state_dir).map(|root| PodmanNetworkDirs::detect_under_root(&root))
 }
@@ -305,8 +287,6 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
     ));
 }
 
-/// Builds the OCI hook that runs `program` as `netpipe hook`, followed by `network` if there is
-/// one, and by `options`.
 fn build_hook_json(program: &Path, network: Option<&str>, options: &[String]) -> Value {
     let mut arguments = vec!["netpipe", "hook"];
     arguments.extend(network);

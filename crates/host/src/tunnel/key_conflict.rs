@@ -1,14 +1,9 @@
-//! Tells the user which tunnel already uses a GRE key or a VNI.
+//! Tells the user which tunnel already uses a GRE key or a VNI: the kernel says only "exists".
 //!
-//! If `netpipe tunnel add vxlan vx7 --vni 7` clashes with another tunnel, the kernel's error says
-//! only "exists". So netpipe looks for the other tunnel beforehand, names it, and suggests how to
-//! remove it. The right advice depends on who created the link, which its alias (netpipe's *owner
-//! mark*) shows.
-//!
-//! Two kinds of conflicting tunnel do not appear in the host's `ip link`. One is a tunnel that
-//! netpipe has a record of but that is missing, as after a reboot; a repair will recreate it with
-//! the same key. The other is a tunnel that was created here and moved into a container. Finding
-//! that takes a search of all namespaces, which is done only after the kernel has refused.
+//! Two kinds of conflicting tunnel do not appear in the host's `ip link`. One is recorded but
+//! missing, and a repair will recreate it with the same key. The other was created here and moved
+//! into a container. Finding that takes a search of all namespaces, which is done only after the
+//! kernel has refused.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -58,7 +53,6 @@ fn reject_key_in_use(
     }
     let is_link_of_tunnel = |link: &str| versions.iter().any(|record| record.has_link(link));
 
-    // Look for a conflicting link in the kernel.
     let link_conflicts = |other: &&KernelTunnel| {
         other.encap.conflicts_with(encap) && !is_link_of_tunnel(&other.link.name)
     };
@@ -72,7 +66,6 @@ fn reject_key_in_use(
         .with_hint(hint));
     }
 
-    // Look for a conflicting record whose link is missing.
     let record_conflicts = |record: &&TunnelRecord| {
         record.name != tunnel_record.name
             && !record.ovs
@@ -191,8 +184,6 @@ fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
     })
 }
 
-/// Finds a tunnel in the current namespace that conflicts with `encap` and was created in
-/// `host_netns`.
 fn find_moved_tunnel(encap: &TunnelEncapParams, host_netns: &Netns) -> Option<KernelTunnel> {
     let mut netlink = NetlinkSocket::open().ok()?;
     let tunnels = tunnel::list(&mut netlink).ok()?;

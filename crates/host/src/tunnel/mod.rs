@@ -1,25 +1,12 @@
 //! Implements `netpipe tunnel add`, `del` and `list`, for GRE, VXLAN and Geneve tunnels between
 //! hosts.
 //!
-//! `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10 --bridge br0` connects `br0` to a
-//! bridge on another host, the *peer*. Besides the link, netpipe stores a *record* of the tunnel,
-//! from which a repair recreates it after a reboot. It also lowers the MTU of the interfaces that
-//! it has given to containers on `br0` (their *attachments*), so that their packets fit through.
-//! A kernel VXLAN tunnel reaches all
-//! peers with one link. The other kinds, and tunnels on Open vSwitch, need a link or port per peer,
-//! and are then called a *mesh*.
-//!
-//! netpipe labels its links and ports with an *owner mark*, so that it does not delete someone
-//! else's. A tunnel on the host is therefore one of these:
-//! - *Recorded*: it has a record, as after `tunnel add`.
-//! - *Foreign*: it lacks the mark, as after `ip link add`. It is listed, but never removed.
-//! - *Unrecorded*: it has this host's mark but no record, as after the store was lost. An Open
-//!   vSwitch tunnel gets a record when a command changes it. A kernel tunnel is left to
-//!   `netpipe gc`.
-//!
-//! Some firewall rules, the *guards*, are derived from the records and must exist before a new link
-//! can carry a packet. The caller supplies the function that writes them, `write_guards`. Start at
-//! `add`, `delete` or `list_recorded_and_foreign`.
+//! A tunnel is recorded, so that a repair recreates it, and lowers the MTUs of its bridge's
+//! attachments. A kernel VXLAN tunnel reaches all peers with one link. The other kinds, and tunnels
+//! on Open vSwitch, need a link or port per peer. A tunnel without a record is one of these:
+//! - *Foreign*: it lacks the owner mark. It is listed, but never removed.
+//! - *Unrecorded*: it has this host's mark, as after the store was lost. An Open vSwitch tunnel
+//!   gets a record when a command changes it. A kernel tunnel is left to `netpipe gc`.
 
 pub mod amend;
 mod delete_together;
@@ -85,7 +72,6 @@ impl ExistingTunnelPolicy {
     }
 }
 
-/// The result of creating or changing a tunnel.
 #[derive(Debug)]
 pub struct TunnelAddOutcome {
     pub record: TunnelRecord,
@@ -145,7 +131,6 @@ pub fn add(
     Ok(outcome)
 }
 
-/// Creates the tunnel, or extends the existing one, under the locks of the tunnel and its bridge.
 fn lock_and_add(
     ctx: &Context,
     spec: &TunnelSpec,
@@ -161,7 +146,6 @@ fn lock_and_add(
     let _bridge_lock = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
     let mut netlink = ctx.open_host_netlink()?;
 
-    // If the tunnel exists, add only the peers and VLANs that it lacks.
     if let Some(record) = existing_record {
         draft::check_matches_request(&record, spec)?;
         let after = amend::with_requested_peers_and_vlans(&record, spec);
@@ -169,7 +153,6 @@ fn lock_and_add(
         return amendment.apply(ctx, write_guards);
     }
 
-    // Otherwise, plan and create a new tunnel.
     let planned_bridge = None;
     let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
         ctx,
@@ -222,7 +205,6 @@ fn adapt_host_and_warn(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) 
     warn_of_firewall_and_networkd(ctx, spec, record);
 }
 
-/// Warns about firewall rules and systemd-networkd files that would interfere with the tunnel.
 fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
     tunnel_firewall::warn_if_unsupported(ctx, record);
     if !spec.routes.is_empty() {
@@ -255,10 +237,8 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
     });
 }
 
-/// A tunnel request whose options have been checked against each other and the kind of bridge.
 struct ValidatedRequest {
     spec: TunnelSpec,
-    /// Whether the tunnel's bridge is an Open vSwitch bridge.
     is_ovs: bool,
 }
 
@@ -422,7 +402,6 @@ fn cannot_remove_tunnel_error_prefix(name: &IfName) -> String {
     format!("cannot remove tunnel `{name}`")
 }
 
-/// Fails if `name`, which has no record, is a tunnel that `tunnel del` must not remove.
 fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
     reject_mesh_peer_link(ctx, name)?;
 
@@ -455,7 +434,6 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
         Vec::new()
     });
 
-    // Match each record with its links. Those are taken out of the two lists.
     let mut entries = Vec::new();
     for record in ctx.registry()?.tunnel_record_results()? {
         match record {
@@ -468,7 +446,6 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
         }
     }
 
-    // The remaining links and ports have no record.
     for kernel_tunnel in kernel_tunnels {
         entries.push(TunnelListEntry {
             kernel_tunnel: Some(kernel_tunnel),
@@ -527,7 +504,6 @@ fn take_links_of_record(
     }
 }
 
-/// Returns the list entry of the tunnel `name`, whoever created the tunnel.
 pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
     // Read the record first, so that an unreadable record is an error. Listing all tunnels would
     // only warn about it.
@@ -602,7 +578,6 @@ fn lock_bridge_if_any(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<F
     bridge.map(|bridge| ctx.lock_bridge(bridge)).transpose()
 }
 
-/// Builds the record of an active tunnel that has only its encapsulation parameters set.
 fn build_minimal_record(
     ctx: &Context,
     name: &IfName,
@@ -643,8 +618,6 @@ fn build_minimal_record(
     })
 }
 
-/// Returns a copy of the context that uses the tunnel's recorded Open vSwitch database, if it has
-/// one.
 fn context_with_tunnel_ovs_db(ctx: &Context, record: &TunnelRecord) -> Context {
     let mut tunnel_ctx = ctx.clone();
     tunnel_ctx.ovs_db = record.ovs_db.clone().or(tunnel_ctx.ovs_db);

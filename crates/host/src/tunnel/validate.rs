@@ -1,14 +1,8 @@
-//! Checks the remote hosts (*peers*) and VLANs of a tunnel, for `netpipe tunnel add`,
-//! `netpipe tunnel peer add` and `netpipe vlan add`.
+//! Checks the peers and VLANs of a tunnel. Refuses what the kernel accepts but cannot work, and
+//! warns of known pitfalls.
 //!
-//! Much that the kernel would accept does not work. For example, a *mesh* has one bridge port for
-//! each peer, and the spanning tree protocol would block one of those ports and so separate two
-//! hosts. Such requests are refused. A request that may work, but has a known pitfall, gets a
-//! warning.
-//!
-//! The checks concentrate on what the command adds. Adding `192.0.2.30` to a tunnel should not fail
-//! because an older peer happens to be unreachable today. So most functions get two records:
-//! `record` is the tunnel as it will be, and `before` is the tunnel as it is, or `None` for a new
+//! The checks concentrate on what the command adds, so that an older peer that is unreachable today
+//! fails nothing. `record` is the tunnel as it will be, and `before` as it is, or `None` for a new
 //! one.
 
 use std::net::IpAddr;
@@ -23,8 +17,7 @@ use netpipe_spec::{BridgeOrPortFlag, IfName, check_tunnel_endpoint};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Validates the peers and VLANs that `record` has and `before` lacks, and returns warnings.
-/// `before` is `None` for a new tunnel.
+/// Returns warnings about the peers and VLANs that `record` has and `before` lacks.
 pub(super) fn check_peers_and_vlans(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -63,12 +56,10 @@ pub(super) fn check_peers_and_vlans(
     Ok(warnings)
 }
 
-/// Returns whether the old record lacks `peer`. Every peer of a new tunnel is new.
 fn is_new_peer(before: Option<&TunnelRecord>, peer: IpAddr) -> bool {
     before.is_none_or(|old_record| !old_record.has_remote(peer))
 }
 
-/// Returns whether `record` has a new peer or other VLANs. Always true for a new tunnel.
 fn adds_peers_or_changes_vlans(before: Option<&TunnelRecord>, record: &TunnelRecord) -> bool {
     let Some(old_record) = before else {
         return true;
@@ -80,7 +71,6 @@ fn adds_peers_or_changes_vlans(before: Option<&TunnelRecord>, record: &TunnelRec
             .any(|peer| !old_record.has_remote(*peer))
 }
 
-/// Fails if the key or VNI of a new kernel link is in use.
 fn reject_used_keys_of_new_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -92,7 +82,6 @@ fn reject_used_keys_of_new_links(
         return Ok(());
     }
 
-    // Check every link of a new tunnel, and otherwise just the links to new peers.
     let new_encaps = record.per_link_encaps().filter(|encap| {
         before.is_none() || encap.remote.is_some_and(|peer| is_new_peer(before, peer))
     });
@@ -120,7 +109,6 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
     })
 }
 
-/// Fails if `peer` is not a host's address in the tunnel's address family.
 fn check_peer_address(record: &TunnelRecord, peer: IpAddr) -> Result<()> {
     check_tunnel_endpoint("the peer", peer, "specify another host's address")?;
     let local_differs = record
@@ -181,14 +169,12 @@ fn check_ovs_vlans(record: &TunnelRecord) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the tunnel's Open vSwitch bridge exists and runs STP.
 fn ovs_bridge_runs_stp(ctx: &Context, record: &TunnelRecord, bridge_name: &IfName) -> Result<bool> {
     let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, record);
     let bridge = ovs_tunnel::resolve_ovs_bridge_by_name(&tunnel_ctx, bridge_name)?;
     Ok(bridge.row.is_some_and(|bridge_row| bridge_row.stp))
 }
 
-/// Fails if VLAN filtering cannot be turned on for a Linux bridge.
 fn check_can_filter_vlans(
     netlink: &mut NetlinkSocket,
     bridge_name: &IfName,
@@ -234,8 +220,7 @@ fn check_bridge(
     record: &TunnelRecord,
     bridge_name: &IfName,
 ) -> Result<Option<String>> {
-    // Check that the bridge can carry the tunnel's VLANs, and find out whether it runs the spanning
-    // tree protocol (STP). A bridge that does not exist yet will be created without STP.
+    // A bridge that does not exist yet will be created without STP.
     let has_stp = if record.ovs {
         check_ovs_vlans(record)?;
         ovs_bridge_runs_stp(ctx, record, bridge_name)?
@@ -249,7 +234,6 @@ fn check_bridge(
     };
 
     let registry = ctx.registry()?;
-    // A mesh works neither with STP nor with isolated containers on the bridge.
     if record.is_mesh() {
         if has_stp {
             return Err(Error::conflict(format!(
@@ -265,7 +249,6 @@ fn check_bridge(
         return Ok(None);
     }
     let tunnels = registry.shared_tunnels()?;
-    // With STP, look for another tunnel on the same bridge that carries other VLANs.
     let conflicting_tunnel = tunnels.iter().find(|other| {
         other.name != record.name
             && other.bridge == record.bridge

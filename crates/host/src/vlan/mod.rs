@@ -1,10 +1,9 @@
 //! Implements `netpipe vlan add`, `del` and `list`, which manage the VLANs of a bridge's ports.
 //!
-//! `netpipe vlan add br0 eth0 10,20-29` does what `bridge vlan add` does, but also stores the
-//! change, so that a repair can apply it again after a reboot. What is stored are the port's
-//! *edits*: the VLANs that were added, and whether the bridge's default VLAN was removed. Each
-//! change is planned as "undo the old edits, then apply the new ones", which leaves alone any VLAN
-//! that someone has added by hand.
+//! The change is recorded, so that a repair can apply it again, as the port's *edits*: the VLANs
+//! that were added, and whether the bridge's default VLAN was removed. Each change is planned as
+//! "undo the old edits, then apply the new ones", which leaves alone any VLAN that someone has
+//! added by hand.
 //!
 //! What happens depends on the port:
 //! - An ordinary port of a Linux bridge, such as a NIC, keeps its edits in the bridge's record.
@@ -12,9 +11,6 @@
 //! - The port of a container (an *attachment*) is refused, because its VLANs belong to its
 //!   `netpipe attach` command. So is a tunnel that was created with `--vlan`.
 //! - On Open vSwitch, netpipe changes only tunnels that are trunks, and merely checks other ports.
-//!
-//! Start at `change_port_vlans`. A port's *PVID* is the VLAN to which its untagged incoming frames
-//! are assigned.
 
 mod ovs_trunk;
 mod ports;
@@ -41,7 +37,6 @@ use netpipe_sys::bridge_vlan::BridgePortWithVlans;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// A requested change to a port's VLANs.
 #[derive(Debug, Clone)]
 pub struct VlanChangeRequest {
     pub bridge: IfName,
@@ -55,14 +50,12 @@ pub struct VlanChangeRequest {
     pub untagged: bool,
 }
 
-/// Whether a [`VlanChangeRequest`] adds or removes VLANs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VlanOp {
     Add,
     Del,
 }
 
-/// The replacement of a port's edits.
 struct EditReplacement {
     /// The edits that are undone on the port first.
     to_undo: VlanEdits,
@@ -166,11 +159,9 @@ fn apply_and_record_port_vlan_edits(
         None if dry_run => ports::plan(ctx, bridge, &compute_replacements()?)?.steps,
         None => ports::change(ctx, bridge, compute_replacements)?,
     };
-    // The empty prefix means that the commands run on the host, and enter no namespace.
     Ok(steps_to_shell_commands(&steps, NsenterPrefix::NONE))
 }
 
-/// Plans the change of a tunnel's VLANs. Changes nothing.
 fn plan_tunnel_change(
     ctx: &Context,
     record: &TunnelRecord,
@@ -233,7 +224,6 @@ fn require_ovs_port_as_requested(
     )
 }
 
-/// Returns the edits to record for an Open vSwitch tunnel: its old `edits`, updated by the request.
 fn compute_ovs_tunnel_edits(
     op: VlanOp,
     request: &VlanChangeRequest,
@@ -280,7 +270,6 @@ fn compute_edits_of_present_or_missing_port(
     }
 }
 
-/// Returns the edits to record for an existing port of a Linux bridge.
 fn compute_linux_port_edits(
     ctx: &Context,
     op: VlanOp,
@@ -320,7 +309,6 @@ fn compute_linux_port_edits(
         )));
     }
 
-    // Turn the outcome back into edits, for the VLANs that this command names.
     Ok(edits.updated_for_vlan_command(&request.vlans, &new_vlans, default_pvid))
 }
 
@@ -398,7 +386,6 @@ fn compute_vlans_after_delete(
     Ok(after)
 }
 
-/// Reads a port's recorded VLAN edits from its tunnel's record, or else from the bridge's record.
 pub fn read_recorded_edits_of_port(
     ctx: &Context,
     bridge: &IfName,
@@ -425,7 +412,6 @@ fn find_tunnel_for_port(
         .filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
 }
 
-/// Reads the VLANs that `port` has in the kernel. Empty if it has none.
 fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
     let mut members = list_vlan_memberships(netlink)?.into_iter();
     let member = members.find(|member| member.index == port.index);
@@ -529,7 +515,6 @@ fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     }
 }
 
-/// One row of `vlan list`: a bridge port and its VLANs.
 #[derive(Debug)]
 pub struct VlanListEntry {
     pub bridge: Link,
@@ -581,7 +566,6 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
         });
     }
 
-    // Sort by bridge, with the bridge's own row before those of its ports.
     entries.sort_by_key(|entry| {
         (
             entry.member.bridge,
