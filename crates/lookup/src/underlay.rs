@@ -1,18 +1,7 @@
 //! Finds out how a tunnel's packets get to the other host, and what state the tunnel is in.
 //!
-//! A tunnel wraps frames in outer packets, which travel over an ordinary network, the *underlay*.
-//! For `netpipe tunnel add`, the user may give little more than the remote address, say
-//! `192.0.2.20`. The host's route to it supplies the rest: the outgoing link, the source address,
-//! and the MTU from which the tunnel's own is derived.
-//!
-//! The file has three parts:
-//! - `resolve_for_tunnel_spec` and `resolve_for_tunnel_peer` find the underlay, for a requested
-//!   tunnel and for one peer of an existing tunnel.
-//! - `read_first_tunnel_link_state` and its helpers read what the kernel has of a tunnel that
-//!   netpipe has recorded, for checks and repairs.
-//! - `detect_moved_or_lost_source_ip` notices that the host's address has changed, as with DHCP, so
-//!   that the tunnel sends from an address that is gone. It proposes a new one of the same
-//!   interface, unless the user chose the address.
+//! The host's route to the remote address supplies what the user has not specified: the outgoing
+//! link, the source address, and the MTU from which the tunnel's own is derived.
 
 use std::net::IpAddr;
 
@@ -28,16 +17,13 @@ use netpipe_sys::route::route_get;
 use netpipe_sys::tunnel::KernelTunnel;
 use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel};
 
-/// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
 pub struct TunnelKernelState {
-    /// The tunnel link, or `None` if it does not exist.
     pub tunnel: Option<KernelTunnel>,
     /// The interface index of the underlay device, if the record names one and it exists.
     pub dev: Option<u32>,
     /// The bridge that the tunnel should be a port of, if the record names one and it exists.
     pub bridge: Option<Link>,
-    /// The IP addresses on the tunnel link itself.
     pub addresses: Vec<IpNetwork>,
     /// The destinations of the routes through the tunnel. Read only if the record has routes.
     pub routes: Vec<IpNetwork>,
@@ -60,7 +46,6 @@ pub struct UnderlayInterface {
     pub mtu: u32,
 }
 
-/// Looks up the underlay of a requested tunnel.
 pub fn resolve_for_tunnel_spec(
     netlink: &mut NetlinkSocket,
     spec: &TunnelSpec,
@@ -93,7 +78,6 @@ pub fn resolve_for_tunnel_spec(
         // A multicast group is reached through the device. The route is needed only for the source
         // address.
         (None, Some(group)) => route_get::lookup_route_to_ip(netlink, group, dev_index).ok(),
-        // The tunnel has neither a remote address nor a group, so there is no route to look up.
         (None, None) => None,
     };
 
@@ -102,7 +86,6 @@ pub fn resolve_for_tunnel_spec(
         .and_then(find_address)
         .map(|address: &InterfaceAddress| address.link);
 
-    // The underlay link is `--dev`, or else the route's link, or else the link that has `--local`.
     let link = if dev.is_some() {
         dev
     } else if let Some(index) = route.map(|route| route.link).or(link_index_of_local) {
@@ -121,7 +104,6 @@ pub fn resolve_for_tunnel_spec(
     })
 }
 
-/// Looks up the underlay between a recorded tunnel and one remote host.
 pub fn resolve_for_tunnel_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -232,7 +214,6 @@ pub fn read_first_tunnel_link_state(
         ..TunnelKernelState::default()
     };
 
-    // Read the links that the tunnel depends on.
     if let Some(dev) = record.bound_dev() {
         let host_link = link::find(netlink, dev.as_str()).or_fail_with(error_message)?;
         state.dev = host_link.map(|host_link| host_link.index);
@@ -295,8 +276,6 @@ fn require_link_is_bridge(bridge: &IfName, link: Link) -> Result<Link> {
     Err(error.with_hint("see `netpipe bridge list`"))
 }
 
-/// Returns the error for a link that has the tunnel's name, but that netpipe did not create for the
-/// tunnel.
 pub fn foreign_link_error(link: &Link) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!(
@@ -317,7 +296,6 @@ pub enum SourceAddressStatus {
     Lost(IpAddr),
 }
 
-/// Checks whether the host still has the tunnel's source address, and finds a replacement if not.
 pub fn detect_moved_or_lost_source_ip(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -361,7 +339,6 @@ fn find_route_source_ip(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> O
     route.source.filter(|_| is_on_path && !route.is_local)
 }
 
-/// Returns the link's index, or `None` if the link is missing or the lookup fails.
 fn find_link_index(netlink: &mut NetlinkSocket, name: &IfName) -> Option<u32> {
     let Ok(Some(link)) = link::find(netlink, name.as_str()) else {
         return None;
