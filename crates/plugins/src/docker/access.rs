@@ -1,27 +1,12 @@
 //! Applies a Docker container's firewall rules and DNS names before its process starts.
 //!
-//! A user can restrict a container's inbound and outbound traffic with labels, which hold *access
-//! lists*. The lists have to be in force from the first packet. The last chance for that is
-//! Docker's `Join` call, but that call does not say which container is joining. It gives only the
-//! *sandbox*, the path of the container's network namespace.
+//! The access lists in its labels have to be in force from the first packet. The last chance is
+//! Docker's `Join` call, which gives only the sandbox. From Docker 28 on, the container's process
+//! already exists there, and leads to Docker's files with the labels.
 //!
-//! From Docker 28 on, the container's process already exists at `Join`. netpipe finds that process
-//! in the sandbox, and through it Docker's files with the labels. This is the normal path of
-//! `apply_acls_and_dns_names_at_join`.
-//!
-//! If the container cannot be identified at `Join`, and its network can enforce access lists, its
-//! link may get provisional ones:
-//! - Docker is older than 28, and reports the container only after its start. The link gets the
-//!   combined lists of all containers that are starting.
-//! - The container's process or labels cannot be found for another reason. The link may be blocked
-//!   completely.
-//!
-//! In both cases, `apply_access_lists_after_start` puts the right lists in place once Docker has
-//! reported the container.
-//!
-//! The lists and names are stored in the `AttachmentRecord`, which is netpipe's record of the
-//! container's link. The *agent* is netpipe's daemon, which serves Docker's calls and follows its
-//! events.
+//! If the container cannot be identified, its link may get provisional lists: before Docker 28, the
+//! combined lists of all starting containers, and otherwise a complete block.
+//! `apply_access_lists_after_start` replaces them once Docker has reported the container.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -135,7 +120,6 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     }
     Ok(Some(JoiningContainer {
         starting,
-        // The cookie is the kernel's ID of the network namespace.
         cookie: netns.cookie()?,
         offer: parsed_labels.services_and_ports,
     }))
@@ -160,7 +144,6 @@ struct JoinCall<'a> {
     driver: &'a DockerDriver,
     ctx: &'a Context,
     record: &'a AttachmentRecord,
-    /// The ID of the Docker network.
     network_id: &'a str,
     sandbox: &'a str,
     /// Whether the network can enforce access lists. If not, the link is never blocked.
@@ -188,7 +171,6 @@ impl JoinCall<'_> {
         Ok(None)
     }
 
-    /// Restricts the link of a container whose network namespace cannot be opened.
     fn restrict_link_without_netns(&self) -> Result<()> {
         if !self.can_enforce_lists {
             return Ok(());
@@ -261,7 +243,6 @@ impl JoinCall<'_> {
         self.set_access_lists(build_blocking_lists(self.record, &network))
     }
 
-    /// Applies `lists` to the link, and leaves the record's DNS names as they are.
     fn set_access_lists(&self, lists: AccessLists) -> Result<()> {
         let keep_names = |_: &mut AttachmentRecord| {};
         access::set_access_lists_and_names(self.ctx, self.record, lists, keep_names).map(drop)
@@ -326,7 +307,6 @@ impl JoinCall<'_> {
             .flatten()
             .chain(aliases.iter().map(String::as_str));
 
-        // Skip texts that are not valid DNS names, and duplicates.
         let mut names = Vec::new();
         for text in candidates {
             if let Ok(name) = text.parse::<DnsAlias>()
@@ -338,7 +318,6 @@ impl JoinCall<'_> {
         names
     }
 
-    /// Asks Docker for the network's name. Returns `None` on any failure.
     fn query_docker_network_name(&self) -> Option<String> {
         if !self.api_responds {
             return None;

@@ -1,31 +1,16 @@
 //! Chooses a Docker container's IP address, in networks that use `--ipam-driver netpipe`. Start at
 //! `handle_request_address`.
 //!
-//! Docker requests an address whenever a container starts, and releases it whenever the container
-//! stops. netpipe wants the container `web` to have the same address after `docker restart`, and
-//! even after Compose has replaced it with a new container of that name. So a released address is
-//! *retained*: it stays reserved until the container is removed, unless another container needs it
-//! because no other address is available.
+//! Docker requests an address at each start, and releases it at each stop. A container should keep
+//! its address, even if Compose replaces it. So a released address is *retained*: its `holder`,
+//! stored as a text *note*, has `in_use` cleared, and it stays reserved until the container is
+//! removed, unless no other address is available.
 //!
-//! The difficulty is that Docker before 29 does not say for which container it requests an address.
-//! netpipe then looks for the runc processes of containers that are just starting, and has to guess
-//! if there are several. The module `requesting_container` makes that guess, and this file has to
-//! recover from a wrong one.
+//! Docker before 29 does not say for which container it asks. `requesting_container` then guesses
+//! the `new_holder` among the starting containers, and this file has to recover from a wrong guess.
 //!
-//! The code describes a container in several ways:
-//! - The `requester` is what Docker's request says: a MAC, and perhaps a name or a fixed address.
-//! - A *candidate* is a starting container that may have made the request.
-//! - A *reservation* is an address together with its `holder`, the container that has it now. The
-//!   holder is stored as a text *note*, and its flag `in_use` is false while the address is
-//!   retained.
-//! - The `new_holder` is the best guess at the requesting container, in the form in which it will
-//!   be stored.
-//!
-//! The addresses come from a *pool*, which is Docker's word for a subnet. The pool of a *tenant*,
-//! an isolated group of networks, can be special in two ways. Docker may request it before netpipe
-//! knows the network's name, and it then has a placeholder instead. And a tenant can span a
-//! *fabric*, several hosts with one database, so a container may take its address along to another
-//! host.
+//! Docker may request a tenant's *pool* (subnet) before netpipe knows the network's name, and the
+//! pool then has a placeholder instead.
 
 mod free;
 mod retained;
@@ -59,9 +44,7 @@ use retained::{
 };
 use segments::find_bridge_of_network_containing_ip;
 
-/// The `RequestAddress` option that says what kind of address is requested.
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
-/// The value of the address type option in a request for a gateway.
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 /// The option that holds the endpoint's MAC, present only in requests for containers. Docker sends
 /// it because the driver sets `RequiresMACAddress`.
@@ -193,8 +176,6 @@ fn allocate_container_address(
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
         let new_holder = build_holder_for_request(driver, ctx, pool, &reservations, requester);
 
-        // Prefer an address that an earlier attempt at this call reserved, then the one that was
-        // kept for the container while it was stopped.
         let earlier_attempt = if is_retry {
             find_earlier_attempt(ctx, &reservations, requester)
         } else {
@@ -304,7 +285,6 @@ fn is_from_earlier_attempt(
         )
 }
 
-/// Reserves the fixed address `ip` for the starting container.
 fn reserve_requested_ip(
     ctx: &Context,
     pool: &DockerPool,

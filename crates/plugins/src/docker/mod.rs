@@ -1,16 +1,7 @@
 //! netpipe as Docker's network driver and IPAM driver. This file dispatches each of Docker's calls
 //! to its handler; start at `DockerDriver::handle_request`.
 //!
-//! After `docker network create -d netpipe --ipam-driver netpipe`, Docker calls netpipe's daemon,
-//! the *agent*, for everything that concerns that network. It asks for a subnet with `RequestPool`,
-//! and announces the network with `CreateNetwork`. When a container starts, it asks for an address
-//! with `RequestAddress`, and for an interface, which it calls an *endpoint*, with
-//! `CreateEndpoint`. `Join` then hands that interface over for the container's network namespace,
-//! the *sandbox*.
-//!
-//! Each handler needs netpipe's database, the *store*. In a *fabric*, a group of hosts that share
-//! one store, the store may be out of reach. So a handler runs through one of these wrappers, which
-//! all end in `run_with_context`:
+//! A shared store may be out of reach, so a handler runs through one of these wrappers:
 //! - `run_with_store_or_copy`, for calls about a container, which should start anyway. It falls
 //!   back on this host's local copy of the records (the access mode `RESTORE`).
 //! - `run_tracking_retries` does the same, for calls that reserve or create something, and so must
@@ -18,10 +9,6 @@
 //! - `run_with_store`, for creating a network, which has to fail instead (the mode `Claim`).
 //! - `clean_up_or_queue_retry`, for removals. Docker never repeats one that has failed, so the
 //!   agent queues a `DockerCleanupTask` and retries by itself.
-//!
-//! Two kinds of network have their own modules. `tenant` handles the networks of a *tenant*, an
-//! isolated group of networks with its own router. `mirrored_network` handles the Docker networks
-//! that the agent creates for networks that the user has registered with netpipe.
 
 mod access;
 mod address;
@@ -87,9 +74,7 @@ const IPAM_DRIVER_API: &str = "IpamDriver";
 pub enum DockerCleanupTask {
     /// Cleans up after a reboot or a killed agent.
     Recovery,
-    /// Deletes the endpoint with this ID.
     Endpoint(String),
-    /// Deletes the Docker network with this ID.
     Network(String),
     /// Frees a released pool's addresses, and unregisters the pool.
     Pool(pool::DockerPool),
@@ -127,7 +112,6 @@ pub struct DockerDriver {
     /// The settings without a fabric, used after the host has left its fabric and until the agent
     /// restarts.
     standalone_settings: ResolvedHostOptions,
-    /// Adds a cleanup to the agent's queue.
     queue_cleanup: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
     /// Adds a warning to the agent's log, because Docker does not show a driver's warnings.
     warn: Box<dyn Fn(&str) + Send + Sync>,
@@ -144,7 +128,6 @@ pub struct DockerDriver {
     pub api_responds: AtomicBool,
     /// The PID of the Docker daemon that made the latest call.
     daemon_pid: std::sync::atomic::AtomicI32,
-    /// The data root of the Docker daemon that was last queried.
     data_root: Mutex<Option<CachedDataRoot>>,
     /// Held while a call deletes the endpoints of exited containers, so that parallel container
     /// starts do not delete an endpoint twice.
@@ -240,7 +223,6 @@ impl DockerDriver {
         if !self.api_responds.load(Ordering::Relaxed) {
             return;
         }
-        // `settings.cache` is the agent's cached view of the store, if it has one.
         let is_stale = self.settings.cache.iter().any(|cache| !cache.is_current());
         if is_stale
             && let Ok(ctx) = self
@@ -251,7 +233,6 @@ impl DockerDriver {
         }
     }
 
-    /// Runs the handler for `method`. Returns `None` if the method is unknown.
     fn dispatch_method(
         self: &Arc<Self>,
         method: &str,
@@ -268,8 +249,6 @@ impl DockerDriver {
         }
     }
 
-    /// Runs the handler for a method of the network driver API. Returns `None` if the method is
-    /// unknown.
     fn dispatch_network_method(
         self: &Arc<Self>,
         method: &str,
@@ -297,7 +276,6 @@ impl DockerDriver {
         Ok(Some(response))
     }
 
-    /// Runs the handler for a method of the IPAM API. Returns `None` if the method is unknown.
     fn dispatch_ipam_method(
         self: &Arc<Self>,
         method: &str,
@@ -463,7 +441,6 @@ impl DockerDriver {
         })
     }
 
-    /// Returns whether the store is one that several hosts share, as opposed to this host's own.
     fn uses_shared_store(&self) -> bool {
         self.settings
             .build_context(StoreAccessMode::Claim, Interrupt::default())
@@ -593,20 +570,17 @@ impl DockerDriver {
     ) -> Result<T> {
         let mut is_retry = is_repeated;
         self.run_with_store_or_copy(|ctx| {
-            // `run_with_store_or_copy` may call this closure again, and any such call is a retry.
             let result = work(ctx, is_retry);
             is_retry = true;
             result
         })
     }
 
-    /// Runs `work` in a context that requires the store, without falling back to its local copy.
     fn run_with_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
         self.run_with_context(StoreAccessMode::Claim, Interrupt::default(), work)
     }
 }
 
-/// The number of hexadecimal digits in a container ID.
 const CONTAINER_ID_LEN: usize = 64;
 
 /// Returns whether Docker's API answers a query for a container that does not exist.

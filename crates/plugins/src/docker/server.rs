@@ -1,17 +1,8 @@
-//! The HTTP server on which netpipe's daemon, the *agent*, answers Docker's calls to its plugin.
-//! Start at `start_plugin_server_thread`.
+//! The HTTP server on which the agent answers Docker's calls to its plugin.
 //!
-//! Docker finds a plugin through a Unix socket, here `/run/docker/plugins/netpipe.sock`, and sends
-//! a request such as `POST /NetworkDriver.Join` for each step of a container's start. If such a
-//! call is cut off, the start fails. So the agent takes care not to lose a call, even when it is
-//! restarted for an upgrade.
-//!
-//! At shutdown it waits for the running calls. It also keeps each open connection in systemd's file
-//! descriptor store, so that a restarted agent can answer the calls that the previous one left
-//! unfinished.
-//!
-//! A call passes through `run_accept_loop`, `serve_connection`, `handle_http_request` and
-//! `run_handler`, which hands it to `DockerDriver::handle_request`.
+//! A call that is cut off fails a container's start, so none may be lost, even in an upgrade. At
+//! shutdown the agent waits for the running calls. It also keeps each open connection in systemd's
+//! file descriptor store, so that a restarted agent can answer the calls that were left unfinished.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -94,10 +85,8 @@ const MAX_CONCURRENT_REMOVALS: usize = 8;
 /// The timeout for reading a request's headers, and again for reading its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The read timeout while a startup error is being sent.
 const STARTUP_ERROR_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long running calls may take at shutdown. Without systemd, calls that take longer are cut
@@ -115,9 +104,7 @@ pub struct DockerPluginServer {
 }
 
 struct ShutdownChannels {
-    /// Tells the server thread to stop.
     stop_tx: oneshot::Sender<()>,
-    /// Signals when the server thread has stopped.
     stopped_rx: Receiver<()>,
 }
 
@@ -139,7 +126,6 @@ impl Drop for DockerPluginServer {
     }
 }
 
-/// The socket at which Docker looks for the drivers.
 const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
 /// Returns whether this process runs in a Docker container. Such an agent must not be Docker's
@@ -181,7 +167,6 @@ fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSock
     })
 }
 
-/// The listening socket on which Docker's calls arrive.
 struct PluginSocket {
     listener: UnixListener,
     /// The socket's file, unless it belongs to systemd.
@@ -216,8 +201,6 @@ fn build_driver(
     queue_cleanup: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
     warn: Box<dyn Fn(&str) + Send + Sync>,
 ) -> Result<DockerDriver> {
-    // Prepare the settings for the case that the host leaves its fabric, its group of hosts, while
-    // the agent runs.
     let standalone_settings = ResolvedHostOptions {
         host_name: settings.host_name.clone(),
         ..options
@@ -249,7 +232,6 @@ fn build_driver(
     })
 }
 
-/// Starts the thread that runs the driver's recovery, and then serves `listener`.
 fn spawn_server_thread(
     listener: UnixListener,
     driver: Arc<DockerDriver>,
@@ -293,7 +275,6 @@ pub fn send_startup_error_to_queued_calls(error: &Error) {
     }
 }
 
-/// Answers one call with status 500 and `body`, ignoring any failure.
 fn respond_with_server_error(mut stream: UnixStream, body: &str) {
     let _ = stream.set_read_timeout(Some(STARTUP_ERROR_READ_TIMEOUT));
     // Read the request first: Go's HTTP client treats an early response as a broken connection.
@@ -345,8 +326,6 @@ async fn run_accept_loop(
     let mut connections = JoinSet::from_iter(inherited.map(serve_inherited));
 
     loop {
-        // Wait for a new connection, if there is room for one, or for the stop signal, or for a
-        // connection to finish.
         let accepted = tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
             _ = &mut stop_rx => break,
@@ -405,7 +384,6 @@ async fn serve_connection(
     }
 }
 
-/// Reads a call's body, and runs the method that its path names, such as `NetworkDriver.Join`.
 async fn handle_http_request(
     request: Request<Incoming>,
     driver: Arc<DockerDriver>,
@@ -414,7 +392,6 @@ async fn handle_http_request(
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let read_body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
 
-    // The outer result is the timeout's, and the inner one is that of reading the body.
     let (status, json) = match tokio::time::timeout(READ_TIMEOUT, read_body).await {
         Ok(Err(error)) if error.is::<LengthLimitError>() => (
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -434,8 +411,6 @@ async fn handle_http_request(
     Ok(response)
 }
 
-/// Runs the driver's handler for `method` on a blocking thread. Returns the HTTP status and the
-/// response.
 async fn run_handler(
     driver: Arc<DockerDriver>,
     method: String,

@@ -1,25 +1,12 @@
 //! netpipe as a plugin of netavark, Podman's network backend. Start at `dispatch_command`.
 //!
-//! After `podman network create -d netpipe`, netavark runs netpipe for everything that concerns
-//! that network. The command is the first argument, and the request is JSON on standard input.
-//! `create` validates a new network, `setup` connects a starting container, and `teardown`
-//! disconnects it. No daemon is needed for that.
+//! The command is the first argument, and the request is JSON on standard input. No daemon is
+//! needed. netavark calls the plugin separately for each of a container's networks, so `setup` has
+//! to look at what the earlier networks have done.
 //!
-//! `setup` translates netavark's `ContainerRequest` into an `AttachRequest`, the equivalent of a
-//! `netpipe attach` command. The request combines the network's options, the container's own
-//! options and `-p` ports, and the container's labels, which may declare services and *access
-//! lists* (firewall rules). netavark calls the plugin separately for each of a container's
-//! networks, so `setup` also has to look at what the earlier networks have done. Normally the first
-//! network with outbound access gets the default route and the ports.
-//!
-//! Two pairs of things have similar names:
-//! - The `ContainerRequest` (`netavark_request`) is netavark's input, and the `AttachRequest` is
-//!   what netpipe carries out.
-//! - The `podman_network` is the network as Podman stores it. The `netpipe_network` is the one in
-//!   netpipe's database from which the addresses come.
-//!
-//! Containers should start even while netpipe's database is unreachable. The access mode `RESTORE`
-//! therefore falls back on a local copy.
+//! The `podman_network` is the network as Podman stores it, and the `netpipe_network` is the one
+//! from which the addresses come. Containers should start even while the store is unreachable,
+//! hence the access mode `RESTORE`.
 
 mod create;
 mod network;
@@ -202,8 +189,6 @@ fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists
 }
 
 impl ContainerRequest {
-    /// Describes this call for the attach code: the container, its namespace, and its Podman
-    /// network.
     fn to_driver_call(&self, netns: &str) -> Result<NetworkDriverCall> {
         Ok(NetworkDriverCall {
             target: self.container_name.parse()?,
@@ -220,7 +205,6 @@ impl ContainerRequest {
     }
 }
 
-/// Handles `setup`: connects the container whose network namespace is at the path `netns`.
 fn handle_setup(
     mut netavark_request: ContainerRequest,
     netns: &str,
@@ -249,7 +233,6 @@ fn handle_setup(
         .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(connect))
 }
 
-/// Connects the container, applies its labels, and returns the `setup` response.
 fn connect_and_apply_labels(
     ctx: &Context,
     netavark_request: &ContainerRequest,
@@ -309,7 +292,6 @@ fn connect_and_apply_labels(
 enum DnsServers {
     /// The servers that the user chose for the container or the network.
     Configured(Vec<IpAddr>),
-    /// netpipe's own server.
     Netpipe(IpAddr),
     /// The container's `--dns` servers, which Podman applies itself, so the response names none.
     LeftToPodman,
@@ -317,7 +299,6 @@ enum DnsServers {
     Leased,
 }
 
-/// Chooses the container's DNS servers.
 fn set_up_dns(
     ctx: &Context,
     podman_network: &NetavarkNetwork,
@@ -399,7 +380,6 @@ fn create_link(
     Ok(record)
 }
 
-/// Builds the attach arguments from the network's options, and the container's options and labels.
 fn build_container_attach_args(
     netavark_request: &ContainerRequest,
     container: &Container,
@@ -425,7 +405,6 @@ fn build_container_attach_args(
     Ok(args)
 }
 
-/// Adds the container's aliases, its routing settings and its `-p` ports to `request`.
 fn add_aliases_routes_and_ports(
     ctx: &Context,
     netavark_request: &ContainerRequest,
@@ -588,7 +567,6 @@ fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     }
 }
 
-/// Builds netavark's `setup` response.
 fn build_setup_response_json(record: &AttachmentRecord, dns_servers: DnsServers) -> Value {
     let leases = || record.leasing.leases.iter();
     let leased_domains = leases().flat_map(|lease| lease.domain.iter().chain(&lease.search));
@@ -623,8 +601,6 @@ fn build_setup_response_json(record: &AttachmentRecord, dns_servers: DnsServers)
     })
 }
 
-/// Handles `teardown`: detaches the container, and deletes the network's own bridge if it is
-/// unused.
 fn handle_teardown(
     netavark_request: &ContainerRequest,
     netns: &str,

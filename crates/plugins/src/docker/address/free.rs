@@ -58,7 +58,6 @@ impl<'a> FreeAddressChoice<'a> {
     }
 }
 
-/// Makes the pool's subnet, and its range if it has one, the only ones of `spec`.
 fn restrict_network_to_pool(spec: &mut NetworkSpec, pool: &DockerPool) {
     spec.subnets = vec![pool.subnet];
     if let Some(range) = pool.range {
@@ -80,10 +79,7 @@ fn guess_router_ip(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpAddr> {
     first_usable_ip_of_subnet(subnet)
 }
 
-/// Returns the unregistered networks with addresses in `subnet`.
-///
-/// An interface belongs to an unregistered network if the user has registered no network for its
-/// link.
+/// A network is unregistered if interfaces use it, but the user has registered none for their link.
 fn list_unregistered_networks_in_subnet(
     ctx: &Context,
     subnet: IpNetwork,

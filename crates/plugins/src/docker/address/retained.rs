@@ -63,8 +63,6 @@ pub(super) fn probe_retained_ip_and_free_if_taken(
         ip,
         holder: new_holder,
     };
-    // A conflict means that another machine has answered. Any other error is a failure of the
-    // probe.
     if error.kind() != ErrorKind::Conflict || transferred_reservation.holder.fixed {
         transferred_reservation.transfer_to_owner(ctx, &old_reservation.holder)?;
         return Err(error);
@@ -76,7 +74,6 @@ pub(super) fn probe_retained_ip_and_free_if_taken(
     Ok(false)
 }
 
-/// Finds the address that was kept reserved for the starting container while it was stopped.
 pub(super) fn find_ip_retained_for_container<'a>(
     reservations: &'a [ContainerIpReservation],
     new_holder: &DockerContainerReservation,
@@ -98,7 +95,6 @@ pub(super) fn find_ip_retained_for_container<'a>(
     })
 }
 
-/// Returns whether `reservation` belongs to the requesting container, described by `new_holder`.
 fn is_retained_for(
     reservation: &ContainerIpReservation,
     new_holder: &DockerContainerReservation,
@@ -115,8 +111,6 @@ fn is_retained_for(
     // A named container may repeat its request if the first response was lost.
     let repeats_request =
         requester.name.is_some() && !holder.id.is_empty() && holder.id == new_holder.id;
-    // Without a fixed address, the reservation must be this container's, and normally a retained
-    // one.
     holder.is_same_container(new_holder) && (!holder.in_use || repeats_request)
 }
 

@@ -65,8 +65,6 @@ pub(super) fn find_bridge_of_network_containing_ip(
     let Some(docker_network) = docker_networks.into_iter().find(contains_ip_untagged) else {
         return Ok(None);
     };
-    // The Docker network names either a netpipe network, which may have a bridge, or a link
-    // directly.
     let bridge = match docker_network.link_arg()? {
         LinkArg::Network(name) => network::find(ctx, &name)?
             .filter(|spec| spec.vlan.is_none())

@@ -77,7 +77,6 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
 /// The namespace path of PID 0, which cannot exist.
 const NONEXISTENT_NETNS: &str = "/proc/0/ns/net";
 
-/// Deletes the link that `record` describes, and the record.
 fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord) -> Result<()> {
     // A link such as a macvlan has no peer on the host through which to delete it. Docker may have
     // moved the link itself back to the host by now, so delete it there.
@@ -85,7 +84,6 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
         stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)?;
     }
 
-    // `TargetState::Here` means that the container is running on this host.
     let is_running = matches!(
         target_state::query_for_record(ctx, &record),
         Ok(TargetState::Here(_))

@@ -1,31 +1,21 @@
 //! Handles Docker's calls for an *endpoint*, which is one network interface of a container. The
 //! handlers are in `create`, `join` and `delete`, and this file has the request that they share.
 //!
-//! When the user runs `docker run --network lan`, Docker first calls `CreateEndpoint`, and netpipe
-//! creates a link on the host. In reply to `Join`, netpipe names that link and its gateways. Docker
-//! then moves the link into the container, and renames it. It calls `EndpointOperInfo` before the
-//! container's process starts, which gives netpipe the chance to do what `Join` cannot express.
-//! `DeleteEndpoint` follows when the container stops.
+//! Docker calls `CreateEndpoint`, and netpipe creates a link on the host. After `Join`, Docker
+//! moves and renames it. `EndpointOperInfo` comes before the container's process starts, which lets
+//! netpipe do what `Join` cannot express. `Leave` and `DeleteEndpoint` follow when the container
+//! stops.
 //!
-//! None of these calls says which container the endpoint is for, and before Docker 28 the
-//! container's namespace does not even exist yet. So netpipe's record of the link, the
-//! `AttachmentRecord`, starts with a placeholder for the container's name. The module `sync` later
-//! learns from Docker's events where the link went.
+//! No call says which container the endpoint is for, and before Docker 28 the namespace does not
+//! even exist yet. So the record starts with a placeholder for the container's name, and `sync`
+//! later learns from Docker's events where the link went.
 //!
-//! The handlers differ for a *managed* network, whose gateway netpipe provides. That includes the
-//! networks of a *tenant*, an isolated group of networks with its own router. A Docker network can
-//! define a tenant's network with `-o tenant=acme`, and its record then has a `declaration`.
+//! Docker's addresses are used as they are, with one exception. If the Docker network defines a
+//! tenant's network (its record has a `declaration`) but uses another IPAM driver, Docker does not
+//! know which addresses other hosts use, so netpipe may have to replace them.
 //!
-//! An endpoint's addresses come about in one of three ways:
-//! - The Docker network uses netpipe's IPAM driver too (`gives_addresses`): they are reserved
-//!   already, and are used as they are.
-//! - It defines a tenant's network, but uses another IPAM driver: Docker offers addresses without
-//!   knowing which ones other hosts use, so netpipe may have to replace them.
-//! - Otherwise Docker's addresses are used as they are, and a conflict is an error.
-//!
-//! In the code, `network` is usually netpipe's record of the Docker network, and `spec` or
-//! `managed_network` is the netpipe network behind it. `sandbox` is Docker's word for the path of
-//! the container's network namespace, and the *agent* is netpipe's daemon.
+//! `network` is usually the record of the Docker network, and `spec` or `managed_network` the
+//! netpipe network behind it.
 
 mod create;
 mod delete;
