@@ -1,21 +1,9 @@
-//! What `netpipe check`, `netpipe gc` and the agent (netpipe's daemon) do about each attachment.
+//! What `netpipe check`, `netpipe gc` and the agent do about each attachment, and about the
+//! firewall rules that the attachments of a bridge share.
 //!
-//! `netpipe attach web br0 10.0.0.5/24` gives a *target*, here the container `web`, an interface.
-//! That is an *attachment*, and netpipe keeps a record of it. Later the host may differ from the
-//! record, which is called *drift*, and the remedy depends on the cause:
-//! - `web` has restarted and lost the interface: a *repair* creates it again.
-//! - `web` is stopped: the user has to start it, and the record waits with its address.
-//! - `web` has been removed: the attachment is *pruned*, which frees the address.
-//!
-//! A record is *unfinished* while a command changes it, and stays so if that command is killed.
-//! Pruning then completes the change or rolls it back. If the attachment is a veth pair between two
-//! targets, the other end is its *peer*, and trouble at either end counts.
-//!
-//! A *watch key* names something whose change makes the agent compare an object again, such as a
-//! link or a file.
-//!
-//! The firewall rules that all attachments of a bridge share are here too, as one object for each
-//! bridge. Start at `impl ReconciledObject for AttachmentObject`.
+//! A restarted target's link is repaired, a stopped target's record waits with its address, and a
+//! removed target's attachment is pruned. Pruning also completes or rolls back a killed command's
+//! change. For a veth pair between two targets, trouble at either end counts.
 
 use std::collections::BTreeSet;
 
@@ -46,12 +34,10 @@ use netpipe_spec::{IfName, LinkKind, escape_and_truncate};
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 
-/// An attachment, as an object that can be compared with the host, repaired and pruned.
 pub struct AttachmentObject {
     pub record: AttachmentRecord,
 }
 
-/// Returns an object for each record in `list`, with the unreadable records last.
 pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> ReconciledObjects {
     let mut objects = ReconciledObjects::new();
     for record in list.records {
@@ -96,8 +82,6 @@ impl ReconciledObject for AttachmentObject {
         Ok(ObjectDiff {
             lines: drift.iter().map(ToString::to_string).collect(),
             remedy: choose_remedy(record, &drift),
-            // `rebuild` says that the link must be created anew, because it cannot be fixed in
-            // place.
             rebuild: needs_new_link(record, &drift),
             restarted: has_either_end_restarted(&drift),
             may_be_intentional: is_drift_from_chained_plugin(record, &drift)
@@ -120,14 +104,12 @@ impl ReconciledObject for AttachmentObject {
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
-        // Take the lock, and read the record and the target's state under it.
         let Some(locked) = target_state::query_and_lock_attachment(ctx, &self.record)? else {
             return Ok(None);
         };
 
         let record = &locked.record;
         match &locked.target_state {
-            // The recorded container or namespace exists.
             TargetState::Here(resolved_target) => {
                 prune_with_running_target(ctx, record, resolved_target)
             }
@@ -157,7 +139,6 @@ impl ReconciledObject for AttachmentObject {
             watch_keys.extend(WatchKey::for_links(&outer_vlan));
         }
         watch_keys.extend(target_watch_keys(record));
-        // `peer_view` is the same attachment as seen from the other end of a veth pair.
         if let Some(peer_end) = record.peer_view() {
             watch_keys.extend(target_watch_keys(&peer_end));
         }
@@ -192,7 +173,6 @@ fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftReme
     })
 }
 
-/// Returns whether the target or its peer has a new namespace, as after a container's restart.
 fn has_either_end_restarted(drift: &[Drift]) -> bool {
     drift
         .iter()
@@ -243,7 +223,6 @@ fn is_lease_released(record: &AttachmentRecord, kind: LeaseKind) -> bool {
     kind != LeaseKind::Slaac && record.leasing.leases_of_kind(kind).next().is_none()
 }
 
-/// Prunes a locked attachment whose target is running. Returns what was done, if anything.
 fn prune_with_running_target(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -299,7 +278,6 @@ fn remove_attachment_without_peer(
     ))
 }
 
-/// Completes or rolls back the change that a killed command has left unfinished.
 fn recover_unfinished_change(
     ctx: &Context,
     running_target: Option<&ResolvedTarget>,
@@ -309,12 +287,10 @@ fn recover_unfinished_change(
     Ok(PruneOutcome::Other(recovered.to_string()))
 }
 
-/// Returns the watch keys for the host's links and routes on which the attachment depends.
 fn host_side_watch_keys(record: &AttachmentRecord) -> Vec<WatchKey> {
     let mut watch_keys = WatchKey::for_links([&record.link, record.parent_link()]);
     watch_keys.extend(WatchKey::for_links(&record.host_ifname));
 
-    // The shim is the link through which the host reaches its containers on a NIC.
     if let Ok(Some(shim)) = record.host_shim() {
         watch_keys.extend(WatchKey::for_links([&shim.name]));
         watch_keys.push(WatchKey::Routes);
@@ -329,7 +305,6 @@ fn host_side_watch_keys(record: &AttachmentRecord) -> Vec<WatchKey> {
     watch_keys
 }
 
-/// Returns the watch keys for the target at one end of the link: its namespace, name and container.
 fn target_watch_keys(end: &AttachmentRecord) -> Vec<WatchKey> {
     let target = &end.owner.target;
     let mut watch_keys = Vec::new();
@@ -347,8 +322,6 @@ fn target_watch_keys(end: &AttachmentRecord) -> Vec<WatchKey> {
     watch_keys
 }
 
-/// Returns the watch keys for the Open vSwitch database or the tenant's router that the attachment
-/// uses, if any. A tenant is an isolated group of networks, and its router is a namespace.
 fn switch_or_router_watch_keys(ctx: &Context, record: &AttachmentRecord) -> Vec<WatchKey> {
     let mut watch_keys = Vec::new();
     if record.kind == LinkKind::Ovs {
@@ -394,7 +367,6 @@ fn needs_bridge_rules(record: &AttachmentRecord) -> bool {
     record.kind == LinkKind::Bridge && record.firewall && !record.is_unfinished()
 }
 
-/// Lists the object for the accept rules of `bridge`, if it needs them.
 pub(super) fn list_rules_of_bridge(ctx: &Context, bridge: IfName) -> Result<ReconciledObjects> {
     let registry = ctx.registry()?;
     for owner in registry.attachment_ids_on_link(&bridge)? {

@@ -1,18 +1,7 @@
-//! The kinds of things that netpipe checks and repairs, and the order in which it does so. Start at
-//! `ObjectKind`.
+//! The kinds of things that netpipe checks and repairs, and the order in which it does so.
 //!
-//! After a reboot, netpipe's records remain, but the kernel has nothing of what they describe. Each
-//! such *reconciled object* is compared with its record, and repaired. The order matters: a bridge
-//! and its tunnel have to exist before the *attachments*, the interfaces that netpipe gives to
-//! containers and other *targets*. Likewise, the host's NAT rules come before the router of a
-//! *tenant*, an isolated group of networks. A *fabric*, a group of hosts that share tunnels and a
-//! store, adds objects of its own.
-//!
-//! `netpipe gc` goes through the kinds backwards, and removes two sorts of things:
-//! - It *prunes* objects that have a record but are abandoned, such as the attachment of a removed
-//!   container.
-//! - It removes *orphans*, which have no record but carry netpipe's *owner mark*, a text in the
-//!   kernel such as a link's alias.
+//! `netpipe gc` goes through the kinds backwards. It *prunes* objects that have a record but are
+//! abandoned, and removes *orphans*, which have netpipe's owner mark but no record.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::link_local::LinkLocalAddressesObject;
@@ -134,7 +123,6 @@ impl ObjectKind {
         }
     }
 
-    /// Returns all objects of this kind on this host.
     pub fn list_objects(self, ctx: &Context) -> Result<ReconciledObjects> {
         let registry = ctx.registry()?;
         Ok(match self {
@@ -165,7 +153,6 @@ impl ObjectKind {
         })
     }
 
-    /// Returns whether objects of this kind can be pruned.
     pub(super) fn is_prunable(self) -> bool {
         use ObjectKind::{Attachment, Claim, Port, Route, Tunnel};
         matches!(self, Claim | Tunnel | Attachment | Port | Route)
@@ -195,14 +182,11 @@ impl ObjectKind {
     }
 }
 
-/// Lists the objects of `ObjectKind::Rules`.
 fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
     objects.extend(crate::driver_bridges::DriverBridgesObject::new_if_in_use(
         ctx,
     )?);
-    // One more object covers the bridges' multicast snooping and connection tracking, if any bridge
-    // needs that.
     if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
         objects.push(Box::new(bridge_settings));
     }
@@ -215,8 +199,6 @@ fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     Ok(objects)
 }
 
-/// Removes what bridges and attachments have left behind: first links, then firewall rules, and
-/// last addresses.
 fn remove_orphan_links_rules_and_addresses(
     ctx: &Context,
     force: bool,
@@ -240,7 +222,6 @@ fn remove_orphan_links_rules_and_addresses(
 }
 
 impl ObjectId {
-    /// Returns the IDs of the host's NAT and, if there is a tenant, of its router.
     pub fn for_nat_and_router(tenant: Option<TenantName>) -> Vec<Self> {
         let mut ids = vec![Self {
             kind: ObjectKind::Nat,
@@ -268,8 +249,6 @@ impl ObjectId {
     /// attachment, reads only the records of its target. For a stray link, searches only the host
     /// and the link's namespace.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
-        // Narrow the search by what the key reveals, and then pick the object with exactly this
-        // key.
         let candidates = match ParsedKey::parse(&self.key) {
             ParsedKey::Attachment(attachment_id) => {
                 let list = ctx

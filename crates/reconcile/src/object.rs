@@ -116,7 +116,7 @@ pub fn list_names_referring_to_object(ctx: &Context, object: &dyn ReconciledObje
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WatchKey {
     Link(String),
-    /// The addresses and qdiscs of the host link with this name.
+    /// A deleted address or a changed qdisc of the host link with this name.
     LinkSettings(String),
     /// The ports of any bridge, and their VLANs.
     BridgePorts,
