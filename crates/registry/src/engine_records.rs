@@ -1,12 +1,10 @@
 //! Finds out who still uses a network, bridge or tunnel, so that its last user can remove it.
 //!
-//! Some users are easy to find: *topologies* (the files of `netpipe apply`) are listed in the
-//! object's own record. But a Compose service or a Docker network names the object in a record of
-//! its own, so all of those *engine records* have to be read.
-//!
-//! That leaves a race. Just after this host has found the network `shop` unused, a Compose service
-//! on another host may start to use it. So reading the engine records also yields conditions that
-//! none has been written since, and `delete_networks_if_unused` makes the deletion depend on them.
+//! Topologies are listed in the object's own record. But a Compose service or a Docker network
+//! names the object in a record of its own, so all of those *engine records* have to be read.
+//! Another host may start to use the object just afterwards, so the read also yields conditions
+//! that none has been written since, on which `delete_networks_if_unused` makes the deletion
+//! depend.
 
 use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;
@@ -22,7 +20,6 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 /// Each network takes two of the 128 comparisons that etcd allows in a transaction.
 pub const MAX_NETWORKS_PER_DELETION: usize = 60;
 
-/// The records of Compose services and Docker networks.
 #[derive(Debug, Default)]
 pub struct ComposeAndDockerRecords {
     /// The records of Compose provider services. The record of a project's hooks is listed here

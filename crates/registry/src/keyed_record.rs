@@ -1,13 +1,9 @@
-//! Reads and writes those records of netpipe's key-value database that can compute their own key.
+//! Reads and writes the records that can compute their own key.
 //!
-//! The record of the bridge `br0` on the host `h1`, for example, belongs under `bridges/h1/br0`.
-//! Tunnels, Docker networks and others work alike, so one set of methods serves them all through
-//! `KeyedRecord`. An update takes the record as the caller read it, and fails if somebody else has
-//! changed it since.
-//!
-//! Some of these records give the host an address, such as `10.0.0.1/24` on the bridge. Each such
-//! address also has an *address entry* under a separate key, which keeps containers from getting
-//! the address. The methods here write and delete those entries together with the record.
+//! An update takes the record as the caller read it, and fails if somebody else has changed it
+//! since. Each address that a record gives the host has an *address entry* under a separate key,
+//! which keeps containers from getting it. The entries are written and deleted together with the
+//! record.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,12 +16,10 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::escape_and_truncate;
 use netpipe_store::{Compare, KeyValue, Op, Txn};
 
-/// A record that can compute its own store key from its fields.
 pub trait KeyedRecord: Serialize + DeserializeOwned {
     fn key(&self) -> Vec<u8>;
 
-    /// Returns the addresses that the record assigns to the host. Their address entries are written
-    /// and deleted together with the record.
+    /// Returns the addresses that the record assigns to the host.
     fn host_addresses(&self) -> Vec<HostAddress> {
         Vec::new()
     }
@@ -35,11 +29,8 @@ pub trait KeyedRecord: Serialize + DeserializeOwned {
 /// allows 128 operations.
 const MAX_ADDRESS_OPS_PER_TXN: usize = 100;
 
-/// An empty list of preconditions, for a write that does not depend on the content of any stored
-/// record.
 const NO_GUARDS: &[RecordGuard] = &[];
 
-/// Builds the operations that turn the address entries of `before` into the entries of `after`.
 pub(super) fn host_address_diff_ops<T: KeyedRecord>(
     before: Option<&T>,
     after: Option<&T>,
@@ -158,7 +149,6 @@ impl Registry<'_> {
         )
     }
 
-    /// Replaces `earlier` with `record`, or inserts `record` if `earlier` is `None`.
     pub fn upsert_record<T: KeyedRecord>(&self, earlier: Option<&T>, record: &T) -> Result<()> {
         match earlier {
             Some(earlier) => self.update_record(earlier, record),

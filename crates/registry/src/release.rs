@@ -1,24 +1,11 @@
 //! The database side of `netpipe detach`: deletes an interface's record and frees its addresses.
 //!
-//! The interface is called an *attachment*. Its record is first marked as detaching, so that the
-//! removal is finished even after a crash. Once the link is gone, `Registry::delete_attachment`
-//! deletes the record, and is the place to start reading. This module frees addresses on these
-//! occasions:
+//! The record is first marked as detaching, so that the removal is finished even after a crash, and
+//! is deleted once the link is gone.
 //!
-//! - The attachment is removed: `delete_attachment` frees all of its addresses.
-//! - A new version of the attachment replaces the old one: `build_free_replaced_txn` frees the old
-//!   addresses that the new version does not need.
-//! - The attachment stops using particular addresses: `free_addresses` frees those.
-//! - Somebody wants an address whose owner has no record any more: `free_abandoned_address` frees
-//!   it.
-//!
-//! The danger is to free an address that has meanwhile gone to somebody else. So each address
-//! record is read first, and is changed only if it still names this attachment and is unchanged
-//! since.
-//!
-//! An address may be recorded under more than one name (*address space*): under its network, such
-//! as `lab`, and under its link on this host, such as `br0@h1`. The module `segment` explains why.
-//! Both records have to go.
+//! An address may meanwhile have gone to somebody else. So each address record is read first, and
+//! is changed only if it still names this attachment and is unchanged since. An address may be
+//! recorded both under its network and under its link (see `segment`), and both records have to go.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -91,7 +78,6 @@ impl Registry<'_> {
             let record_keys = attachment_ids.iter().map(|id| keys::attachment_key(id));
             for pair in self.read_ranges(record_keys.map(RangeRequest::for_key))? {
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
-                // A record that is already marked needs no write, but is returned with the others.
                 if !record.detaching {
                     record.detaching = true;
                     // Drop the container's description for the discovery API. A whole batch of
@@ -217,7 +203,6 @@ impl Registry<'_> {
         Ok(txn)
     }
 
-    /// Builds the operations that delete an attachment's record and its index entries.
     fn build_delete_record_ops(&self, record: &AttachmentRecord) -> Result<Vec<Op>> {
         let mut ops = vec![
             Op::delete(keys::attachment_key(&record.owner)),
@@ -239,7 +224,6 @@ impl Registry<'_> {
             return Ok(address_keys);
         }
 
-        // Keep the keys under the network's name, and drop the extra ones under the link.
         address_keys.retain(|key| {
             let key_network = keys::parse_network_and_ip(key).map(|(network, _)| network);
             key_network == record.network
@@ -294,8 +278,6 @@ impl Registry<'_> {
     ) -> Result<()> {
         let has_same_peer = crate::veth_index::peer_index_key(replaced)
             == crate::veth_index::peer_index_key(record);
-        // No index entry becomes stale if the old attachment had no veth peer, or if the new one
-        // has the same peer.
         if replaced.peer.is_none() || has_same_peer {
             return Ok(());
         }
@@ -323,8 +305,6 @@ impl Registry<'_> {
         // owner keeps its existing link, but gets no new link.
         owned.retain(|entry| entry.record.owner.as_ref() == Some(&record.owner));
 
-        // An address is lost if none of the entries that the attachment owns has that address's
-        // key.
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
         Ok(ips
             .filter(|ip| {

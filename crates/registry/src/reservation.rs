@@ -1,16 +1,12 @@
 //! What happens to a reserved address when a container borrows it and gives it back.
 //!
-//! `netpipe ip reserve lab 10.1.0.2 --note printer` writes an address record that has a note but no
-//! owner. `netpipe attach web net:lab 10.1.0.2/24 --reserved` borrows the address: the same record
-//! now also names the new interface (the *attachment*) as its `owner`, and has the flag `reserved`.
+//! `netpipe ip reserve` writes an address record that has a note but no owner. An attachment with
+//! `--reserved` borrows it: the record then also has an `owner`, and the flag `reserved`. A detach
+//! removes the owner. If the reservation ends first, just the flag goes, and the detach frees the
+//! address.
 //!
-//! The two can end in either order. A detach removes the owner, and the plain reservation is back.
-//! If the reservation ends first, just the flag is removed, and the address is freed when its owner
-//! is detached.
-//!
-//! A container *engine* such as Docker also has addresses reserved for its containers, with notes
-//! that start with `netpipe:`. And after the database has lost records, an address can have further
-//! owners, which are chained in the field `rival`.
+//! Reservations for an engine's containers have notes that start with `netpipe:`. After the store
+//! has lost records, an address can have further owners, which are chained in the field `rival`.
 
 use std::net::IpAddr;
 
@@ -49,7 +45,6 @@ impl AddressRecord {
         self.is_unused() || self.reserved
     }
 
-    /// Returns whether neither an attachment nor a host's link has the address.
     fn is_unused(&self) -> bool {
         self.owner.is_none() && self.host_link.is_none()
     }
@@ -86,7 +81,6 @@ impl AddressRecord {
         self
     }
 
-    /// Returns whether the attachment `record` may use this reserved address.
     fn can_be_borrowed_by(&self, record: &AttachmentRecord) -> bool {
         // Refuse an address that an attachment is already using. Also refuse the address of a
         // load-balanced service, which no container may have.
@@ -122,7 +116,6 @@ impl AddressRecord {
     }
 }
 
-/// An address record with its key and the revision at which it was last modified.
 #[derive(Clone)]
 pub(super) struct VersionedAddressRecord {
     pub key: Vec<u8>,
