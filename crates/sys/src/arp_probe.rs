@@ -2,17 +2,9 @@
 //! 4861 section 7.2). netpipe builds the frames itself, so the kernel's neighbour table, which
 //! other programs use, is not changed.
 //!
-//! Before netpipe gives `10.0.0.5` to a container on a LAN, it wants to know whether a printer or
-//! some other machine already uses that address. It asks "who has `10.0.0.5`?" without a source
-//! address, which is called a *DAD probe* (duplicate address detection). Any reply means that the
-//! address is taken. `probe_addresses_in_use` and `probe_macs_using_ip` ask in this way.
-//!
-//! At other times a neighbour is supposed to answer, such as the gateway after
-//! `netpipe bridge port add` has moved the host's address to a bridge.
-//! `probe_neighbours_by_arp_or_ndp` then sends ordinary requests, with a source address. The code
-//! calls both kinds of request a *query*.
-//!
-//! Start at `query_with_retransmits`. The socket functions follow it, and then the frame formats.
+//! A *DAD probe* (duplicate address detection) has no source address, and any reply means that the
+//! address is taken. Where a neighbour is supposed to answer, such as a gateway,
+//! `probe_neighbours_by_arp_or_ndp` sends ordinary requests. The code calls both kinds a *query*.
 
 mod vlan;
 
@@ -73,8 +65,6 @@ const SOURCE_MAC_OPTION_HEADER: [u8; 2] = [1, 1];
 /// The size of the shortest Ethernet frame, without its checksum.
 const MIN_FRAME_BYTES: usize = 60;
 
-/// An ARP request or neighbour solicitation to send: the address to resolve, and the source
-/// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NeighbourQuery {
     pub neighbour: IpAddr,
@@ -93,7 +83,6 @@ impl NeighbourQuery {
         Self { neighbour, source }
     }
 
-    /// Builds the Ethernet frame of this query, with `mac` as its source.
     fn build_frame(&self, mac: Mac) -> Vec<u8> {
         match (self.neighbour, self.source) {
             (IpAddr::V4(neighbour), IpAddr::V4(source)) => {
@@ -108,10 +97,8 @@ impl NeighbourQuery {
     }
 }
 
-/// The neighbours that replied to a set of queries.
 #[derive(Debug, Default)]
 pub struct NeighbourReplies {
-    /// The addresses of the neighbours that replied.
     pub responders: Vec<IpAddr>,
     /// The MAC of each neighbour in `responders`, in the same order.
     pub macs: Vec<Mac>,
@@ -121,7 +108,6 @@ pub struct NeighbourReplies {
     pub used_sockets: Vec<OwnedFd>,
 }
 
-/// The interface from which queries are sent, and their source MAC.
 #[derive(Debug, Clone, Copy)]
 pub struct ProbeSourceInterface {
     index: u32,
@@ -281,8 +267,6 @@ fn query_with_retransmits(
             next_send = now + retransmit_interval;
         }
 
-        // Sleep until a frame arrives, the queries are due again, or the deadline comes. Then read
-        // what has arrived.
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
         let sockets: Vec<_> = replies.used_sockets.iter().map(AsFd::as_fd).collect();
         interrupt
@@ -343,7 +327,6 @@ fn collect_pending_replies(
             FrameRead::Reply { sender, mac } => (sender, mac),
         };
 
-        // One query may get several replies; keep the first.
         if queries.iter().any(|query| query.neighbour == ip) && !responders.contains(&ip) {
             responders.push(ip);
             macs.push(mac);
@@ -352,7 +335,6 @@ fn collect_pending_replies(
     Ok(())
 }
 
-/// Returns the queries that still need a reply.
 fn unanswered_queries(queries: &[NeighbourQuery], answered: &[IpAddr]) -> Vec<NeighbourQuery> {
     queries
         .iter()
@@ -434,7 +416,6 @@ fn send_frame_ignoring_transient_errors(
     frame: &[u8],
 ) -> KernelResult<()> {
     match send_raw_ethernet_frame(socket, link_index, frame) {
-        // The link is down or its queue is full. Treat the frame as lost.
         Err(Errno::ENETDOWN | Errno::ENOBUFS | Errno::EAGAIN) => Ok(()),
         result => Ok(result?),
     }
@@ -462,14 +443,12 @@ pub(super) fn send_raw_ethernet_frame(
     Errno::result(sent).map(drop)
 }
 
-/// The result of one attempt to read a frame.
 enum FrameRead {
     QueueEmpty,
     NotAReply,
     Reply { sender: IpAddr, mac: Mac },
 }
 
-/// Reads one frame from the socket, if there is one, and reports who has replied in that frame.
 fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<FrameRead> {
     // A longer frame is cut off, which is harmless: the fields that identify a reply are all in the
     // first 78 bytes.
@@ -512,7 +491,6 @@ fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
     frame.get(offset..offset + N)?.try_into().ok()
 }
 
-/// Builds a broadcast ARP request for `neighbour`.
 pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr) -> Vec<u8> {
     let body = ArpPacket::new(
         ArpHardwareId::ETHERNET,
@@ -532,7 +510,6 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
             .arp(body)
             .write(&mut frame);
     }
-    // Pad the frame to Ethernet's minimum size.
     frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
     frame
 }

@@ -1,8 +1,7 @@
 //! Reads the traffic counters of a namespace's network interfaces (proc_pid_net(5)).
 //!
-//! `netpipe stats` shows how much each container has sent and received. The file
 //! `/proc/<PID>/net/dev` describes the network namespace of that process, so one read gives the
-//! counters of all the container's interfaces, without entering the namespace.
+//! counters of all a container's interfaces, without entering the namespace.
 
 use std::io;
 use std::path::Path;

@@ -1,20 +1,14 @@
 //! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)).
 //!
-//! These functions are netpipe's `ip link`. For `netpipe attach web br0 10.0.0.5/24`, they look up
-//! or create `br0`, and create a veth pair from that bridge into the container. Each acts in the
-//! namespace in which its netlink socket was opened. The `Link` type comes first, and then the
-//! functions, in the order above.
+//! Each function acts in the namespace in which its netlink socket was opened.
 //!
 //! Before netpipe deletes a link, it must know that the link is its own, and a name proves nothing.
-//! There are three kinds of evidence:
+//! `Link::matches_mac_or_owner_mark` tries three kinds of evidence, in this order:
 //!
-//! - The *owner mark*, a text such as `netpipe:bridge` in the link's alias. This is the usual case.
-//! - The *creation group*, an interface group whose number is derived from the future mark. The
-//!   alias is set by a second message, and a crash could come in between, but the group is set at
-//!   creation.
+//! - The owner mark in the link's alias.
+//! - The *creation group*, an interface group whose number is derived from the future mark. A crash
+//!   could come before the second message that sets the alias, but the group is set at creation.
 //! - The MAC that netpipe has chosen for the link, which is also set at creation.
-//!
-//! `Link::matches_mac_or_owner_mark` tries them in this order.
 
 pub mod addr_gen;
 mod deletion;
@@ -41,7 +35,6 @@ use netpipe_spec::{
 pub use deletion::{delete, delete_batch, delete_by_index, find_unused_group};
 pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
 
-/// A network interface, as the kernel reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
     // ---- Every link ----
@@ -80,7 +73,6 @@ pub struct Link {
     pub tx_queue_len: u32,
 
     // ---- Bridges ----
-    /// Whether the spanning tree protocol is on.
     pub stp: bool,
     pub snooping: MulticastSnooping,
     pub nf_call: BridgeNfCallFlags,
@@ -105,7 +97,6 @@ pub struct Link {
     /// A bridge port's spanning tree state, such as [`BR_STATE_FORWARDING`]; `None` for other
     /// links.
     pub port_state: Option<u8>,
-    /// The bridge and port flags that are set.
     pub flags: Vec<BridgeOrPortFlag>,
     /// Whether the link supports IPv6, even if a sysctl has disabled it.
     pub ipv6: bool,
@@ -158,8 +149,8 @@ impl Link {
         }
 
         // The link lacks the expected mark, perhaps after a crash, so its MAC has to decide. But
-        // netpipe can run with several *stores*, or databases, on one host, and another store may
-        // derive the same MAC. So a link that another store has marked does not match.
+        // another store on this host may derive the same MAC, so a link that it has marked does not
+        // match.
         let has_mac = mac.is_some() && self.mac == mac;
         has_mac && !self.is_marked_by_other_store(mark)
     }
@@ -202,7 +193,6 @@ pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Link
     query_link(netlink, LinkUnspec::new_with_name(name))
 }
 
-/// Looks up a link by its index. Returns `None` if it does not exist.
 pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Option<Link>> {
     query_link(netlink, LinkUnspec::new_with_ifindex(index))
 }
@@ -238,7 +228,6 @@ pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     Ok(links.into_iter().filter(Link::is_bridge).collect())
 }
 
-/// Lists the ports of the bridge with this index.
 pub fn list_bridge_ports(
     netlink: &mut NetlinkSocket,
     bridge_index: u32,
@@ -258,7 +247,6 @@ pub fn list_bridge_ports(
     Ok(links)
 }
 
-/// Asks the kernel for the one link that `builder` names. Returns `None` if it does not exist.
 fn query_link(
     netlink: &mut NetlinkSocket,
     builder: LinkMessageBuilder<LinkUnspec>,
@@ -320,7 +308,6 @@ pub struct NewVethParams<'a> {
     pub peer_mtu: u32,
     pub peer_name: &'a IfName,
     pub peer_mac: Mac,
-    /// The namespace in which the peer is created, such as a container's.
     pub peer_netns: BorrowedFd<'a>,
 }
 
@@ -462,7 +449,6 @@ pub fn rename_keeping_altname(
     netlink.create_object(&RouteNetlinkMessage::NewLinkProp(altname_message(old)))
 }
 
-/// Turns one flag of the bridge or bridge port with this index on or off.
 pub fn set_hairpin_isolated_or_promisc(
     netlink: &mut NetlinkSocket,
     index: u32,

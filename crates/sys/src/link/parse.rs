@@ -125,7 +125,6 @@ fn parse_altnames(properties: &[u8]) -> Vec<String> {
         .collect()
 }
 
-/// Fills in the link's kind, and the fields that are specific to that kind or to bridge ports.
 fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
     let kind = find_attribute(info, libc::IFLA_INFO_KIND).map(strip_trailing_nul);
     let data = AttributeReader(find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default());

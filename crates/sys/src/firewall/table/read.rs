@@ -1,24 +1,13 @@
 //! Reads one of netpipe's nftables tables from the kernel, to compare it with what it should
 //! contain.
 //!
-//! Another program may have flushed or edited a table such as `netpipe-nat`, which `netpipe check`
-//! should notice. Rules are not decoded for that. Each has a comment that ends with a digest of its
-//! expressions, so a snapshot holds just the comments of each chain, along with the sets and their
-//! elements.
+//! Rules are not decoded. Each has a comment that ends with a digest of its expressions, so a
+//! snapshot holds just the comments of each chain, along with the sets and their elements.
 //!
-//! There are two ways to read a table:
-//!
-//! - `NftTableSnapshot::read` is for a small table, which is replaced as a whole when it differs.
-//!   It reads all rules in one dump.
-//! - `OpenNftTable` is for a large table, which is *patched* chain by chain. It reads single chains
-//!   or elements, so that starting one container need not read the chains of all others. Its
-//!   `read_snapshot` reads them all.
-//!
-//! A large table's sets and base chains are called its *layout*. If they are damaged, a patch
-//! cannot help, and `read_snapshot` returns `None`.
-//!
-//! `AgentRecheck` says whether changes made through a socket make netpipe's daemon check the
-//! firewall. It matters only if the open table is later written.
+//! `NftTableSnapshot::read` is for a small table, which is replaced as a whole. `OpenNftTable` is
+//! for a large one, which is *patched* chain by chain, so that starting one container need not read
+//! the chains of all others. If its *layout*, the sets and base chains, is damaged, a patch cannot
+//! help.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +20,6 @@ use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 
-/// The parts of an nftables table to read from the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NftReadScope {
     /// Only the table's own attributes.
@@ -41,7 +29,6 @@ pub enum NftReadScope {
     ChainsAndSets,
 }
 
-/// The parts of an nftables table that were read from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NftTableSnapshot {
     /// The table's comment, which says whose table it is, or `None` if it has no comment.
@@ -57,9 +44,8 @@ pub struct NftTableSnapshot {
 }
 
 impl NftTableSnapshot {
-    /// Reads a table's non-empty chains, and its sets and elements if `scope` includes them. Meant
-    /// for tables that are replaced as a whole rather than patched. Returns `None` if the table is
-    /// missing or the kernel lacks nf_tables.
+    /// Reads a table, with its non-empty chains, sets and elements as far as `scope` includes them.
+    /// Returns `None` if the table is missing or the kernel lacks nf_tables.
     pub fn read(
         family: NftFamily,
         name: &'static str,
@@ -71,8 +57,6 @@ impl NftTableSnapshot {
         };
 
         let mut snapshot = Self::default();
-        // Group the table's rules by their chain. An empty chain has no rule, and so does not
-        // appear.
         let parse_rule = |rule: AttributeReader<'_>| {
             Some((
                 rule.find_str(NFTA_RULE_CHAIN)?.into(),
@@ -127,7 +111,7 @@ impl OpenNftTable {
         Self::open_in_family(NftFamily::Inet, name, AgentRecheck::Skip)
     }
 
-    /// Like `open`, but for any family, and with a choice of whether later writes alert the daemon.
+    /// `recheck` says whether later writes through this handle make the agent check the firewall.
     pub(super) fn open_in_family(
         family: NftFamily,
         name: &'static str,
@@ -257,7 +241,6 @@ impl OpenNftTable {
     }
 }
 
-/// The attributes of a table itself.
 struct TableHeader {
     owner: Option<String>,
     flags: u32,
@@ -277,7 +260,6 @@ impl TableHeader {
     }
 }
 
-/// A chain in the kernel, compared with a table's layout.
 struct KernelChain {
     name: String,
     has_expected_hook: bool,
