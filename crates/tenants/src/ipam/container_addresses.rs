@@ -1,19 +1,9 @@
 //! Reserves addresses for a container whose link is created by its engine, or is created later.
 //!
-//! It is not enough that the network's own records show an address as free. Suppose that the
-//! networks `lan` and `lab` are both on the bridge `br0`. Each records its addresses separately, in
-//! its own *address space*, but they share one layer 2 *segment*, so `10.0.0.5` has to be free in
-//! both. And if the bridge leads to a real LAN, a machine that netpipe knows nothing about may be
-//! using the address.
-//!
-//! So a request checks all address spaces of the segment, and *reclaims* an address whose owner is
-//! gone. It then writes the reservation, and finally *probes* the segment, which means asking
-//! whether another machine has the address. There are three kinds of request:
-//!
-//! - `reserve_addresses` takes given addresses, and fails if one is taken.
-//! - `reserve_free_addresses` chooses addresses, and tries others if one turns out to be taken.
-//! - `reclaim_and_probe_reserved_ip` checks that an address which was kept for a stopped container
-//!   is still usable.
+//! It is not enough that the network's own records show an address as free: other networks on the
+//! same segment record theirs separately, and an unknown machine may be using it. So a request
+//! checks all address spaces of the segment, and *reclaims* an address whose owner is gone. It then
+//! writes the reservation, and finally probes the segment.
 
 use std::net::IpAddr;
 
@@ -35,7 +25,6 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// One container's request for addresses in a network.
 pub struct ContainerAddressRequest<'a> {
     ctx: &'a Context,
     name: &'a NetworkName,
@@ -43,7 +32,6 @@ pub struct ContainerAddressRequest<'a> {
     spec: &'a NetworkSpec,
     /// The text that identifies the container in its reservations.
     note: &'a str,
-    /// All readable networks in the store.
     networks: Vec<(NetworkName, NetworkSpec)>,
     /// The address spaces on the network's segment, in which an address must also be free.
     spaces: Vec<NetworkName>,
@@ -88,7 +76,6 @@ impl<'a> ContainerAddressRequest<'a> {
         if let Some(link) = &host_link {
             // Cache the link's alternative names, under which networks may refer to it.
             ctx.records.link_names.insert_link(link);
-            // `None` means the link itself, without a VLAN.
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
             spaces.extend(address::list_segment_address_spaces(
                 ctx,
@@ -160,7 +147,6 @@ impl<'a> ContainerAddressRequest<'a> {
             }
             self.probe_for_duplicates(&mut host, &self.build_conflict_query(ips))
         };
-        // On any failure, give back the addresses that are reserved already.
         if let Err(error) = reserve_and_probe() {
             self.free_reservations(&reserved)?;
             return Err(error);
@@ -242,8 +228,6 @@ impl<'a> ContainerAddressRequest<'a> {
         excluded_ips.extend(self.list_host_and_gateway_ips()?);
         let other_spaces = self.merge_other_spaces(other_spaces);
 
-        // Choose free addresses and try to reserve them. Retry with other addresses after a
-        // conflict.
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let chosen = self.choose_free_addresses(&excluded_ips, &other_spaces, lost_races)?;
@@ -259,7 +243,6 @@ impl<'a> ContainerAddressRequest<'a> {
             if !ips.iter().any(|ip| probed_in_use.contains(ip)) {
                 lost_races += 1;
             }
-            // Do not choose an address again that the probe has found in use.
             excluded_ips.extend(probed_in_use);
         }
         Err(Error::failed("the chosen addresses are all in use")
