@@ -1,19 +1,12 @@
-//! The part of `netpipe apply -f site.yaml` that handles the host's own objects: networks, bridges,
-//! the VLANs of ports, and tunnels. Start reading at `apply_network_and_link_sections`.
+//! The part of `netpipe apply` that handles networks, bridges, the VLANs of ports, and tunnels.
 //!
-//! Each kind is a section of the file, and has a module that compares it with the host. This file
-//! puts the sections in order, and runs their tasks. The order matters because the objects build on
-//! each other; a tunnel, for example, may join a bridge from the same file. So an apply plans a
-//! section only after the previous one has been carried out. A failed change is noted in the
-//! report, and the others still run.
+//! The objects build on each other, so a section is planned only after the previous one has been
+//! carried out. Managed networks come after the bridges, and the others first. A failed change is
+//! noted in the report, and the others still run.
 //!
-//! Networks are handled in two rounds. A network is *managed* if netpipe provides its gateway, for
-//! a tenant or with NAT. Managed networks come after the bridges, and the others first.
-//!
-//! One step has to wait even longer. Suppose the file moves `10.0.0.1` from a container to `br0`.
-//! The containers' interfaces, or *attachments*, are applied after the host's objects, so the
-//! address is still taken when the bridge's turn comes. Such an address is *deferred*, and the
-//! caller adds it at the end with `DeferredBridgeAddresses::add_to_bridges`.
+//! An address that moves from a container to a bridge is still taken when the bridge's turn comes.
+//! It is *deferred*, and the caller adds it at the end with
+//! `DeferredBridgeAddresses::add_to_bridges`.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +70,6 @@ impl DeferredBridgeAddresses {
     }
 }
 
-/// Applies the file's unmanaged networks, VLANs, bridges, tunnels and managed networks, in that
-/// order, and reports each change.
 pub(super) fn apply_network_and_link_sections(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
@@ -88,7 +79,6 @@ pub(super) fn apply_network_and_link_sections(
     // The managed networks that needed a change before the first link changed.
     let mut outdated_networks: Option<BTreeSet<String>> = None;
 
-    // Each section is planned only after the previous one has been applied.
     for plan_section in APPLY_ORDER {
         let (tasks, unchanged_count) = plan_section(host_records);
         if !tasks.is_empty() {
@@ -169,8 +159,6 @@ fn plan_managed_networks(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<
     plan_networks(host_records, after_bridges)
 }
 
-/// Plans one of two groups of networks: with `after_bridges` those for which
-/// `is_applied_after_bridges` is true, and otherwise the rest.
 fn plan_networks(
     host_records: &HostRecordsSnapshot<'_>,
     after_bridges: bool,

@@ -1,21 +1,13 @@
 //! Makes the host match a file, as `netpipe apply -f site.yaml` asks.
 //!
-//! The file, a topology, lists networks, bridges, tunnels and attachments, which are the
-//! containers' interfaces. This module compares it with netpipe's records of what has been set up,
-//! and runs for each difference the same operation as the matching command. Comparing the kernel
-//! with a record, and repairing it, is left to the crate `netpipe_reconcile`.
+//! This module compares the topology with the records, and runs for each difference the same
+//! operation as the matching command. Comparing the kernel with a record is left to
+//! `netpipe_reconcile`. The order is unmanaged networks, VLANs, bridges, tunnels, managed networks,
+//! and attachments.
 //!
-//! The main job here is the order, because `web` cannot be attached to `br0` before that bridge
-//! exists. The order is unmanaged networks, VLANs, bridges, tunnels, managed networks, and
-//! attachments. A managed network is one whose gateway netpipe provides, because it has a tenant or
-//! NAT.
-//!
-//! With `--prune`, objects that the file does not list are removed, in two rounds. If the file has
-//! moved 10.0.0.5 from `old` to `web`, the attachment of `old` must go first. So attachments,
-//! tunnels, and managed networks without members are pruned before anything is added. Bridges and
-//! other networks may still be in use until then, and are pruned last.
-//!
-//! Start reading at `apply`; `plan` is its dry run.
+//! With `--prune`, attachments, tunnels, and managed networks without members are removed before
+//! anything is added, because new objects may need their addresses. Bridges and other networks may
+//! still be in use until then, and are pruned last.
 
 mod attachment_apply;
 mod attachment_decision;
@@ -79,7 +71,6 @@ pub fn apply(
     }
     host_records.pruned_networks.clone_from(&to_prune.networks);
 
-    // Apply the networks, bridges, tunnels and VLANs.
     let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
     ownership::claim_shared_objects_in_file(&host_records, &mut report);
 
@@ -150,7 +141,6 @@ pub enum PruneMode {
 }
 
 impl PruneMode {
-    /// Returns whether objects that the topology does not list may be removed.
     fn removes_objects(self) -> bool {
         matches!(self, Self::Own | Self::All)
     }
@@ -243,7 +233,6 @@ type SectionPlan<T> = (Vec<(ResourceChange, Result<T>)>, usize);
 /// A planned change, with the commands that are equivalent to it.
 type ChangeWithCommands = (ResourceChange, Result<Vec<String>>);
 
-/// The result of a dry run: the changes that `apply` would make.
 #[derive(Debug, Default)]
 pub struct ApplyPlan {
     /// The changes in the order of the preview. This is the order in which they would run, except
@@ -255,7 +244,6 @@ pub struct ApplyPlan {
     pub prunable: Vec<String>,
 }
 
-/// The outcome of one change.
 #[derive(Debug)]
 pub enum ChangeResult {
     Done,
@@ -299,7 +287,6 @@ impl ApplyReport {
         self.changes.push((change, change_result));
     }
 
-    /// Returns the number of changes whose result satisfies `predicate`.
     pub fn count_matching(&self, predicate: impl Fn(&ChangeResult) -> bool) -> usize {
         self.changes
             .iter()

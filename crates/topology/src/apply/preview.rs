@@ -1,15 +1,9 @@
-//! Shows what `netpipe apply` would do, as equivalent commands, without changing anything. Start
-//! reading at `build_plan`.
+//! Shows what `netpipe apply` would do, as equivalent commands, without changing anything.
 //!
-//! The difficulty is that later changes depend on earlier ones. If the file creates the bridge
-//! `br0` and attaches the container `web` to it twice, a real apply finds the bridge in place, and
-//! sees that the first attachment has taken `eth1`. A dry run sees neither in the kernel, so it has
-//! to predict them.
-//!
-//! It predicts each new *attach point*, the bridge or router that an attachment is plugged into.
-//! That includes the bridge that a *managed* network, one with a tenant or NAT, creates for itself.
-//! And it keeps a simulated copy of each *target* (a container or namespace), so that an attachment
-//! is planned against the state that the target's earlier attachments would leave.
+//! Later changes depend on earlier ones, which a dry run does not see in the kernel. So it predicts
+//! each new bridge or router, including the bridge that a managed network creates for itself. And
+//! it keeps a simulated copy of each target, so that an attachment is planned against the state
+//! that the target's earlier attachments would leave.
 
 use std::collections::HashMap;
 
@@ -40,7 +34,6 @@ use netpipe_registry::record::{AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{AttachRequest, IfName, LinkKind, Topology, VlanId};
 use netpipe_sys::link::Link;
 
-/// Plans all changes of an apply with their commands, without changing anything.
 pub(super) fn build_plan(
     ctx: &Context,
     topology: &Topology,
@@ -52,15 +45,12 @@ pub(super) fn build_plan(
     let records = host_records.attachments.values().flatten();
     let pruned = records.filter(|record| to_prune.will_detach(&record.owner));
     host_records.pruned_attachments = pruned.map(|record| record.owner.clone()).collect();
-    // Pruning happens in two rounds. The early removals come before all other changes, and the late
-    // ones after them.
     let (early_removals, late_removals) = to_prune.dry_run_commands(ctx);
     let mut plan = ApplyPlan {
         changes: early_removals,
         ..ApplyPlan::default()
     };
 
-    // Plan the networks, bridges, VLANs and tunnels.
     read_ahead::read_owners_of_link_addresses(&host_records);
     for plan_section in host_objects::SECTION_PLANNERS {
         let (tasks, unchanged_count) = plan_section(&host_records);
@@ -102,7 +92,6 @@ pub(super) fn build_plan(
     Ok(plan)
 }
 
-/// Predicts the Linux bridges that the file's bridges and managed networks will create.
 fn predict_new_bridge_links(
     host_records: &HostRecordsSnapshot<'_>,
 ) -> Result<HashMap<IfName, Link>> {
@@ -120,7 +109,6 @@ fn predict_new_bridge_links(
         ..Link::default()
     };
 
-    // First the bridges that the file declares, and that do not exist yet.
     let mut bridges = HashMap::new();
     for item in topology
         .bridges
@@ -133,7 +121,6 @@ fn predict_new_bridge_links(
         bridges.insert(item.name.clone(), link);
     }
 
-    // Then the bridges of the managed networks.
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
@@ -177,7 +164,6 @@ fn dry_run_target_changes(
             Ok(simulated_target) => {
                 simulated_target.simulate_task_commands(host_records, new_bridges, &task)
             }
-            // The target's state could not be read, which fails each of its changes.
             Err(error) => Err(Error::failed(error.to_string())),
         };
         (task.change, commands)
@@ -292,8 +278,6 @@ impl<'a> SimulatedTarget<'a> {
         }
     }
 
-    /// Plans a new attachment against the predicted state, adds the attachment to that state, and
-    /// returns its commands.
     fn simulate_new_attachment(
         &mut self,
         host_records: &HostRecordsSnapshot<'_>,
@@ -302,8 +286,6 @@ impl<'a> SimulatedTarget<'a> {
     ) -> Result<Vec<String>> {
         let ctx = host_records.ctx;
         let resolved_target = self.open_target.resolved_target;
-        // Use the predicted bridge or router if there is one, and otherwise look the link up on the
-        // host.
         let attach_point =
             match predict_planned_bridge_or_router(ctx, new_bridges, &self.host_snapshot, request)?
             {
@@ -315,7 +297,6 @@ impl<'a> SimulatedTarget<'a> {
                 )?,
             };
 
-        // Plan the attachment, and check that its addresses are free.
         let open_target = &mut self.open_target;
         let draft = AttachmentDraft::new(
             ctx,
@@ -333,7 +314,6 @@ impl<'a> SimulatedTarget<'a> {
             |address_record| host_records.may_free_address(address_record),
         )?;
 
-        // Add the new link to the simulated state, for the target's next attachment.
         group::add_planned_link_to_snapshot(
             &mut open_target.netns_state,
             &planned.record,

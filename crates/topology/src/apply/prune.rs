@@ -1,15 +1,10 @@
 //! `netpipe apply --prune`: removes what is no longer in the file.
 //!
-//! If the user deletes the attachment of `web` from the file, a plain apply leaves that attachment
-//! alone. Pruning detaches it, provided that it belongs to this *topology*, the named file. An
-//! object that others still need stays, and the topology merely gives up its *claim*, the record
-//! that it needs the object too. `--prune=all` goes further, and removes objects regardless of
-//! their owners and users.
-//!
-//! `select_objects_to_prune` builds a `PruneSet`, which is removed in two phases:
+//! An object that others still need stays, and the topology merely gives up its *claim* to it.
+//! `--prune=all` removes objects regardless of their owners and users. There are two phases:
 //!
 //! - *Early*, `remove_before_apply`: what could be in the way of new objects. That is attachments,
-//!   tunnels, and then the *managed* networks (those with a tenant or NAT) that are left unused.
+//!   tunnels, and then the managed networks that are left unused.
 //! - *Late*, `remove_after_apply`: the rest, such as a bridge whose containers the apply first
 //!   moves elsewhere. The order is managed networks, ports' VLANs, bridges, and other networks.
 
@@ -51,7 +46,6 @@ struct PlannedDetach {
     records: Vec<AttachmentRecord>,
 }
 
-/// The objects that an apply removes.
 #[derive(Debug, Default)]
 pub(super) struct PruneSet {
     attachments: Vec<PlannedDetach>,
@@ -203,13 +197,11 @@ fn will_network_be_unused(
 ) -> bool {
     let mut records = host_records.attachments.values().flatten();
     let mut items = host_records.topology.attachments.iter();
-    // No attachment stays in the network, and no entry of the file names it.
     !records
         .any(|record| record.network.as_ref() == Some(name) && !to_prune.will_detach(&record.owner))
         && !items.any(|item| item.request.network.as_ref() == Some(name))
 }
 
-/// What a file requests for one target.
 #[derive(Default)]
 struct TargetRequests {
     /// The indexes of the records that the file still requests.
@@ -282,7 +274,6 @@ fn reject_rename_of_guarded(
     Ok(())
 }
 
-/// Plans the detaches of the prunable attachments that the file no longer requests.
 fn select_attachments_to_prune(
     host_records: &HostRecordsSnapshot<'_>,
     is_prunable: &dyn Fn(Option<&TopologyName>) -> bool,
@@ -370,7 +361,6 @@ impl PruneSet {
         })
     }
 
-    /// Returns whether anything is removed before new objects are created.
     pub fn has_early_removals(&self) -> bool {
         !self.attachments.is_empty() || !self.tunnels.is_empty() || !self.early_networks.is_empty()
     }
@@ -512,7 +502,6 @@ impl PruneSet {
         ctx: &Context,
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<bool> {
-        // `user` is `None` with `--prune=all`.
         let Some(topology) = &self.user else {
             prepare_deletion(ctx, object)?;
             object_claims::delete_object_despite_claims(ctx, object)?;
@@ -671,8 +660,6 @@ fn remove_vlans_of_one_bridge(ctx: &Context, ports: &[(IfName, IfName)], report:
     }
 }
 
-/// Removes the VLANs that are recorded for a bridge's port, by replacing them with an empty
-/// setting.
 fn remove_recorded_port_vlans(
     ctx: &Context,
     bridge: &IfName,
@@ -687,7 +674,6 @@ fn remove_recorded_port_vlans(
 fn prepare_deletion(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => {
-            // The closure selects the networks to check: just the one that is being deleted.
             stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;
         }
         NetworkBridgeOrTunnelName::Bridge(name) => {

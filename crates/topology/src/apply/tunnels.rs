@@ -8,12 +8,8 @@
 //! - A setting contradicts the file: the tunnel is changed (`Exact`), provided that this topology
 //!   owns it or the user has passed `--replace`.
 //!
-//! A tunnel may also have more than the file lists, such as a peer that the user added with
-//! `netpipe tunnel peer add`. That peer stays, unless the apply *prunes settings*, which means that
-//! it removes what the file omits. That is an `Exact` change too.
-//!
-//! `plan_change` builds a `TunnelTask`, which `apply_planned_tunnel_change` carries out and
-//! `dry_run_commands` prints.
+//! What a tunnel has beyond the file, such as a peer from `netpipe tunnel peer add`, stays unless
+//! the apply *prunes settings*. That is an `Exact` change too.
 
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
@@ -29,7 +25,6 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{BridgeItem, TunnelItem};
 use netpipe_spec::{TunnelSpec, VlanEdits, join_with_commas};
 
-/// The planned change to one tunnel.
 #[derive(Debug)]
 pub(super) struct TunnelTask {
     spec: TunnelSpec,
@@ -62,7 +57,6 @@ impl TunnelTask {
     }
 }
 
-/// Describes a tunnel for the report, by its kind and the addresses to which it leads.
 fn describe_tunnel(spec: &TunnelSpec) -> String {
     let first_address = spec.first_destination().or(spec.group).or(spec.local);
     format!(
@@ -97,7 +91,6 @@ pub(super) fn plan_change(
 
     change.action = ChangeAction::Change;
     let task = plan_existing_tunnel_change(host_records, item, record, &mut change.reasons);
-    // Without any difference to report, the tunnel is unchanged.
     if task.is_ok() && change.reasons.is_empty() {
         return None;
     }
@@ -133,7 +126,6 @@ fn plan_existing_tunnel_change(
         spec = tunnels::keep_unnamed_options(ctx, record, &spec)
             .map_err(|error| error.with_prefix(&error_prefix))?;
     }
-    // Check whether the file contradicts a setting that the tunnel has.
     if let Some(conflict) = tunnels::find_request_mismatch(record, &spec) {
         if !may_change {
             reasons.push(conflict.to_string());
@@ -203,7 +195,6 @@ fn plan_extension(
     Ok(TunnelChangeMode::Extend(repairs))
 }
 
-/// Describes the peers and VLANs that `spec` adds to the recorded tunnel.
 fn describe_missing_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
     let after = amend::with_requested_peers_and_vlans(record, spec);
     let new_peers = after.remotes().filter(|ip| !record.has_remote(*ip));
@@ -298,7 +289,6 @@ pub(super) fn dry_run_commands(
     Ok(commands)
 }
 
-/// Returns the tunnel's bridge if the file defines it and it does not exist yet.
 fn find_bridge_to_be_created<'r>(
     host_records: &'r HostRecordsSnapshot<'_>,
     spec: &TunnelSpec,
@@ -314,7 +304,6 @@ fn find_bridge_to_be_created<'r>(
         .find(|bridge| bridge.name == *name)
 }
 
-/// Returns the commands that add the missing peers and VLANs to the recorded tunnel.
 fn dry_run_extension(
     ctx: &Context,
     record: &TunnelRecord,
@@ -329,7 +318,6 @@ fn dry_run_extension(
     ))
 }
 
-/// Returns the commands that give the recorded tunnel exactly the settings of `spec`.
 fn dry_run_exact_change(
     ctx: &Context,
     record: &TunnelRecord,
@@ -344,7 +332,6 @@ fn dry_run_exact_change(
     })
 }
 
-/// Returns the commands that create a tunnel on a bridge that the same apply creates.
 fn dry_run_add_to_new_bridge(
     ctx: &Context,
     task: &TunnelTask,

@@ -1,12 +1,7 @@
 //! Brings the VLANs of bridge ports in line with a topology file, for `netpipe apply`.
 //!
-//! netpipe records the changes that it has made to a port's VLANs, the port's *edits*. Suppose the
-//! user has added VLAN 20 to the port `eth1` with an earlier command, and the file lists VLAN 10
-//! for it. The port then gets both, unless the apply *prunes*, that is, removes what the file
-//! omits.
-//!
-//! The *PVID*, the VLAN that a port's untagged frames belong to, is an exception. If the file sets
-//! one, it replaces the recorded PVID and that PVID's VLAN.
+//! The port's recorded *edits* are merged with the file's, unless the apply prunes them. But if the
+//! file sets a PVID, that replaces the recorded PVID and that PVID's VLAN.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +61,6 @@ pub(super) fn plan_change(
 
     let desired = item_with_kept_edits(host_records, item, &recorded);
 
-    // The port is unchanged if its record has the desired edits, and the kernel needs no command.
     let commands = dry_run_commands(host_records, &desired);
     let is_unchanged = desired.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
     if is_unchanged {

@@ -1,13 +1,10 @@
 //! Applies a Compose hook to the containers of the service that it names.
 //!
 //! A *hook* is a netpipe command that Compose runs in a helper container of the project, the
-//! *sidecar*. In the hook `netpipe attach web br0 auto`, `web` is a service, which may have several
-//! containers, its *replicas*. Each of them gets a link. With `10.0.0.5/24` in place of `auto`,
-//! just one container can have the hook. It then stays with the replica that has it already, and
-//! each other running replica is reported as an error. A *one-off* container, from
-//! `docker compose run`, gets such a hook only if the service has no regular container.
+//! *sidecar*. Each of a service's containers, its *replicas*, gets a link. A hook with a setting
+//! such as a static address stays with the replica that has it already, and each other running
+//! replica is reported as an error.
 //!
-//! `select_targets_and_trim_links` chooses the containers, and `apply_hook` handles one of them.
 //! `position` is the hook's index in the project's record. Each start of the sidecar runs the hooks
 //! again, and these *runs* are numbered. A hook's link is *stale* if the hook must be applied to it
 //! again.
@@ -22,7 +19,6 @@ use netpipe_registry::compose_hooks::{HookCommand, HookTarget, HookedInterface, 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target};
 
-/// The result of applying a hook to one container.
 pub enum AttachOrShapeOutcome {
     Attached(Box<attach::AttachOutcome>),
     Shaped(Box<shape::ShapingOutcome>),
@@ -30,14 +26,12 @@ pub enum AttachOrShapeOutcome {
 
 #[derive(Default)]
 pub(super) struct HookTargets {
-    /// The targets that the hook applies to.
     pub selected: Vec<Target>,
     /// One error for each running container that cannot get the hook.
     pub rejections: Vec<Error>,
 }
 
 impl HookTargets {
-    /// Selects every one of `replicas`, and rejects none.
     fn all_of(replicas: &[&ProjectContainer]) -> Self {
         Self {
             selected: replicas
@@ -105,7 +99,6 @@ impl LockedProjectHooks {
         );
         replicas.dedup_by_key(|container| container.name.clone());
 
-        // Every replica gets the hook, unless it has a setting that only one container can have.
         let Some(exclusive) = self.find_exclusive_resource(position)? else {
             return Ok(HookTargets::all_of(&replicas));
         };
@@ -116,7 +109,6 @@ impl LockedProjectHooks {
         };
         let setting = exclusive.description;
 
-        // The other running replicas do not get the hook. Report each of them as an error.
         for other_replica in replicas
             .iter()
             .filter(|container| container.is_running && container.name != chosen_replica.name)
@@ -321,7 +313,6 @@ impl LockedProjectHooks {
             HookCommand::Host { .. } => return Ok(None),
         };
 
-        // Replace the hook's earlier link to this target, if any, by the fresh one.
         let links = &mut self.record.hooks[position].links;
         links.retain(|link| link.target != resolved_target.target);
         links.push(HookedInterface {

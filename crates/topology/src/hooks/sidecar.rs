@@ -41,7 +41,6 @@ const MAX_HOOKS: usize = 500;
 /// script creates it too.
 const HOOKS_RAN_MARKER_FILE: &str = "/.netpipe-hooks";
 
-/// The length of the short container IDs that Docker prints.
 const SHORT_ID_LEN: usize = 12;
 
 /// The Compose sidecar container that this process runs in.
@@ -77,7 +76,6 @@ fn hooks_ran_marker_path() -> PathBuf {
 }
 
 impl OwnComposeSidecarContext {
-    /// Looks up the container that this process runs in, and its project's files.
     pub fn find_for_own_container(ctx: &Context) -> Result<Self> {
         let sidecar = ctx.connect_engine()?.find_own_sidecar(&ctx.interrupt)?;
         let directory = sidecar.directory.as_deref();
@@ -440,8 +438,6 @@ impl LockedProjectHooks {
         request: &HostObjectRequest,
         before: &ProjectHooksRecord,
     ) -> Result<()> {
-        // Save the record with only the earlier hooks, and then put back the list that has the new
-        // hook.
         let hooks_with_new = std::mem::replace(&mut self.record.hooks, before.hooks.clone());
         self.track_objects_as_owned(&request.list_objects())?;
         self.save()?;
@@ -503,8 +499,6 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Undoes the failed hook at `position`, and returns `error`, with a hint added if the rollback
-    /// fails too.
     fn roll_back_after_error(
         &mut self,
         before: ProjectHooksRecord,

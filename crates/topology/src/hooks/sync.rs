@@ -164,7 +164,6 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Applies a hook to one target, and reports the attachment if the hook has changed it.
     fn apply_hook_and_report(
         &mut self,
         position: usize,
@@ -241,7 +240,6 @@ impl LockedProjectHooks {
         self.record.prunes = hooks.iter().any(|hook| hook.expired);
     }
 
-    /// Detaches the project's interfaces that none of its hooks asks for any more.
     fn detach_unrequested_attachments(&self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             let is_requested = self
@@ -338,8 +336,6 @@ impl LockedProjectHooks {
             return Ok(());
         }
 
-        // The `None` for `resolve_target` means not to wait for the container. The `None` for
-        // `set_or_clear_shaping` clears the shaping.
         match self.ctx.resolve_target(&link.target, None) {
             Ok(_) => {
                 shape::set_or_clear_shaping(&self.ctx, &link.target, &link.ifname, None).map(drop)
@@ -404,7 +400,6 @@ impl LockedProjectHooks {
             return false;
         }
 
-        // Ask the engine about the sidecar's container of the latest run.
         let ctx = &self.ctx;
         let result = ctx.connect_engine().and_then(|mut engine| {
             engine.was_project_taken_down(
@@ -439,7 +434,6 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Returns whether the attachment's target is a container that no longer exists.
     fn is_container_removed(&self, attachment: &AttachmentRecord) -> Result<bool> {
         if attachment.container.is_none() {
             return Ok(false);
