@@ -20,7 +20,7 @@ use netpipe_reconcile::WatchKey;
 use netpipe_spec::{BridgeOrPortFlag, TenantName};
 use netpipe_sys::events::{FirewallSubscription, RtnetlinkEvent, RtnetlinkSubscription};
 use netpipe_sys::link::Link;
-use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::signal::Interrupt;
@@ -143,18 +143,13 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
 
     // List the links after subscribing, so that no change falls between the list and the first
     // event.
-    let mut netlink = NetlinkSocket::open().or_fail_with(failure_message)?;
-    let links = link::list(&mut netlink)
-        .or_fail_with(failure_message)?
-        .into_iter();
+    let links = read_links_by_index().or_fail_with(failure_message)?;
     let mut source = KernelEventSource {
         inbox: Arc::clone(&inbox),
         watches: Arc::clone(&watches),
         rtnetlink,
         firewall: FirewallSubscription::subscribe().or_fail_with(failure_message)?,
-        links: links
-            .map(|link| (link.index, without_volatile_bridge_fields(link)))
-            .collect(),
+        links,
         changed: BTreeSet::new(),
         overflowed: false,
     };
@@ -165,6 +160,12 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
             .request_shutdown(Err(error).or_fail_with(|| "cannot read the kernel's events".into()));
     });
     Ok(watches)
+}
+
+fn read_links_by_index() -> KernelResult<HashMap<u32, Link>> {
+    let links = link::list(&mut NetlinkSocket::open()?)?.into_iter();
+    let by_index = links.map(|link| (link.index, without_volatile_bridge_fields(link)));
+    Ok(by_index.collect())
 }
 
 /// Clears the properties of a bridge that change whenever a port is added or removed.
@@ -198,11 +199,11 @@ impl KernelEventSource {
                     .enqueue_subscribers(&std::mem::take(&mut self.changed));
             }
 
-            // After lost events, forget the known links and namespaces, and let a full pass check
-            // everything.
+            // After lost events, a full pass checks everything. The links are read again, because the
+            // event of a deleted address has only its link's index.
             if self.overflowed {
                 self.overflowed = false;
-                self.links.clear();
+                self.links = read_links_by_index().unwrap_or_default();
                 lock_ignoring_poison(&self.watches.namespaces).clear();
                 self.inbox.add(WorkKey::All, EVENT_COALESCE_DELAY);
             }
