@@ -212,6 +212,17 @@ impl Context {
         )
     }
 
+    /// Takes the lock that commands share while they put off updating the tunnels' table, the
+    /// notrack table or the engines' files. Without it, the agent just makes the update first.
+    pub fn try_lock_deferred_updates(&self) -> Option<FileLock> {
+        lock::acquire_shared(&self.state_dir, "deferred", "updates", &self.interrupt).ok()
+    }
+
+    /// The caller must hold no lock.
+    pub fn wait_for_deferred_updates(&self) -> Result<()> {
+        lock::acquire_exclusive(&self.state_dir, "deferred", "updates", &self.interrupt).map(drop)
+    }
+
     /// Takes the lock that is held throughout a change of a network, and its rollback. No attach
     /// takes it.
     pub fn lock_network(&self, name: &NetworkName) -> Result<FileLock> {

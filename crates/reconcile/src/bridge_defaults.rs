@@ -96,6 +96,7 @@ impl ReconciledObject for SnoopingAndConntrackObject {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.wait_for_deferred_updates()?;
         for name in list_snooping_or_vlan_bridges(ctx)? {
             drop(ctx.lock_bridge(&name)?);
         }

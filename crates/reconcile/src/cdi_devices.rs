@@ -60,6 +60,7 @@ impl ReconciledObject for CdiSpecFile {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.wait_for_deferred_updates()?;
         cdi_devices::lock_spec_file(ctx).map(drop)
     }
 

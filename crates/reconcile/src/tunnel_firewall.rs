@@ -41,6 +41,7 @@ impl ReconciledObject for TunnelFirewallObject {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        ctx.wait_for_deferred_updates()?;
         drop(ctx.lock_link_changes()?);
         for record in ctx.registry()?.tunnels()? {
             drop(ctx.lock_tunnel(&record.name)?);

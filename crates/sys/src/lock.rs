@@ -14,7 +14,7 @@
 //! To avoid deadlock, take the locks of one class in the order of `hash_name_to_lock_bucket`, and
 //! the main classes in this order: `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
 //! `cni`, `ports`, `network`, `change`, `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`,
-//! `membership`, `copy`.
+//! `membership`, `copy`. `deferred` needs no place, because its exclusive holder takes no other lock.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -104,3 +104,23 @@ fn apply_and_prune() {
     }
     leaves_nothing(&host, &["apply -f N.yaml", "apply -f none.yaml --prune"]);
 }
+
+/// The tunnels' table is written once, after the last of them is gone.
+#[test]
+fn prune_of_many_tunnels() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = wired();
+    for (name, count) in [("many", 15), ("one", 1), ("none", 0)] {
+        let tunnels = (1..=count).map(|n| {
+            format!("vx{n}: {{kind: vxlan, remote: 192.168.7.9, vni: {n}, bridge: br{n}}}")
+        });
+        let tunnels = Vec::from_iter(tunnels).join(", ");
+        let text = format!("version: 1\nname: shop\ntunnels: {{{tunnels}}}\n");
+        fs::write(host.directory().join(format!("{name}.yaml")), text).unwrap();
+    }
+    let prune_to = |name| format!("apply -f {name}.yaml --prune");
+    let lines = ["many", "one", "none"].map(prune_to);
+    leaves_nothing(&host, &lines.each_ref().map(String::as_str));
+}

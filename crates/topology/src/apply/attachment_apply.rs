@@ -49,6 +49,7 @@ pub(super) fn apply_plans(
 
     // Attach the batches first. After a signal, put the current batch back, so that the loop below
     // reports it.
+    let deferral_lock = (batch_queue.len() > 1).then(|| ctx.try_lock_deferred_updates());
     let notrack_update = (batch_queue.len() > 1).then(vlan_notrack::defer_updates);
     while let Some(batch) = take_next_batch(&mut batch_queue) {
         if note_pending_signal_in_report(ctx, report) {
@@ -59,6 +60,7 @@ pub(super) fn apply_plans(
         progress(finished_count, total);
     }
     drop(notrack_update);
+    drop(deferral_lock);
 
     // Run the unbatchable plans one by one. `batch_queue` has plans left only after a signal, and
     // those are reported as not started.

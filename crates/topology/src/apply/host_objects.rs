@@ -90,6 +90,7 @@ pub(super) fn apply_network_and_link_sections(
         let bulk_ctx = defers_engine_files.then(|| prune::context_for_bulk_change(ctx, &[]));
         let task_ctx = bulk_ctx.as_ref().unwrap_or(ctx);
 
+        let _deferral_lock = (tasks.len() > 1).then(|| ctx.try_lock_deferred_updates());
         let _notrack_update = (tasks.len() > 1).then(vlan_notrack::defer_updates);
         let mut groups = TaskGroups::default();
         let mut tasks = tasks.into_iter();

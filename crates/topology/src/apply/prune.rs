@@ -376,17 +376,12 @@ impl PruneSet {
             add_same_result_to_report(changes, result, report);
         }
 
-        let tunnels = self
-            .tunnels
-            .iter()
-            .cloned()
-            .map(NetworkBridgeOrTunnelName::Tunnel);
-        self.remove_objects(
-            &context_for_bulk_change(ctx, &self.tunnels),
-            tunnels,
-            report,
-        );
         if !self.tunnels.is_empty() {
+            let _deferral_lock = ctx.try_lock_deferred_updates();
+            let tunnels = self.tunnels.iter().cloned();
+            let objects = tunnels.map(NetworkBridgeOrTunnelName::Tunnel);
+            let bulk_ctx = context_for_bulk_change(ctx, &self.tunnels);
+            self.remove_objects(&bulk_ctx, objects, report);
             tunnel_firewall::sync_table_or_warn(ctx);
         }
 
@@ -444,6 +439,7 @@ impl PruneSet {
     ) {
         let networks = Vec::from_iter(names.cloned().map(NetworkBridgeOrTunnelName::Network));
         if !networks.is_empty() {
+            let _deferral_lock = ctx.try_lock_deferred_updates();
             self.remove_objects(&context_for_bulk_change(ctx, &[]), networks, report);
             setup::sync_cdi_and_podman_networks_or_warn(ctx);
         }
