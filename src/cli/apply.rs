@@ -199,9 +199,10 @@ fn require_all_applied(report: &ApplyReport) -> Result<()> {
     let total = report.changes.len();
     let applied = report.count_matching(is_applied);
 
+    // After a signal, the later changes were never planned, so the report does not count them.
     if let Some(signal) = report.signal {
         return Err(Error::interrupted(signal).with_hint(format!(
-            "{applied} of {total} changes were applied and remain in effect; run the same command \
+            "{applied} of the changes were applied and remain in effect; run the same command \
              again to continue"
         )));
     }
