@@ -15,7 +15,6 @@ mod lifecycle_plan;
 pub mod loop_detection;
 pub mod nat_undo;
 pub mod netns;
-pub mod network_manager;
 pub mod nic_users;
 pub mod ovs_port_owner;
 mod port_state;

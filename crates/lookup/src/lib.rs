@@ -7,6 +7,7 @@ pub mod attach_point;
 pub mod cgroup;
 pub mod net_admin;
 pub mod netns_snapshot;
+pub mod network_manager;
 pub mod nic;
 pub mod ovs;
 pub mod peer_paths;

@@ -40,13 +40,13 @@ use ipnetwork::IpNetwork;
 
 use crate::address::host_link::HostLinkIpAssignmentStage;
 use crate::loop_detection::LoopCheck;
-use crate::network_manager;
 use add_steps::plan_linux_bridge_add;
 use netpipe_base::{Error, NsenterPrefix, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::undo::keep_or_roll_back_steps;
 use netpipe_exec::{Executor, vlan_notrack};
+use netpipe_lookup::network_manager;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::record::is_auto_bridge_mark;
 use netpipe_spec::topology::BridgeItem;

@@ -214,7 +214,7 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
     // Skip the warning about systemd-networkd for an Open vSwitch tunnel, which has no kernel link
     // of this name.
     let tunnel_links = [(spec.name.as_str(), record.encap.link_kind())];
-    let advice = crate::network_manager::advice_for_catch_all_network_file(&tunnel_links);
+    let advice = netpipe_lookup::network_manager::advice_for_catch_all_network_file(&tunnel_links);
     if let Some(advice) = advice
         && !record.ovs
     {

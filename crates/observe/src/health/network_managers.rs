@@ -8,7 +8,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::port;
-use netpipe_host::network_manager::{self, NetworkManagerAdvice};
+use netpipe_lookup::network_manager::{self, NetworkManagerAdvice};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 

@@ -34,9 +34,9 @@ pub use preconditions::build_port_removal_hint;
 use std::net::IpAddr;
 
 use super::{linux_bridge, recorded_vlans};
-use crate::network_manager::NetworkManagerAdvice;
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
+use netpipe_lookup::network_manager::NetworkManagerAdvice;
 use netpipe_plan::{HostIpConfigStep, Step};
 use netpipe_registry::keys;
 use netpipe_registry::port::NicPortRecord;

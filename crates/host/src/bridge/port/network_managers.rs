@@ -7,10 +7,10 @@
 //! expires, the NIC leaves the bridge until it has a new one. The agent does both as repairs. The
 //! lasting solution, which the advice describes, is to let the manager configure the bridge.
 
-use crate::network_manager::{
+use netpipe_base::{Error, Result};
+use netpipe_lookup::network_manager::{
     self, LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
 };
-use netpipe_base::{Error, Result};
 use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, has_lost_ipv4_lease};
 use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
