@@ -6,7 +6,8 @@
 //! netpipe first sends a test query (a *probe*) from inside the container.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, UdpSocket};
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
@@ -33,9 +34,9 @@ const DNS_PORT: u16 = 53;
 /// The largest DNS message over UDP without EDNS (RFC 1035 section 4.2.1).
 const MAX_UDP_MESSAGE_BYTES: usize = 512;
 
-/// How long to wait for the answer to a DNS probe. The timeout is short, because a probe delays a
-/// container's start and a local server answers immediately.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long to wait for an answer after each of a probe's queries. A probe delays a container's start,
+/// and a local server answers immediately, but it can miss a query while a bridge comes or goes.
+const PROBE_TIMEOUTS_MILLIS: [u64; 4] = [10, 30, 90, 270];
 
 /// How long a starting container waits for netpipe to listen on a newly used bridge or router.
 const LISTEN_START_TIMEOUT: Duration = Duration::from_secs(3);
@@ -340,7 +341,7 @@ pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
 }
 
 fn probe_server(server: IpAddr) -> ProbeAnswer {
-    let Ok(answer) = exchange_probe_query(server) else {
+    let Ok(answer) = exchange_probe_query((server, DNS_PORT).into()) else {
         return ProbeAnswer::Silence;
     };
     let Ok(packet) = Packet::parse(&answer) else {
@@ -354,21 +355,41 @@ fn probe_server(server: IpAddr) -> ProbeAnswer {
     }
 }
 
-fn exchange_probe_query(server: IpAddr) -> std::io::Result<Vec<u8>> {
-    let unspecified_ip = default_route_prefix(server).ip();
+fn exchange_probe_query(server: SocketAddr) -> io::Result<Vec<u8>> {
+    let unspecified_ip = default_route_prefix(server.ip()).ip();
     let socket = UdpSocket::bind((unspecified_ip, 0))?;
-    socket.connect((server, DNS_PORT))?;
-    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
-    socket.send(&build_probe_query())?;
+    socket.connect(server)?;
 
     let mut answer = [0; MAX_UDP_MESSAGE_BYTES];
-    let length = socket.recv(&mut answer)?;
-    Ok(answer[..length].to_vec())
+    for millis in PROBE_TIMEOUTS_MILLIS {
+        socket.set_read_timeout(Some(Duration::from_millis(millis)))?;
+        socket.send(&build_probe_query())?;
+        match socket.recv(&mut answer) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            received => return Ok(answer[..received?].to_vec()),
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::is_engine_bridge;
+    use std::net::UdpSocket;
+    use std::thread;
+
+    use super::{exchange_probe_query, is_engine_bridge};
+
+    #[test]
+    fn a_probe_repeats_a_lost_query() {
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = server.local_addr().unwrap();
+        thread::spawn(move || {
+            server.recv_from(&mut [0; 512]).unwrap();
+            let (_, client) = server.recv_from(&mut [0; 512]).unwrap();
+            server.send_to(b"second", client).unwrap();
+        });
+        assert_eq!(exchange_probe_query(address).unwrap(), b"second");
+    }
 
     #[test]
     fn engine_bridges_are_recognised_by_name() {
