@@ -34,7 +34,9 @@ pub fn delete_unused_objects(
 
     let bulk = ctx.bulk_change.as_deref();
     let is_dispensable = |name| bulk.is_some_and(|bulk| bulk.dispensable_links.contains(name));
-    let (mut tunnels, mut bridges, mut networks) = (Vec::new(), Vec::new(), Vec::new());
+    let mut tunnels = Vec::new();
+    let mut bridges = Vec::new();
+    let mut networks = Vec::new();
     for (object, record) in &unused {
         match (object, record) {
             (Object::Tunnel(name), _) if is_dispensable(name) => tunnels.push(name),

@@ -135,7 +135,8 @@ fn draft_independent_tunnels(
     specs: &[TunnelSpec],
 ) -> Result<Vec<TunnelDraft>> {
     let _snapshot = ctx.records.take_snapshot()?;
-    let (is_ovs, policy) = (false, ExistingTunnelPolicy::Respect);
+    let is_ovs = false;
+    let policy = ExistingTunnelPolicy::Respect;
     let mut drafts = Vec::new();
     let mut footprints: Vec<Footprint> = Vec::new();
     let mut deferred: Vec<&TunnelSpec> = Vec::new();
