@@ -43,11 +43,7 @@ fn prepare(targets: &str) -> Option<()> {
     let directory = PathBuf::from(env::var_os("OUT_DIR")?).join("static");
     let [c, m, eh, gcc] = ["libc.a", "libm.a", "libgcc_eh.a", "libgcc.a"].map(archive);
     let (c, m, eh, gcc) = (c?, m?, eh?, gcc?);
-    let libraries = [
-        ("c", vec![&c, &eh, &gcc]),
-        ("m", vec![&m]),
-        ("gcc_s", vec![&eh, &gcc, &c]),
-    ];
+    let libraries = [("c", vec![&c, &eh, &gcc]), ("m", vec![&m]), ("gcc_s", vec![&eh, &gcc, &c])];
     scripts(&directory, &libraries).ok()?;
     println!("cargo::rustc-link-arg-{targets}=-L{}", directory.display());
     println!("cargo::rustc-link-arg-{targets}=-static-pie");
@@ -69,10 +65,7 @@ fn scripts(directory: &Path, libraries: &[(&str, Vec<&String>)]) -> io::Result<(
     fs::create_dir_all(directory)?;
     libraries.iter().try_for_each(|(name, archives)| {
         let text: String = archives.iter().map(|path| format!(" {path}")).collect();
-        fs::write(
-            directory.join(format!("lib{name}.so")),
-            format!("GROUP({text} )\n"),
-        )
+        fs::write(directory.join(format!("lib{name}.so")), format!("GROUP({text} )\n"))
     })
 }
 

@@ -25,26 +25,18 @@ fn main() -> Result<()> {
     let count: usize = count.parse().map_err(|_| Error::usage("N is a number"))?;
     let state_dir =
         std::env::var_os("NETPIPE_STATE_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let settings = netpipe_context::ResolvedHostOptions {
-        state_dir,
-        ..Default::default()
-    };
-    let ctx = settings.build_context(
-        netpipe_context::StoreAccessMode::Claim,
-        Interrupt::default(),
-    )?;
-    let namespaces = (0..count.div_ceil(EACH))
-        .map(|_| without_ipv6())
-        .collect::<Result<Vec<_>>>()?;
+    let settings = netpipe_context::ResolvedHostOptions { state_dir, ..Default::default() };
+    let ctx =
+        settings.build_context(netpipe_context::StoreAccessMode::Claim, Interrupt::default())?;
+    let namespaces =
+        (0..count.div_ceil(EACH)).map(|_| without_ipv6()).collect::<Result<Vec<_>>>()?;
     let requests = (0..count)
         .map(|i| request(&namespaces[i / EACH], bridge, i))
         .collect::<Result<Vec<_>>>()?;
     let begin = Instant::now();
     let outcomes = attach_all(&ctx, &requests, |_| ());
     let spent = begin.elapsed();
-    outcomes
-        .into_iter()
-        .try_for_each(|outcome| outcome.map(drop))?;
+    outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?;
     for namespace in &namespaces {
         detach_interfaces(&ctx, &target(namespace), &InterfaceSelector::All)?;
     }

@@ -41,11 +41,7 @@ fn key(number: usize) -> Vec<u8> {
 
 fn put(key: Vec<u8>) -> pb::PutRequest {
     let value = vec![b'x'; VALUE];
-    pb::PutRequest {
-        key,
-        value,
-        ..Default::default()
-    }
+    pb::PutRequest { key, value, ..Default::default() }
 }
 
 async fn once(wire: &RawGrpcConnection, kind: KvRequestKind, number: usize) -> Result<()> {
@@ -53,11 +49,7 @@ async fn once(wire: &RawGrpcConnection, kind: KvRequestKind, number: usize) -> R
         let request = put(key(number));
         return wire.call(PUT, &request).await.map(|_: pb::PutResponse| ());
     };
-    let request = pb::RangeRequest {
-        key: key(number),
-        serializable: stale,
-        ..Default::default()
-    };
+    let request = pb::RangeRequest { key: key(number), serializable: stale, ..Default::default() };
     match wire.call::<pb::RangeResponse>(RANGE, &request).await?.count {
         1 => Ok(()),
         _ => Err(Error::failed("a key is not there")),

@@ -61,14 +61,11 @@ fn main() -> Result<()> {
 }
 
 fn number(text: &str) -> Result<usize> {
-    text.parse()
-        .map_err(|_| Error::usage(format!("`{text}` is no number")))
+    text.parse().map_err(|_| Error::usage(format!("`{text}` is no number")))
 }
 
 fn time(text: &str) -> Result<Duration> {
-    let seconds: f64 = text
-        .parse()
-        .map_err(|_| Error::usage(format!("`{text}` is no time")))?;
+    let seconds: f64 = text.parse().map_err(|_| Error::usage(format!("`{text}` is no time")))?;
     Ok(Duration::from_secs_f64(seconds))
 }
 

@@ -57,10 +57,7 @@ pub async fn run(urls: &str, watchers: usize, time: Duration) -> Result<Value> {
                 value,
                 ..Default::default()
             };
-            client
-                .put(request)
-                .await
-                .map_err(|status| failed(&status))?;
+            client.put(request).await.map_err(|status| failed(&status))?;
             puts += 1;
             tokio::time::sleep(PAUSE).await;
         }
@@ -114,9 +111,7 @@ async fn stream(
             range_end: prefix_range_end(PREFIX.as_bytes()),
             ..Default::default()
         };
-        let request = pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         send.send(request).await.ok()?;
     }
     let mut client = WatchClient::new(channel);

@@ -27,10 +27,7 @@ impl RawGrpcConnection {
         let built = Builder::new().handshake(stream).await;
         let (requests, connection) = built.map_err(lost)?;
         tokio::spawn(connection);
-        Ok(Self {
-            requests,
-            url: url.to_owned(),
-        })
+        Ok(Self { requests, url: url.to_owned() })
     }
 
     /// Asks, and waits for the answer.

@@ -99,10 +99,9 @@ impl AgentCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self.command {
             Some(AgentSubcommand::Status) => print_status(global, out),
-            Some(AgentSubcommand::Pause {
-                thing: object_arg,
-                seconds,
-            }) => pause_repairs(global, out, object_arg.as_deref(), seconds),
+            Some(AgentSubcommand::Pause { thing: object_arg, seconds }) => {
+                pause_repairs(global, out, object_arg.as_deref(), seconds)
+            }
             Some(AgentSubcommand::Resume { thing: object_arg }) => {
                 resume_repairs(global, out, object_arg.as_deref())
             }
@@ -127,14 +126,7 @@ impl AgentCommand {
         let log_event =
             move |event: &AgentEvent| print_event(event, no_prefix, &ConsolePrinter::new(is_json));
         let dns_mode = self.dns_server_mode(out);
-        netpipe_agent::run_agent(
-            global,
-            settings,
-            plugin_socket,
-            &interrupt,
-            log_event,
-            dns_mode,
-        )?;
+        netpipe_agent::run_agent(global, settings, plugin_socket, &interrupt, log_event, dns_mode)?;
 
         // The agent returns for one of two reasons: a termination signal, or changed settings.
         // Restoring the handlers fails exactly if a termination signal has arrived.
@@ -199,21 +191,14 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     out.print_json(&status);
 
     out.print_field("pid", status.pid);
-    out.print_field(
-        "since",
-        format_time_ago(unix_now_secs().saturating_sub(status.since)),
-    );
+    out.print_field("since", format_time_ago(unix_now_secs().saturating_sub(status.since)));
     out.print_field("version", &status.version);
     if !status.store.is_empty() {
         out.print_field("store", &status.store);
     }
 
     for engine in &status.engines {
-        let state = if status.connected.contains(engine) {
-            "connected"
-        } else {
-            "waited for"
-        };
+        let state = if status.connected.contains(engine) { "connected" } else { "waited for" };
         out.print_field("engine", format!("{} {state}", engine.display()));
     }
     for pause in &status.paused {
@@ -223,10 +208,7 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     for (label, findings) in [("problem", &status.problems), ("warning", &status.warnings)] {
         for finding in findings {
             let since = format_time_ago(unix_now_secs().saturating_sub(finding.since));
-            out.print_field(
-                label,
-                format!("{}: {} ({since})", finding.name, finding.detail),
-            );
+            out.print_field(label, format!("{}: {} ({since})", finding.name, finding.detail));
             if let Some(hint) = &finding.hint {
                 out.print_field("hint", hint);
             }
@@ -236,14 +218,8 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
 }
 
 fn format_repair_pause(pause: &AgentPause) -> String {
-    let name = pause
-        .name
-        .as_deref()
-        .map_or("this host".into(), escape_and_truncate);
-    format!(
-        "{name}, for {}",
-        format_duration(pause.until.saturating_sub(unix_now_secs()))
-    )
+    let name = pause.name.as_deref().map_or("this host".into(), escape_and_truncate);
+    format!("{name}, for {}", format_duration(pause.until.saturating_sub(unix_now_secs())))
 }
 
 /// Resolves the argument of `agent pause` or `agent resume` to the object's name in the records. A
@@ -253,9 +229,7 @@ fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
         for object in &objects {
-            known_names.extend(netpipe_reconcile::list_names_referring_to_object(
-                ctx, &**object,
-            ));
+            known_names.extend(netpipe_reconcile::list_names_referring_to_object(ctx, &**object));
         }
     }
 
@@ -275,12 +249,10 @@ fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<
         "the agent does not manage an object named `{}`",
         escape_and_truncate(object_arg)
     ));
-    Err(
-        match find_similar_name(object_arg, known_names.iter().map(String::as_str)) {
-            Some(similar) => error.with_hint(format!("did you mean `{similar}`?")),
-            None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
-        },
-    )
+    Err(match find_similar_name(object_arg, known_names.iter().map(String::as_str)) {
+        Some(similar) => error.with_hint(format!("did you mean `{similar}`?")),
+        None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
+    })
 }
 
 fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
@@ -295,16 +267,12 @@ fn pause_repairs(
     seconds: u64,
 ) -> Result<()> {
     let name = match object_arg {
-        Some(object_arg) => Some(pause_arg_to_recorded_object_name(
-            &open_read_only_context(global)?,
-            object_arg,
-        )?),
+        Some(object_arg) => {
+            Some(pause_arg_to_recorded_object_name(&open_read_only_context(global)?, object_arg)?)
+        }
         None => None,
     };
-    let pause = AgentPause {
-        name,
-        until: unix_now_secs() + seconds,
-    };
+    let pause = AgentPause { name, until: unix_now_secs() + seconds };
 
     pause::update_pause_file(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
@@ -329,19 +297,16 @@ fn resume_repairs(
     let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
     let is_paused = |object_arg: &str| {
         let pauses = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
-        pauses
-            .iter()
-            .any(|pause| pause.name.as_deref() == Some(object_arg))
+        pauses.iter().any(|pause| pause.name.as_deref() == Some(object_arg))
     };
 
     // If the argument names an active pause, do not look it up in the records: the paused object's
     // record may have been deleted.
     let name = match object_arg {
         Some(object_arg) if is_paused(object_arg) => Some(object_arg.to_owned()),
-        Some(object_arg) => Some(pause_arg_to_recorded_object_name(
-            &open_read_only_context(global)?,
-            object_arg,
-        )?),
+        Some(object_arg) => {
+            Some(pause_arg_to_recorded_object_name(&open_read_only_context(global)?, object_arg)?)
+        }
         None => None,
     };
 
@@ -352,10 +317,7 @@ fn resume_repairs(
 
     out.print_json(&serde_json::json!({ "resumed": resumed, "paused": still_paused }));
     for AgentPause { name, .. } in &resumed {
-        out.print_line(&format!(
-            "resumed: {}",
-            name.as_deref().unwrap_or("this host")
-        ));
+        out.print_line(&format!("resumed: {}", name.as_deref().unwrap_or("this host")));
     }
     if resumed.is_empty() {
         out.print_line("no such pause");
@@ -385,13 +347,7 @@ fn format_duration(seconds: u64) -> String {
 }
 
 fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
-    let parts = [
-        &event.host,
-        &event.engine,
-        &event.target,
-        &event.ifname,
-        &event.detail,
-    ];
+    let parts = [&event.host, &event.engine, &event.target, &event.ifname, &event.detail];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
 
     // The event's name, such as `failed`, normally selects the log priority. Log planned events as
@@ -410,10 +366,8 @@ fn init_logging_and_tune_malloc(
     global: &GlobalOptions,
 ) -> ConsolePrinter {
     netpipe_sys::heap::tune_malloc_for_low_memory();
-    let logs_json = format.map_or_else(
-        || !ConsolePrinter::is_terminal(),
-        |format| format == LogFormat::Json,
-    );
+    let logs_json =
+        format.map_or_else(|| !ConsolePrinter::is_terminal(), |format| format == LogFormat::Json);
     let out = ConsolePrinter::new(global.json || logs_json);
 
     // Both calls set the default log level to `warn`. They have no effect if logging has already
@@ -458,9 +412,7 @@ impl DnsServerCommand {
         // Sleep before exiting with an error: systemd restarts the server immediately, even if the
         // settings are invalid.
         let delay_restart = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
-        result
-            .inspect_err(delay_restart)
-            .map_err(Error::into_generic_failure)
+        result.inspect_err(delay_restart).map_err(Error::into_generic_failure)
     }
 }
 

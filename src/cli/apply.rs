@@ -208,11 +208,10 @@ fn require_all_applied(report: &ApplyReport) -> Result<()> {
     }
     match total - applied {
         0 => Ok(()),
-        failed => Err(
-            Error::failed(format!("{failed} of {total} changes were not applied")).with_hint(
+        failed => Err(Error::failed(format!("{failed} of {total} changes were not applied"))
+            .with_hint(
                 "the other changes remain in effect; run the same command again to retry the \
                      failed ones",
-            ),
-        ),
+            )),
     }
 }

@@ -143,12 +143,7 @@ impl RunCommand for AttachCommand {
         self.validate_hold_option()?;
 
         let wait = self.wait.map(Duration::from_secs);
-        let Self {
-            dry_run,
-            exact,
-            hold,
-            ..
-        } = self;
+        let Self { dry_run, exact, hold, .. } = self;
         let request = self.into_request(ctx)?;
 
         // Give the context a way to read the command line that the user typed, so that error hints
@@ -156,11 +151,8 @@ impl RunCommand for AttachCommand {
         let read_typed_args = attach_argv::find_positionals_in_process_argv;
         let ctx = &ctx.for_origin(RequestOrigin::Typed(read_typed_args));
 
-        let mode = if exact {
-            ChangeMode::Exact
-        } else {
-            ChangeMode::for_plain_request(ctx, &request)
-        };
+        let mode =
+            if exact { ChangeMode::Exact } else { ChangeMode::for_plain_request(ctx, &request) };
         if dry_run {
             let host = DryRunHost {
                 describe_drift: &|record| describe_drift(ctx, record),
@@ -250,10 +242,8 @@ impl AttachCommand {
     /// Refuses `--replace`, which clap knows because it is a key of topology files.
     fn reject_replace_option(&self) -> Result<()> {
         if self.args.options.replace {
-            return Err(
-                Error::usage("--replace is an option of `apply`, not of `attach`")
-                    .with_hint("omit it: `attach` changes the options that it names"),
-            );
+            return Err(Error::usage("--replace is an option of `apply`, not of `attach`")
+                .with_hint("omit it: `attach` changes the options that it names"));
         }
         Ok(())
     }
@@ -303,9 +293,8 @@ impl AttachCommand {
             let target = self.target.clone().into_target_as_container();
             // The target may name a Compose service with several containers, and then the command
             // waits for each of them.
-            let containers = ctx
-                .compose_service_containers(&target)
-                .unwrap_or_else(|| vec![target]);
+            let containers =
+                ctx.compose_service_containers(&target).unwrap_or_else(|| vec![target]);
             for container in containers {
                 ctx.resolve_target(&container, Some(Duration::from_secs(seconds)))?;
             }
@@ -345,10 +334,7 @@ impl AttachCommand {
             ("--wait", self.wait.is_some()),
             ("--hold", self.hold.is_some()),
         ];
-        options
-            .iter()
-            .find(|(_, is_set)| *is_set)
-            .map(|(option, _)| *option)
+        options.iter().find(|(_, is_set)| *is_set).map(|(option, _)| *option)
     }
 }
 

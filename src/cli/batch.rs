@@ -79,10 +79,8 @@ impl BatchAttachCommand {
         let bytes = topology_file::read_file_or_stdin(&self.file, MAX_BATCH_FILE_BYTES)
             .or_file_error("read", &self.file)?;
         if bytes.len() as u64 > MAX_BATCH_FILE_BYTES {
-            let message = format!(
-                "`{}` is longer than {MAX_BATCH_FILE_BYTES} bytes",
-                self.file.display()
-            );
+            let message =
+                format!("`{}` is longer than {MAX_BATCH_FILE_BYTES} bytes", self.file.display());
             return Err(Error::usage(message));
         }
 
@@ -100,10 +98,7 @@ fn parse_batch_file(text: &str) -> Result<Vec<(usize, AttachCommand)>> {
     let mut definition = Cli::command();
     let mut commands = Vec::new();
     for (line_number, line) in non_comment_lines(text) {
-        commands.push((
-            line_number,
-            parse_attach_line(&mut definition, line_number, line)?,
-        ));
+        commands.push((line_number, parse_attach_line(&mut definition, line_number, line)?));
     }
     Ok(commands)
 }
@@ -144,11 +139,8 @@ mod tests {
     fn reads_commands_and_skips_the_rest() {
         let text =
             "# two\nattach web br0 10.0.0.5/24\n\n  attach 'db' br0 auto --subnet 10.0.0.0/24\n";
-        let numbers: Vec<_> = parse_batch_file(text)
-            .unwrap()
-            .iter()
-            .map(|(line_number, _)| *line_number)
-            .collect();
+        let numbers: Vec<_> =
+            parse_batch_file(text).unwrap().iter().map(|(line_number, _)| *line_number).collect();
         assert_eq!(numbers, [2, 4]);
     }
 
@@ -156,10 +148,7 @@ mod tests {
     fn a_comment_ends_at_each_kind_of_line_end() {
         for end in ["\n", "\r\n", "\r"] {
             let text = ["\u{feff}# one", "", "attach web br0 10.0.0.5/24", ""].join(end);
-            assert!(
-                matches!(parse_batch_file(&text).unwrap()[..], [(3, _)]),
-                "{text:?}"
-            );
+            assert!(matches!(parse_batch_file(&text).unwrap()[..], [(3, _)]), "{text:?}");
         }
     }
 

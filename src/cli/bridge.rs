@@ -93,9 +93,9 @@ impl RunCommand for BridgeCommand {
     /// of it.
     fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
         match self {
-            Self::Add(add) => Some(HostObjectRequest::Bridge(Box::new(
-                add.to_topology_item(ctx).ok()?,
-            ))),
+            Self::Add(add) => {
+                Some(HostObjectRequest::Bridge(Box::new(add.to_topology_item(ctx).ok()?)))
+            }
             // A port is not an object of its own, but a part of its bridge.
             Self::Port(port) => port.requested_port(ctx).map(HostObjectRequest::Part),
             _ => None,
@@ -165,10 +165,9 @@ impl BridgeAddArgs {
             None if self.dry_run => {
                 return out.print_dry_run_commands(bridge::dry_run_add(ctx, &desired));
             }
-            Some((merged, planned)) => (
-                change::create_or_reconfigure_bridge(ctx, &merged, || Ok(()))?,
-                planned.reasons,
-            ),
+            Some((merged, planned)) => {
+                (change::create_or_reconfigure_bridge(ctx, &merged, || Ok(()))?, planned.reasons)
+            }
             None => (bridge::add(ctx, &desired)?, Vec::new()),
         };
         // NAT enables forwarding on the links that have an address, which may now include the
@@ -219,10 +218,7 @@ impl BridgeAddArgs {
             options.vlan_protocol = options.vlan_protocol.or(recorded.vlans);
         }
 
-        Ok(BridgeItem {
-            name,
-            ..options.into_bridge_item(&self.name)?
-        })
+        Ok(BridgeItem { name, ..options.into_bridge_item(&self.name)? })
     }
 }
 
@@ -349,11 +345,7 @@ impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
             vlan_protocol: VlanProtocol::Dot1q,
             default_pvid: None,
             addresses: state.addresses.iter().map(|address| address.ip).collect(),
-            ports: state
-                .bridge
-                .ports_except_local()
-                .map(|port| port.name.as_str())
-                .collect(),
+            ports: state.bridge.ports_except_local().map(|port| port.name.as_str()).collect(),
             switch: Some(state.into()),
         }
     }

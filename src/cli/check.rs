@@ -148,11 +148,8 @@ impl CheckDriftCommand {
             let progress_bar = progress_bar.get_or_init(|| out.progress_bar(total, "checking"));
             progress_bar.set_position(position as u64);
         };
-        let check_ctx = if self.inside {
-            ctx.for_origin(RequestOrigin::CheckInside)
-        } else {
-            ctx.clone()
-        };
+        let check_ctx =
+            if self.inside { ctx.for_origin(RequestOrigin::CheckInside) } else { ctx.clone() };
         let run_check = |outcomes: &mut _| {
             netpipe_reconcile::check_or_repair_scope(
                 &check_ctx,
@@ -164,9 +161,7 @@ impl CheckDriftCommand {
         };
 
         let mut result = run_check(outcomes);
-        let retry_timer = ctx
-            .interrupt
-            .retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
+        let retry_timer = ctx.interrupt.retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
         while result.is_ok() && should_retry(outcomes) && retry_timer.sleep_before_retry()? {
             result = run_check(outcomes);
         }
@@ -183,10 +178,8 @@ impl CheckDriftCommand {
         outcomes: &[ObjectReconcileOutcome],
         out: &ConsolePrinter,
     ) {
-        let rows: Vec<Value> = outcomes
-            .iter()
-            .map(|outcome| self.object_drift_to_json(ctx, outcome))
-            .collect();
+        let rows: Vec<Value> =
+            outcomes.iter().map(|outcome| self.object_drift_to_json(ctx, outcome)).collect();
         out.print_json(&rows);
         for outcome in outcomes {
             print_object_drift(outcome, out);
@@ -262,10 +255,8 @@ impl CheckDriftCommand {
     }
 
     fn require_no_drift(&self, outcomes: &[ObjectReconcileOutcome]) -> Result<()> {
-        let drifted: Vec<_> = outcomes
-            .iter()
-            .filter(|outcome| has_unrepaired_drift(outcome))
-            .collect();
+        let drifted: Vec<_> =
+            outcomes.iter().filter(|outcome| has_unrepaired_drift(outcome)).collect();
         if drifted.is_empty() {
             return Ok(());
         }
@@ -273,14 +264,11 @@ impl CheckDriftCommand {
         let count = drifted.len();
         let total = outcomes.len();
         let kinds = format_checked_object_kinds(outcomes);
-        let mut error = Error::failed(format!(
-            "{count} of {total} {kinds} differ from the records"
-        ));
+        let mut error =
+            Error::failed(format!("{count} of {total} {kinds} differ from the records"));
 
-        let remedies: BTreeSet<_> = drifted
-            .iter()
-            .filter_map(|outcome| outcome.diff.remedy.as_ref())
-            .collect();
+        let remedies: BTreeSet<_> =
+            drifted.iter().filter_map(|outcome| outcome.diff.remedy.as_ref()).collect();
         if remedies.contains(&DriftRemedy::Repair) {
             error = error.with_hint(self.repair_hint(&drifted));
         }
@@ -299,10 +287,7 @@ impl CheckDriftCommand {
         }
 
         // The repair was attempted, and has failed.
-        if drifted
-            .iter()
-            .any(|outcome| outcome.kind == ObjectKind::Attachment)
-        {
+        if drifted.iter().any(|outcome| outcome.kind == ObjectKind::Attachment) {
             "fix the problem reported for each item, or remove the attachment with \
                      `netpipe detach`"
         } else {
@@ -317,10 +302,7 @@ fn has_unrepaired_drift(outcome: &ObjectReconcileOutcome) -> bool {
 
 /// Returns whether drift remains, and all of it waits for a link or an address of the host.
 fn is_all_drift_awaited(outcomes: &[ObjectReconcileOutcome]) -> bool {
-    let mut drifted = outcomes
-        .iter()
-        .filter(|outcome| has_unrepaired_drift(outcome))
-        .peekable();
+    let mut drifted = outcomes.iter().filter(|outcome| has_unrepaired_drift(outcome)).peekable();
     drifted.peek().is_some()
         && drifted.all(|outcome| {
             outcome.diff.awaits_address || matches!(outcome.diff.remedy, Some(DriftRemedy::Wait(_)))
@@ -359,9 +341,7 @@ fn is_repaired(outcome: &ObjectReconcileOutcome) -> bool {
 /// The check is never repeated after a successful repair, because the second check would not report
 /// that repair.
 fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
-    let is_unsettled = outcomes
-        .iter()
-        .any(ObjectReconcileOutcome::is_docker_starting_or_stopping);
+    let is_unsettled = outcomes.iter().any(ObjectReconcileOutcome::is_docker_starting_or_stopping);
     is_unsettled && !outcomes.iter().any(is_repaired)
 }
 
@@ -402,9 +382,7 @@ fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<(
     if report.errors.is_empty() {
         Ok(())
     } else {
-        Err(netpipe_context::undo::first_error_with_rest_as_hints(
-            report.errors,
-        ))
+        Err(netpipe_context::undo::first_error_with_rest_as_hints(report.errors))
     }
 }
 
@@ -465,9 +443,5 @@ fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
     }
 
     let last = labels.pop().unwrap_or_default();
-    if labels.is_empty() {
-        last.to_owned()
-    } else {
-        format!("{} and {last}", labels.join(", "))
-    }
+    if labels.is_empty() { last.to_owned() } else { format!("{} and {last}", labels.join(", ")) }
 }

@@ -49,21 +49,13 @@ impl CompletionsCommand {
 
 pub(super) fn generate_script(name: &str) -> Result<String> {
     let shells = Shells::builtins();
-    let shell = shells
-        .completer(name)
-        .ok_or_else(|| Error::usage("no such shell"))?;
+    let shell = shells.completer(name).ok_or_else(|| Error::usage("no such shell"))?;
 
     let mut script = Vec::new();
     // The three names are the script's identifier, the command to complete, and the program that
     // lists the candidates.
     shell
-        .write_registration(
-            COMPLETION_ENV_VAR,
-            "netpipe",
-            "netpipe",
-            "netpipe",
-            &mut script,
-        )
+        .write_registration(COMPLETION_ENV_VAR, "netpipe", "netpipe", "netpipe", &mut script)
         .or_fail_with(|| "cannot write the script".into())?;
 
     let clap_script = String::from_utf8_lossy(&script);
@@ -117,17 +109,11 @@ pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
     let current_dir = std::env::current_dir().ok();
     let build_command = || {
         let root = build_completion_command();
-        if is_completing_an_option(args) {
-            root
-        } else {
-            hide_options(root)
-        }
+        if is_completing_an_option(args) { root } else { hide_options(root) }
     };
     let completer = CompleteEnv::with_factory(build_command).var(COMPLETION_ENV_VAR);
     // A request that failed was still a request, so its arguments must not be run as a command.
-    completer
-        .try_complete(args, current_dir.as_deref())
-        .unwrap_or(true)
+    completer.try_complete(args, current_dir.as_deref()).unwrap_or(true)
 }
 
 /// Returns whether the word at the cursor starts with a dash. The shell's words follow `--`. Bash
@@ -148,13 +134,7 @@ fn hide_options(mut command: clap::Command) -> clap::Command {
     // Building adds `--help`, and copies the global options into the subcommands.
     command.build();
     command
-        .mut_args(|arg| {
-            if arg.is_positional() {
-                arg
-            } else {
-                arg.hide(true)
-            }
-        })
+        .mut_args(|arg| if arg.is_positional() { arg } else { arg.hide(true) })
         .mut_subcommands(hide_options)
 }
 
@@ -282,10 +262,7 @@ fn complete_link_arg(input: &OsStr) -> Vec<CompletionCandidate> {
 }
 
 fn list_candidates(list_names: ListNamesFn) -> Vec<CompletionCandidate> {
-    read_names_from_store(list_names)
-        .into_iter()
-        .map(CompletionCandidate::new)
-        .collect()
+    read_names_from_store(list_names).into_iter().map(CompletionCandidate::new).collect()
 }
 
 fn read_names_from_store(list_names: ListNamesFn) -> Vec<String> {
@@ -295,10 +272,7 @@ fn read_names_from_store(list_names: ListNamesFn) -> Vec<String> {
         return Vec::new();
     };
 
-    match cli
-        .global
-        .build_context(StoreAccessMode::Read, Interrupt::default())
-    {
+    match cli.global.build_context(StoreAccessMode::Read, Interrupt::default()) {
         Ok(ctx) => list_names(&ctx),
         Err(_) => Vec::new(),
     }

@@ -169,10 +169,7 @@ impl RunCommand for ComposeProviderCommand {
             print_provider_message(out, &ProviderMessage::Info(format!("warning: {warning}")));
         }
         if let Err(error) = &outcome {
-            print_provider_message(
-                out,
-                &ProviderMessage::error(&error.to_string(), error.hints()),
-            );
+            print_provider_message(out, &ProviderMessage::error(&error.to_string(), error.hints()));
         }
         outcome
     }
@@ -224,17 +221,12 @@ fn run_up(
     let mut messages = if caller::is_dry_run() {
         let preview = preview()?;
         let mut messages = ProviderMessage::describe_each("would drop", preview.dropped_options);
-        messages.extend(ProviderMessage::describe_each(
-            "would run",
-            preview.commands,
-        ));
+        messages.extend(ProviderMessage::describe_each("would run", preview.commands));
         messages
     } else {
         bring_up_service(ctx, project, service, &request)?
     };
-    messages.extend(provider::list_env_messages(
-        ctx, project, service, &request,
-    )?);
+    messages.extend(provider::list_env_messages(ctx, project, service, &request)?);
     for message in &messages {
         print_provider_message(out, message);
     }
@@ -295,10 +287,6 @@ fn print_provider_service_table(
         ]
     };
     let header = "PROJECT SERVICE STATE BRIDGE NETWORK TUNNEL MADE";
-    out.print_json_or_table(
-        header,
-        records.iter().map(ComposeServiceView::from),
-        format_row,
-    );
+    out.print_json_or_table(header, records.iter().map(ComposeServiceView::from), format_row);
     Ok(())
 }

@@ -98,10 +98,7 @@ fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out
     // A suggestion with `is_repeated` only restates a service's current access lists, so leave it
     // out of the JSON. The YAML keeps it, because an override file without it would drop those
     // lists.
-    let changed: Vec<_> = suggestions
-        .iter()
-        .filter(|suggestion| !suggestion.is_repeated)
-        .collect();
+    let changed: Vec<_> = suggestions.iter().filter(|suggestion| !suggestion.is_repeated).collect();
     out.print_json(&json!({ "suggestions": changed, "gaps": deny_logs.gaps }));
 
     for gap in &deny_logs.gaps {
@@ -145,11 +142,7 @@ fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter
 
     let format_row = |row: &DeniedTrafficRow| {
         let is_denied = row.state == AccessVerdict::Denied;
-        let colour = if is_denied {
-            StatusColour::Bad
-        } else {
-            StatusColour::Warn
-        };
+        let colour = if is_denied { StatusColour::Bad } else { StatusColour::Warn };
         // `only_trace` means that all packets of the row may be probes of `netpipe trace`.
         let trace = if row.only_trace { " (trace)" } else { "" };
 
@@ -219,10 +212,7 @@ fn document_title(suggestion: &AccessListSuggestion) -> String {
 /// Returns the name under `services:` in a Compose file. `suggestion.service` is only the display
 /// name, which may include the project.
 fn service_name(suggestion: &AccessListSuggestion) -> &str {
-    suggestion
-        .compose_service
-        .as_ref()
-        .unwrap_or(&suggestion.service)
+    suggestion.compose_service.as_ref().unwrap_or(&suggestion.service)
 }
 
 /// Appends one service's labels. If the suggestion has a `netpipe` command to run, appends that
@@ -254,16 +244,10 @@ fn push_service_yaml(lines: &mut Vec<String>, suggestion: &AccessListSuggestion)
 fn quote_yaml_key(name: &str) -> String {
     let yaml_keywords = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
         && !yaml_keywords.contains(&name.to_ascii_lowercase().as_str());
 
-    if is_plain {
-        name.to_owned()
-    } else {
-        Value::from(name).to_string()
-    }
+    if is_plain { name.to_owned() } else { Value::from(name).to_string() }
 }
 
 #[cfg(test)]

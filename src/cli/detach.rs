@@ -73,11 +73,7 @@ impl RunCommand for DetachCommand {
         };
 
         for container in containers {
-            self.detach_target(
-                ctx,
-                &TargetOrSearchTerm::Target(TargetArg::Exact(container)),
-                out,
-            )?;
+            self.detach_target(ctx, &TargetOrSearchTerm::Target(TargetArg::Exact(container)), out)?;
         }
         Ok(())
     }
@@ -113,10 +109,7 @@ impl DetachCommand {
             }
             DetachScope::NoInterface(target) => {
                 let attached_ifnames = detach::list_target_ifnames(ctx, &target)?;
-                let outcome = DetachOutcome {
-                    removed: Vec::new(),
-                    others: attached_ifnames,
-                };
+                let outcome = DetachOutcome { removed: Vec::new(), others: attached_ifnames };
                 (target.to_string(), outcome)
             }
             DetachScope::NoTarget(term) => (term.to_string(), DetachOutcome::default()),
@@ -155,11 +148,7 @@ impl DetachCommand {
     /// all interfaces with `--all`, and otherwise the only interface.
     fn select_interfaces_of_target(&self, ctx: &Context, target: Target) -> Result<DetachScope> {
         let Some(term) = &self.ifname else {
-            let selector = if self.all {
-                InterfaceSelector::All
-            } else {
-                InterfaceSelector::Only
-            };
+            let selector = if self.all { InterfaceSelector::All } else { InterfaceSelector::Only };
             return Ok(DetachScope::Interfaces(target, selector));
         };
 
@@ -169,10 +158,7 @@ impl DetachCommand {
             spelling::reject_misspelled_target(ctx, &target)?;
             return Ok(DetachScope::NoInterface(target));
         };
-        Ok(DetachScope::Interfaces(
-            target,
-            InterfaceSelector::Named(ifname),
-        ))
+        Ok(DetachScope::Interfaces(target, InterfaceSelector::Named(ifname)))
     }
 
     /// Selects the attachment that has `term` as its address or host interface name. With `--all`,
@@ -188,11 +174,8 @@ impl DetachCommand {
             return Ok(None);
         };
 
-        let selector = if self.all {
-            InterfaceSelector::All
-        } else {
-            InterfaceSelector::Named(owner.ifname)
-        };
+        let selector =
+            if self.all { InterfaceSelector::All } else { InterfaceSelector::Named(owner.ifname) };
         Ok(Some(DetachScope::Interfaces(owner.target, selector)))
     }
 }

@@ -100,10 +100,7 @@ impl RunCommand for DhcpCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List { target } => print_leases(ctx, out, target.as_ref()),
-            Self::Hold {
-                which: attachment,
-                background,
-            } => {
+            Self::Hold { which: attachment, background } => {
                 let process_mode = if background {
                     RenewerProcessMode::Background
                 } else {

@@ -158,12 +158,7 @@ impl RunCommand for DirectRouteCommand {
                 let removed = direct_route::delete_route_to_host_subnet(ctx, subnet)?;
                 sync_nat_with_host_routing(ctx);
                 let description = format!("direct route {subnet}");
-                out.print_change(
-                    "removed",
-                    removed,
-                    json!({ "subnet": subnet }),
-                    &description,
-                );
+                out.print_change("removed", removed, json!({ "subnet": subnet }), &description);
             }
             Self::List => {
                 let records = direct_route::list_records(ctx)?;
@@ -193,10 +188,8 @@ impl DirectRouteAddArgs {
     /// Rejects combinations of arguments that are valid one by one.
     fn validate(&self) -> Result<()> {
         if self.subnet.is_ipv4() != self.host.is_ipv4() {
-            let message = format!(
-                "{} and `{}` belong to different address families",
-                self.subnet, self.host
-            );
+            let message =
+                format!("{} and `{}` belong to different address families", self.subnet, self.host);
             return Err(Error::usage(message)
                 .with_hint("specify a host address of the same family as the subnet"));
         }
@@ -222,12 +215,7 @@ impl DirectRouteAddArgs {
         let via = record.via;
         let dev = &record.dev;
         let description = format!("direct route {subnet} via {via} dev {dev}");
-        out.print_change(
-            "made",
-            created,
-            json!(DirectRouteView::from(&record)),
-            &description,
-        );
+        out.print_change("made", created, json!(DirectRouteView::from(&record)), &description);
         Ok(())
     }
 }

@@ -79,25 +79,13 @@ impl RunCommand for ListDnsRecordsCommand {
 
 fn print_records(records: Vec<&NameRecord>, out: &ConsolePrinter) {
     let has_tenants = records.iter().any(|record| record.tenant.is_some());
-    let columns = if has_tenants {
-        "NAME NETWORK ADDRESS HOST TENANT"
-    } else {
-        "NAME NETWORK ADDRESS HOST"
-    };
+    let columns =
+        if has_tenants { "NAME NETWORK ADDRESS HOST TENANT" } else { "NAME NETWORK ADDRESS HOST" };
 
     out.print_json_or_table(columns, records.into_iter(), |record| {
         let network = record.network.clone().unwrap_or_default();
-        let host = if record.is_service {
-            "(service)".into()
-        } else {
-            record.host.clone()
-        };
-        let mut row = vec![
-            record.name.clone(),
-            network,
-            record.address.to_string(),
-            host,
-        ];
+        let host = if record.is_service { "(service)".into() } else { record.host.clone() };
+        let mut row = vec![record.name.clone(), network, record.address.to_string(), host];
         if has_tenants {
             let tenant = record.tenant.as_ref().map(ToString::to_string);
             row.push(tenant.unwrap_or_default());
@@ -114,10 +102,7 @@ impl ListDnsRecordsCommand {
         selected_tables: &[&NameTable],
         out: &ConsolePrinter,
     ) -> Result<()> {
-        let tenants: Vec<_> = selected_tables
-            .iter()
-            .filter_map(|table| table.tenant())
-            .collect();
+        let tenants: Vec<_> = selected_tables.iter().filter_map(|table| table.tenant()).collect();
         let serves_tenants = !tenants.is_empty() && server::is_dns_enabled_on_host(ctx);
 
         if serves_tenants {
@@ -169,14 +154,10 @@ fn probe_and_print_listen_addresses(
     out: &ConsolePrinter,
     serves_tenants: bool,
 ) -> Result<()> {
-    let listen_addresses: Vec<_> = list_listen_addresses(ctx)?
-        .into_iter()
-        .map(|(_, ip)| ip)
-        .collect();
-    let mut responding = listen_addresses
-        .iter()
-        .filter(|server| is_netpipe_dns_at(server.ip()))
-        .peekable();
+    let listen_addresses: Vec<_> =
+        list_listen_addresses(ctx)?.into_iter().map(|(_, ip)| ip).collect();
+    let mut responding =
+        listen_addresses.iter().filter(|server| is_netpipe_dns_at(server.ip())).peekable();
 
     if responding.peek().is_none() && !serves_tenants {
         let explanation = if agent::query_status(&ctx.state_dir).is_err() {

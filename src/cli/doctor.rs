@@ -27,12 +27,7 @@ pub struct DoctorCommand {
     #[arg(long)]
     all: bool,
     /// Look for the files of `setup --root` in this directory
-    #[arg(
-        long,
-        value_name = "DIR",
-        default_value = "/",
-        env = "NETPIPE_SETUP_ROOT"
-    )]
+    #[arg(long, value_name = "DIR", default_value = "/", env = "NETPIPE_SETUP_ROOT")]
     root: PathBuf,
 }
 
@@ -50,9 +45,7 @@ impl DoctorCommand {
         out.print_table(&split_column_names("CHECK STATUS DETAIL"), rows);
         out.print_line("");
         if hidden_count > 0 {
-            out.print_line(&format!(
-                "`netpipe doctor --all` shows {hidden_count} more checks"
-            ));
+            out.print_line(&format!("`netpipe doctor --all` shows {hidden_count} more checks"));
         }
 
         let failed = list_relevant_checks(&findings, FindingStatus::Bad);
@@ -63,10 +56,7 @@ impl DoctorCommand {
         if failed.is_empty() {
             return Ok(());
         }
-        Err(Error::failed(format!(
-            "netpipe cannot work here: {}",
-            failed.join(", ")
-        )))
+        Err(Error::failed(format!("netpipe cannot work here: {}", failed.join(", "))))
     }
 }
 
@@ -82,10 +72,7 @@ fn format_overall_verdict(failures: usize, warnings: usize) -> (StatusColour, St
     match (failures, warnings) {
         (0, 0) => (StatusColour::Good, "no problems found".into()),
         (0, 1) => (StatusColour::Warn, "1 warning needs attention".into()),
-        (0, _) => (
-            StatusColour::Warn,
-            format!("{warnings} warnings need attention"),
-        ),
+        (0, _) => (StatusColour::Warn, format!("{warnings} warnings need attention")),
         (1, _) => (StatusColour::Bad, "1 check has failed".into()),
         _ => (StatusColour::Bad, format!("{failures} checks have failed")),
     }

@@ -75,12 +75,7 @@ impl DrainArgs {
             // instead of a misleading zero.
             let not_counted = ConnectionsLeftOnDrainedHost(None);
             let name = escape_and_truncate(host);
-            out.print_json(&drain_result_to_json(
-                host,
-                record_changed,
-                &impact,
-                &not_counted,
-            ));
+            out.print_json(&drain_result_to_json(host, record_changed, &impact, &not_counted));
             out.print_line(&format!("draining: host {name}"));
             return Ok(());
         }
@@ -88,19 +83,14 @@ impl DrainArgs {
     }
 
     fn wait_options(&self) -> DrainWaitOptions<'static> {
-        let mut timeout = self
-            .timeout
-            .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
+        let mut timeout = self.timeout.map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
         // With `--close`, wait at least `PROXY_GRACE_PERIOD` before closing connections: a proxy
         // that has not yet noticed the drain would reconnect.
         if self.close {
             timeout = timeout.max(PROXY_GRACE_PERIOD);
         }
 
-        DrainWaitOptions {
-            timeout,
-            progress: &ConsolePrinter::print_notice,
-        }
+        DrainWaitOptions { timeout, progress: &ConsolePrinter::print_notice }
     }
 
     /// Waits for the connections of a drained host to end, and with `--close` closes those that are
@@ -117,10 +107,8 @@ impl DrainArgs {
     ) -> Result<()> {
         let add_hint = |error: Error| error.with_hint(still_drained_hint(host));
 
-        let mut open_connections = self
-            .wait_options()
-            .wait_until_drained(ctx, host, &impact.awaited)
-            .map_err(add_hint)?;
+        let mut open_connections =
+            self.wait_options().wait_until_drained(ctx, host, &impact.awaited).map_err(add_hint)?;
         // Someone may have run `--undo` during the wait.
         require_still_drained(ctx, host)?;
 
@@ -186,9 +174,7 @@ fn print_closed_count(closed_count: usize) {
 }
 
 fn format_undo_command(host: &str) -> String {
-    command!("netpipe host drain")
-        .operand_with_options(host, &command!("--undo"))
-        .into()
+    command!("netpipe host drain").operand_with_options(host, &command!("--undo")).into()
 }
 
 /// Returns the hint for a command that fails after it has recorded the drain.
@@ -209,10 +195,7 @@ fn undo_drain(ctx: &Context, host: &str, out: &ConsolePrinter) -> Result<()> {
     } else {
         format!("unchanged: host {name} is not drained")
     };
-    out.print_json_or_line(
-        &json!({ "host": host, "drained": false, "changed": changed }),
-        &line,
-    );
+    out.print_json_or_line(&json!({ "host": host, "drained": false, "changed": changed }), &line);
     Ok(())
 }
 
@@ -287,10 +270,7 @@ fn drain_for_shutdown(
 
     // Someone has stopped or restarted the systemd unit while the host keeps running, which must
     // not drain the host.
-    if matches!(
-        boot::query_systemd_phase(),
-        Some(BootPhase::Starting | BootPhase::Running)
-    ) {
+    if matches!(boot::query_systemd_phase(), Some(BootPhase::Starting | BootPhase::Running)) {
         return print_unchanged("this host is not shutting down");
     }
 
@@ -310,17 +290,11 @@ fn drain_for_shutdown(
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
     let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaceable_backends)?;
     if !is_confirmed_empty(&remaining) {
-        out.print_warning(&format!(
-            "the shutdown continues, although {}",
-            remaining.describe()
-        ));
+        out.print_warning(&format!("the shutdown continues, although {}", remaining.describe()));
     }
 
     let line = format!("drained: host {}", escape_and_truncate(&ctx.host));
-    out.print_json_or_line(
-        &drain_result_to_json(&ctx.host, changed, &impact, &remaining),
-        &line,
-    );
+    out.print_json_or_line(&drain_result_to_json(&ctx.host, changed, &impact, &remaining), &line);
     Ok(())
 }
 
@@ -329,11 +303,8 @@ fn drain_for_shutdown(
 /// down.
 fn host_may_have_backends(ctx: &Context) -> bool {
     let local_copy = ctx.records.open_local_copy();
-    let backends = local_copy.and_then(|kv| {
-        Registry::new(&kv, &ctx.host)
-            .health_tracked_attachments()
-            .ok()
-    });
+    let backends =
+        local_copy.and_then(|kv| Registry::new(&kv, &ctx.host).health_tracked_attachments().ok());
     // If the local copy cannot be read, assume that there are backends.
     backends.is_none_or(|backends| !backends.is_empty())
 }

@@ -171,26 +171,18 @@ mod tests {
     #[test]
     fn fast_path_parses_every_subcommand_like_the_full_definition() {
         let mut covered_commands = Vec::new();
-        for line in SAMPLE_COMMAND_LINES
-            .iter()
-            .chain(ETCD_COMMAND_LINES)
-            .chain(FABRIC_COMMAND_LINES)
+        for line in
+            SAMPLE_COMMAND_LINES.iter().chain(ETCD_COMMAND_LINES).chain(FABRIC_COMMAND_LINES)
         {
             let args: Vec<_> = line.split(' ').map(Into::into).collect();
             let full_parse = Cli::try_parse_from(&args).unwrap();
             let fast_parse = try_parse_args(&args).unwrap_or_else(|| panic!("{line}"));
-            assert_eq!(
-                format!("{fast_parse:?}"),
-                format!("{full_parse:?}"),
-                "{line}"
-            );
+            assert_eq!(format!("{fast_parse:?}"), format!("{full_parse:?}"), "{line}");
             covered_commands.push(args[1].clone());
         }
 
         for command in Cli::command().get_subcommands() {
-            let is_covered = covered_commands
-                .iter()
-                .any(|name| name == command.get_name());
+            let is_covered = covered_commands.iter().any(|name| name == command.get_name());
             assert!(is_covered, "no line for {}", command.get_name());
         }
     }

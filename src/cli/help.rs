@@ -85,18 +85,14 @@ fn abbreviate_store_option(arg: clap::Arg) -> clap::Arg {
 /// Moves the paragraphs that start with "Example" from the end of the long help to before the
 /// options.
 fn move_examples_before_options(command: Command) -> Command {
-    let text = command
-        .get_after_long_help()
-        .map_or_default(ToString::to_string);
+    let text = command.get_after_long_help().map_or_default(ToString::to_string);
     let is_example = |block: &&str| block.starts_with("Example");
     let (examples, rest): (Vec<&str>, Vec<&str>) = text.split("\n\n").partition(is_example);
     if examples.is_empty() {
         return command;
     }
 
-    let command = command
-        .help_template(HELP_TEMPLATE)
-        .before_long_help(examples.join("\n\n"));
+    let command = command.help_template(HELP_TEMPLATE).before_long_help(examples.join("\n\n"));
     if rest.is_empty() {
         command.after_long_help(None::<&str>)
     } else {
@@ -155,9 +151,7 @@ mod tests {
 
     fn list_example_sections(command: &clap::Command) -> Vec<String> {
         let own = command.get_before_long_help().map(ToString::to_string);
-        own.into_iter()
-            .chain(command.get_subcommands().flat_map(list_example_sections))
-            .collect()
+        own.into_iter().chain(command.get_subcommands().flat_map(list_example_sections)).collect()
     }
 
     /// clap breaks a line that is wider than the terminal, and a shell would run each half alone.
@@ -171,10 +165,8 @@ mod tests {
         }
 
         let joined = examples.replace("\\\n", "");
-        let commands: Vec<_> = joined
-            .lines()
-            .filter(|line| line.starts_with("  netpipe "))
-            .collect();
+        let commands: Vec<_> =
+            joined.lines().filter(|line| line.starts_with("  netpipe ")).collect();
         assert!(commands.len() > 200);
         for command in commands {
             let words = shlex::split(command).unwrap().into_iter();
@@ -204,10 +196,8 @@ mod tests {
         let mut root = with_help_layout(crate::cli::build_clap_command());
         let attach = root.find_subcommand_mut("attach").unwrap();
         let help = attach.render_long_help().to_string();
-        let position_of = |text: &str| {
-            help.find(text)
-                .unwrap_or_else(|| panic!("no {text}: {help}"))
-        };
+        let position_of =
+            |text: &str| help.find(text).unwrap_or_else(|| panic!("no {text}: {help}"));
 
         assert!(
             position_of("Usage:") < position_of("Examples:")

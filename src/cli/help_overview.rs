@@ -58,20 +58,14 @@ pub(super) const HELP_TOPICS: [(&str, &str); 6] = [
 /// The headings of `netpipe help commands`, each with its commands in alphabetical order. Commands
 /// that only programs call, such as `hook`, are left out.
 const COMMAND_GROUPS: [(&str, &str); 8] = [
-    (
-        "Connect containers",
-        "attach batch detach dhcp pipework wait",
-    ),
+    ("Connect containers", "attach batch detach dhcp pipework wait"),
     (
         "Bridges, VLANs, tunnels and networks",
         "bridge direct-route ip netns network tenant tunnel vlan",
     ),
     ("Inside a container's network", "exec route rule shape tc"),
     ("Topology files and Compose", "apply compose export plan"),
-    (
-        "See what runs",
-        "dns events graph list metrics service show stats status top",
-    ),
+    ("See what runs", "dns events graph list metrics service show stats status top"),
     ("Find and repair faults", "check denied doctor gc trace"),
     ("Hosts and the store", "agent fabric host kv setup"),
     ("Manual and shell", "completions help man"),
@@ -117,10 +111,7 @@ fn format_command_groups(root: Command) -> Option<String> {
     for (heading, names) in COMMAND_GROUPS {
         let mut group = format!("{heading}:\n");
         for name in names.split(' ') {
-            for (_, line) in lines_with_command
-                .iter()
-                .filter(|(command, _)| *command == name)
-            {
+            for (_, line) in lines_with_command.iter().filter(|(command, _)| *command == name) {
                 group.push_str(line);
                 group.push('\n');
             }
@@ -191,14 +182,8 @@ mod tests {
     #[test]
     #[cfg(feature = "etcd")]
     fn every_topic_is_named_and_has_only_its_own_text() {
-        let markers = [
-            "direct-route",
-            "--state-dir <",
-            "--kv-cacert <",
-            "kv.redb",
-            "NO_COLOR",
-            "130",
-        ];
+        let markers =
+            ["direct-route", "--state-dir <", "--kv-cacert <", "kv.redb", "NO_COLOR", "130"];
 
         for ((topic, heading), expected_marker) in HELP_TOPICS.into_iter().zip(markers) {
             let text = extract_help_section(build_clap_command(), heading).unwrap();

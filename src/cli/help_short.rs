@@ -12,16 +12,10 @@ const SHORT_HELP_EXAMPLE_COUNT: usize = 2;
 /// listed shows all of its own options.
 const COMMON_OPTIONS: [(&str, &str); 5] = [
     ("attach", "ifname vlan trunk mac publish exact dry-run"),
-    (
-        "network add",
-        "tenant internal nat ipv6 bridge vlan subnet gateway exact",
-    ),
+    ("network add", "tenant internal nat ipv6 bridge vlan subnet gateway exact"),
     ("service", "tenant ttl"),
     ("setup", "undo all dry-run docker-runtime member kv"),
-    (
-        "tunnel add",
-        "local remote key vni bridge vlan trunk address route exact dry-run",
-    ),
+    ("tunnel add", "local remote key vni bridge vlan trunk address route exact dry-run"),
 ];
 
 /// Shortens the help of every subcommand. `root` must have the layout of `help::with_help_layout`.
@@ -93,19 +87,14 @@ mod tests {
     use crate::cli::help_overview::TOP_LEVEL_HELP;
 
     fn list_command_tree(command: &Command) -> Vec<&Command> {
-        let subcommands = command
-            .get_subcommands()
-            .filter(|subcommand| subcommand.get_name() != "help");
-        std::iter::once(command)
-            .chain(subcommands.flat_map(list_command_tree))
-            .collect()
+        let subcommands =
+            command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
+        std::iter::once(command).chain(subcommands.flat_map(list_command_tree)).collect()
     }
 
     fn render_help(line: &str) -> String {
         let args: Vec<_> = line.split(' ').map(Into::into).collect();
-        let error = build_clap_command()
-            .try_get_matches_from(&args)
-            .unwrap_err();
+        let error = build_clap_command().try_get_matches_from(&args).unwrap_err();
         rerender_help_or_usage_error(&args, error).to_string()
     }
 

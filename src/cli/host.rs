@@ -107,16 +107,8 @@ impl RunCommand for HostCommand {
         match self {
             Self::List => print_hosts(ctx, out),
             Self::Drain(command) => command.run(ctx, out),
-            Self::Del {
-                name,
-                dry_run,
-                force,
-            } => {
-                let request = HostDelRequest {
-                    host: &name,
-                    dry_run,
-                    force,
-                };
+            Self::Del { name, dry_run, force } => {
+                let request = HostDelRequest { host: &name, dry_run, force };
                 remove_host(ctx, out, request)
             }
         }
@@ -272,27 +264,16 @@ impl<'a> HostRemoval<'a> {
 
     fn print_text_report(&self, out: &ConsolePrinter) {
         let HostDelRequest { host, dry_run, .. } = self.request;
-        let removed_label = if dry_run {
-            "would be removed"
-        } else {
-            "removed"
-        };
+        let removed_label = if dry_run { "would be removed" } else { "removed" };
         let freed_label = if dry_run { "would be freed" } else { "freed" };
 
         for (kind, name) in &self.records.records {
-            out.print_line(&format!(
-                "{removed_label} from {kind}: {}",
-                escape_and_truncate(name)
-            ));
+            out.print_line(&format!("{removed_label} from {kind}: {}", escape_and_truncate(name)));
         }
         for (network, ip) in &self.records.addresses {
             out.print_line(&format!("{freed_label}: {ip} of {network}"));
         }
-        let verb = if self.host_exists {
-            removed_label
-        } else {
-            "not there"
-        };
+        let verb = if self.host_exists { removed_label } else { "not there" };
         out.print_line(&format!("{verb}: host {}", escape_and_truncate(host)));
     }
 
@@ -347,10 +328,8 @@ fn rotate_exposed_ca_if_forced(
         return Ok(Value::Null);
     }
 
-    let error_prefix = format!(
-        "`{}` is removed, but it still has the key of the CA",
-        escape_and_truncate(host)
-    );
+    let error_prefix =
+        format!("`{}` is removed, but it still has the key of the CA", escape_and_truncate(host));
     let rotated = admin
         .rotate_ca_if_exposed_to(ctx, host)
         .map_err(|error| error.with_prefix(&error_prefix))?;
@@ -368,10 +347,8 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     out.print_json(&listing.to_json());
     listing.print_table(out);
 
-    let other_host_lacks_agent = listing
-        .agents_by_host
-        .iter()
-        .any(|(host, agent)| *host != ctx.host && agent.is_none());
+    let other_host_lacks_agent =
+        listing.agents_by_host.iter().any(|(host, agent)| *host != ctx.host && agent.is_none());
     if other_host_lacks_agent && !out.is_json() {
         ConsolePrinter::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
@@ -428,11 +405,7 @@ impl HostListing {
         let mut labels = Vec::new();
         if let Some(record) = self.drained.get(host) {
             // A drain with a boot ID comes from a shutdown, and ends with the host's next boot.
-            let label = if record.boot.is_some() {
-                "drained for a reboot"
-            } else {
-                "drained"
-            };
+            let label = if record.boot.is_some() { "drained for a reboot" } else { "drained" };
             labels.push(out.colourize(StatusColour::Warn, label));
         }
         if self.unreachable.contains(host) {
@@ -447,11 +420,7 @@ const UNKNOWN_START_TIME: u64 = 0;
 
 fn format_agent_cells(agent: Option<&AgentRecord>, out: &ConsolePrinter) -> [String; 3] {
     let Some(agent) = agent else {
-        return [
-            out.colourize(StatusColour::Warn, "none"),
-            String::new(),
-            String::new(),
-        ];
+        return [out.colourize(StatusColour::Warn, "none"), String::new(), String::new()];
     };
 
     let state = out.colourize(StatusColour::Good, "running");

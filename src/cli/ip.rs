@@ -109,10 +109,7 @@ impl RunCommand for IpReservationCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
-            Self::Reserve {
-                address: NetworkAndIpArgs { network, ip },
-                note,
-            } => {
+            Self::Reserve { address: NetworkAndIpArgs { network, ip }, note } => {
                 network::reserve_address(ctx, &network, ip, note.as_deref())?;
                 let view = json!({ "network": network, "address": ip });
                 out.print_json_or_line(&view, &format!("reserved: {ip} of {network}"));
@@ -132,10 +129,7 @@ impl RunCommand for IpReservationCommand {
             }
             Self::List { network } => {
                 let allocations = read_allocated_ips_with_owners(ctx, network.as_ref())?;
-                let views: Vec<_> = allocations
-                    .iter()
-                    .map(RegisteredAddressView::from)
-                    .collect();
+                let views: Vec<_> = allocations.iter().map(RegisteredAddressView::from).collect();
                 out.print_json(&views);
                 print_address_table(&views, out);
             }
@@ -172,11 +166,7 @@ pub(super) fn read_allocated_ips_with_owners(
 fn read_allocations(ctx: &Context, network: Option<&NetworkName>) -> Result<Vec<AllocatedAddress>> {
     let mut allocations = Vec::new();
     for (network, ip, record) in network::list_allocated_addresses(ctx, network)? {
-        allocations.push(AllocatedAddress {
-            network,
-            ip,
-            record,
-        });
+        allocations.push(AllocatedAddress { network, ip, record });
     }
     Ok(allocations)
 }
@@ -229,40 +219,23 @@ pub(super) fn print_address_table(views: &[RegisteredAddressView<'_>], out: &Con
 
     let header = split_column_names("NETWORK ADDRESS OWNER NOTE");
     let hideable = notes_are_redundant.then_some("NOTE");
-    out.print_table_to_fit(
-        &header,
-        hideable.as_slice(),
-        views.iter().map(format_table_row),
-    );
+    out.print_table_to_fit(&header, hideable.as_slice(), views.iter().map(format_table_row));
 }
 
 /// Describes an address's owner. An address that a container engine allocated is stored as a
 /// reservation, but is shown as the container's address.
 fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
     if let Some(link) = view.holder {
-        return format!(
-            "{}/{}:{}",
-            escape_and_truncate(&link.host),
-            link.kind.as_str(),
-            link.name
-        );
+        return format!("{}/{}:{}", escape_and_truncate(&link.host), link.kind.as_str(), link.name);
     }
     if let Some(owner) = view.owner {
         let reserved_by_user = view.reserved && !view.reserved_by_engine;
-        return if reserved_by_user {
-            format!("{owner} (reserved)")
-        } else {
-            owner.to_string()
-        };
+        return if reserved_by_user { format!("{owner} (reserved)") } else { owner.to_string() };
     }
 
     match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(host, container)) => {
-            let name = if container.name.is_empty() {
-                "?"
-            } else {
-                container.name.as_str()
-            };
+            let name = if container.name.is_empty() { "?" } else { container.name.as_str() };
             let state = if container.in_use { "" } else { " (stopped)" };
             format!("{}/{}{state}", escape_and_truncate(host), name)
         }

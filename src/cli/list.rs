@@ -54,10 +54,8 @@ impl RunCommand for ListAttachmentsCommand {
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
         )?;
-        let views: Vec<_> = attachments
-            .iter()
-            .map(|attachment| attachment_to_json(attachment, &lookup))
-            .collect();
+        let views: Vec<_> =
+            attachments.iter().map(|attachment| attachment_to_json(attachment, &lookup)).collect();
         out.print_json(&views);
 
         self.print_table(ctx, &attachments, out);
@@ -93,10 +91,7 @@ impl ListAttachmentsCommand {
                 .iter()
                 .map(|record| escape_and_truncate(&record.owner.host))
                 .collect();
-            ctx.warn(format!(
-                "to list those on {}, add --all-hosts",
-                join_with_commas(hosts)
-            ));
+            ctx.warn(format!("to list those on {}, add --all-hosts", join_with_commas(hosts)));
         }
         Ok(attachments)
     }
@@ -197,14 +192,8 @@ struct OptionalColumn {
 }
 
 const OPTIONAL_COLUMNS: [OptionalColumn; 4] = [
-    OptionalColumn {
-        heading: "TENANT",
-        format_cell: |record| comma_list_or_dash(&record.tenant),
-    },
-    OptionalColumn {
-        heading: "PORTS",
-        format_cell: |record| comma_list_or_dash(&record.publish),
-    },
+    OptionalColumn { heading: "TENANT", format_cell: |record| comma_list_or_dash(&record.tenant) },
+    OptionalColumn { heading: "PORTS", format_cell: |record| comma_list_or_dash(&record.publish) },
     OptionalColumn {
         heading: "SERVICES",
         format_cell: |record| comma_list_or_dash(record.services().map(|service| &service.name)),
@@ -219,9 +208,7 @@ const OPTIONAL_COLUMNS: [OptionalColumn; 4] = [
 
 impl OptionalColumn {
     fn has_value_for_any(&self, attachments: &[ListedAttachment]) -> bool {
-        attachments
-            .iter()
-            .any(|attachment| (self.format_cell)(&attachment.record) != EMPTY_CELL)
+        attachments.iter().any(|attachment| (self.format_cell)(&attachment.record) != EMPTY_CELL)
     }
 }
 
@@ -233,15 +220,9 @@ struct AttachmentRow<'a> {
 fn build_rows(attachments: &[ListedAttachment]) -> Vec<AttachmentRow<'_>> {
     let mut rows = Vec::new();
     for attachment in attachments {
-        rows.push(AttachmentRow {
-            record: &attachment.record,
-            kernel: attachment.kernel,
-        });
+        rows.push(AttachmentRow { record: &attachment.record, kernel: attachment.kernel });
         if let Some((record, kernel)) = &attachment.peer {
-            rows.push(AttachmentRow {
-                record,
-                kernel: *kernel,
-            });
+            rows.push(AttachmentRow { record, kernel: *kernel });
         }
     }
     rows
@@ -291,11 +272,7 @@ fn format_attachment_row(
     kernel: Option<KernelLinkState>,
     out: &ConsolePrinter,
 ) -> Vec<String> {
-    let colour = if record.is_unfinished() {
-        StatusColour::Warn
-    } else {
-        StatusColour::Good
-    };
+    let colour = if record.is_unfinished() { StatusColour::Warn } else { StatusColour::Good };
     let state = out.colourize(colour, record.state_label());
     let kernel = kernel.map(|kernel| match kernel {
         KernelLinkState::Up => out.colourize(StatusColour::Good, kernel.as_str()),

@@ -114,10 +114,7 @@ pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
         pages.push((page_file_name(command), render_page(command, &["netpipe"])?));
     }
     for command in root.get_subcommands() {
-        pages.extend(render_subcommand_redirect_pages(
-            command,
-            &render_redirect_to(command),
-        ));
+        pages.extend(render_subcommand_redirect_pages(command, &render_redirect_to(command)));
     }
     Ok(pages)
 }
@@ -131,10 +128,7 @@ fn page_file_name(command: &Command) -> String {
 /// A roff comment in the page has `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own
 /// files.
 fn render_redirect_to(top_level_command: &Command) -> String {
-    format!(
-        ".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n",
-        page_name(top_level_command)
-    )
+    format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top_level_command))
 }
 
 fn render_subcommand_redirect_pages(command: &Command, redirect: &str) -> Vec<(String, String)> {
@@ -184,11 +178,7 @@ fn append_see_also_section(page: &mut String, parents: &[&str]) {
     let references: Vec<String> = if parents.is_empty() {
         SEE_ALSO_PAGES.map(String::from).into()
     } else {
-        parents
-            .iter()
-            .take(LEVELS_WITH_PAGES)
-            .map(|name| format!("{name} (1)"))
-            .collect()
+        parents.iter().take(LEVELS_WITH_PAGES).map(|name| format!("{name} (1)")).collect()
     };
 
     append_section_heading(page, "SEE ALSO");
@@ -197,10 +187,7 @@ fn append_see_also_section(page: &mut String, parents: &[&str]) {
 
 /// Appends a section for each subcommand, omitting the options inherited from parent commands.
 fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()> {
-    for subcommand in command
-        .get_subcommands()
-        .filter(|subcommand| !subcommand.is_hide_set())
-    {
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
         let without_inherited = subcommand.clone().mut_args(|arg| {
             let is_inherited = arg.is_global_set() || arg.get_id() == "help";
             if is_inherited { arg.hide(true) } else { arg }
@@ -216,9 +203,7 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
         }
 
         // The subcommand's SYNOPSIS, DESCRIPTION and so on go below its heading, one level down.
-        page.push_str(&demote_sections_to_subsections(&render_page_body(
-            &without_inherited,
-        )?));
+        page.push_str(&demote_sections_to_subsections(&render_page_body(&without_inherited)?));
 
         append_subcommand_sections(subcommand, page)?;
     }
@@ -237,13 +222,9 @@ type RenderSectionFn = fn(&Page, &mut dyn std::io::Write) -> std::io::Result<()>
 
 /// Renders one section of a page with clap_mangen, listing positional arguments under "Arguments".
 fn render_clap_section(command: &Command, render_section: RenderSectionFn) -> Result<String> {
-    let with_headings = command.clone().mut_args(|arg| {
-        if arg.is_positional() {
-            arg.help_heading("Arguments")
-        } else {
-            arg
-        }
-    });
+    let with_headings = command
+        .clone()
+        .mut_args(|arg| if arg.is_positional() { arg.help_heading("Arguments") } else { arg });
 
     let mut text = Vec::new();
     render_section(&Page::new(with_headings), &mut text)
@@ -263,9 +244,7 @@ fn render_page_body(command: &Command) -> Result<String> {
     let options = render_clap_section(command, Page::render_options_section)?;
     page.push_str(&backquotes_to_bold(&options));
 
-    let footer = command
-        .get_after_long_help()
-        .or_else(|| command.get_after_help());
+    let footer = command.get_after_long_help().or_else(|| command.get_after_help());
     // `help::with_help_layout` has moved the examples from the footer to `before_long_help`.
     let examples = command.get_before_long_help();
     for text in footer.into_iter().chain(examples) {
@@ -319,11 +298,7 @@ fn escape_roff(text: &str) -> String {
     // instruction.
     let escaped = text.replace('\\', "\\e").replace('-', "\\-");
     let lines = escaped.lines().map(|line| {
-        if line.starts_with(['.', '\'']) {
-            format!("\\&{line}")
-        } else {
-            line.to_owned()
-        }
+        if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line.to_owned() }
     });
     lines.collect::<Vec<_>>().join("\n")
 }

@@ -50,12 +50,7 @@ impl RunCommand for MetricsCommand {
             out.write_raw(text.as_bytes());
             return Ok(());
         };
-        file::write_atomically(
-            &path,
-            text.as_bytes(),
-            FileMode::Public,
-            Durability::Unsynced,
-        )
+        file::write_atomically(&path, text.as_bytes(), FileMode::Public, Durability::Unsynced)
     }
 }
 

@@ -162,9 +162,7 @@ pub fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let program_name = args
-        .first()
-        .and_then(|program| Path::new(program).file_name());
+    let program_name = args.first().and_then(|program| Path::new(program).file_name());
     if program_name == Some(RUNC_WRAPPER_NAME.as_ref()) {
         // This call returns only if the hook could not be added or runc could not be executed.
         let error = runc_wrapper::add_hook_and_exec_runc(&args[1..]);
@@ -223,17 +221,16 @@ fn run_if_cni_or_netavark_call(args: &[OsString]) -> Option<ExitCode> {
 #[cfg(feature = "cluster")]
 pub fn kv_server_main() -> ExitCode {
     nss::restrict_to_builtin_sources();
-    parse_args_and_run(
-        args_with_pipework_verb_from_argv0().collect(),
-        |cli, out| match cli.command {
+    parse_args_and_run(args_with_pipework_verb_from_argv0().collect(), |cli, out| {
+        match cli.command {
             Command::Kv(kv) => {
                 kv.run_in_member_binary(&cli.global, out, &service::TenantServicePrinter)
             }
             _ => Err(netpipe_base::Error::usage(
                 "this program only runs members of the store; use netpipe instead",
             )),
-        },
-    )
+        }
+    })
 }
 
 fn parse_args_and_run(
@@ -520,9 +517,7 @@ impl Command {
             if let Some(request) = request {
                 hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())?;
             } else if may_undo_hooks && let Err(error) = hooks::forget_removed_leftovers(ctx) {
-                ctx.warn(format!(
-                    "cannot update the records of Compose hooks: {error}"
-                ));
+                ctx.warn(format!("cannot update the records of Compose hooks: {error}"));
             }
             Ok(())
         })

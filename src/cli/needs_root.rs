@@ -15,33 +15,18 @@ use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_sys::capability::{self, Capability};
 
 /// The directories in which sudo finds programs by default (`secure_path` in sudoers(5)).
-const SUDO_PATH: [&str; 6] = [
-    "/usr/local/sbin",
-    "/usr/local/bin",
-    "/usr/sbin",
-    "/usr/bin",
-    "/sbin",
-    "/bin",
-];
+const SUDO_PATH: [&str; 6] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// The phrases with which an error or its hint reports missing privileges. Most causes arrive as
 /// text only. The capital letter tells the kernel's `EACCES` from etcd's "permission denied", which
 /// root would get too.
-const DENIAL_PHRASES: [&str; 5] = [
-    "Permission denied",
-    "not permitted",
-    "needs root",
-    "run as root",
-    "run it as root",
-];
+const DENIAL_PHRASES: [&str; 5] =
+    ["Permission denied", "not permitted", "needs root", "run as root", "run it as root"];
 
 /// The variables, apart from netpipe's own, that select the container engine or Open vSwitch.
-const FOREIGN_VARIABLES: [&str; 4] = [
-    "DOCKER_CONFIG",
-    "DOCKER_CONTEXT",
-    "DOCKER_HOST",
-    "OVS_RUNDIR",
-];
+const FOREIGN_VARIABLES: [&str; 4] =
+    ["DOCKER_CONFIG", "DOCKER_CONTEXT", "DOCKER_HOST", "OVS_RUNDIR"];
 
 /// Fails if an ordinary user cannot look into `state_dir`. Its files then seem not to exist, so a
 /// command would report an empty host.
@@ -88,10 +73,8 @@ pub(super) fn is_denial_to_ordinary_user(text: &str) -> bool {
 }
 
 fn format_sudo_command(args: &[OsString]) -> String {
-    let mut words: Vec<String> = args
-        .iter()
-        .map(|arg| arg.to_string_lossy().into_owned())
-        .collect();
+    let mut words: Vec<String> =
+        args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
     if words.iter().skip(1).any(|word| may_reveal_secret(word)) {
         return "run the same command with sudo".into();
     }
@@ -124,9 +107,7 @@ fn find_program_unknown_to_sudo(program: &str) -> Option<String> {
     let find_in = |directory: &Path| Some(directory.join(program)).filter(|path| path.exists());
     let users_path =
         env::split_paths(&env::var_os("PATH")?).find_map(|directory| find_in(&directory))?;
-    let sudos_path = SUDO_PATH
-        .into_iter()
-        .find_map(|directory| find_in(Path::new(directory)));
+    let sudos_path = SUDO_PATH.into_iter().find_map(|directory| find_in(Path::new(directory)));
     let is_same =
         sudos_path.is_some_and(|path| path.canonicalize().ok() == users_path.canonicalize().ok());
     (!is_same).then(|| users_path.display().to_string())

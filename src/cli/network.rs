@@ -137,10 +137,7 @@ impl RunCommand for NetworkCommand {
         if !request.implies_tenant {
             request.spec.tenant = add.effective_tenant().ok()?;
         }
-        Some(HostObjectRequest::Network(
-            add.name.clone(),
-            Box::new(request),
-        ))
+        Some(HostObjectRequest::Network(add.name.clone(), Box::new(request)))
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
@@ -271,11 +268,7 @@ impl NetworkAddArgs {
 
         // The output repeats the network's settings if netpipe may have chosen some of them, such
         // as the VLAN for `--vlan auto` or the subnet of a managed network.
-        let shown_spec = if auto_vlan || is_managed {
-            stored_spec
-        } else {
-            None
-        };
+        let shown_spec = if auto_vlan || is_managed { stored_spec } else { None };
         self.print_outcome(&outcome, shown_spec, out);
         Ok(())
     }
@@ -422,9 +415,7 @@ impl NetworkAddArgs {
 /// `attach` would create it as a bridge.
 fn is_named_after_link(name: &str) -> bool {
     name.starts_with("br")
-        || name
-            .parse::<IfName>()
-            .is_ok_and(|ifname| has_ovs_prefix(&ifname))
+        || name.parse::<IfName>().is_ok_and(|ifname| has_ovs_prefix(&ifname))
         || std::path::Path::new("/sys/class/net").join(name).exists()
 }
 
@@ -471,11 +462,7 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
             ConsolePrinter::print_notice(&format!(
                 "network `{name}` is not registered, so it has no settings, and ends with its \
                  last attachment; to register it: {}",
-                command!(
-                    "netpipe network add",
-                    name,
-                    "--bridge BRIDGE --subnet SUBNET"
-                )
+                command!("netpipe network add", name, "--bridge BRIDGE --subnet SUBNET")
             ));
             // Scripts test with this command whether they still have to register a network.
             out.set_exit_status(NOT_REGISTERED_EXIT_STATUS);
@@ -487,10 +474,7 @@ fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter)
         }
     };
     let allocations = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
-    let addresses: Vec<_> = allocations
-        .iter()
-        .map(ip::RegisteredAddressView::from)
-        .collect();
+    let addresses: Vec<_> = allocations.iter().map(ip::RegisteredAddressView::from).collect();
 
     let network = (name, spec);
     let view = NetworkView::from(&network);
@@ -534,14 +518,12 @@ struct OptionalColumns {
 
 impl OptionalColumns {
     fn for_networks<'n>(specs: impl IntoIterator<Item = &'n NetworkSpec>) -> Self {
-        specs
-            .into_iter()
-            .fold(Self::default(), |columns, spec| Self {
-                tenant: columns.tenant || spec.is_managed(),
-                carrier: columns.carrier || spec.carried_by.is_some(),
-                mtu: columns.mtu || spec.mtu.is_some(),
-                dns: columns.dns || !spec.dns.is_empty(),
-            })
+        specs.into_iter().fold(Self::default(), |columns, spec| Self {
+            tenant: columns.tenant || spec.is_managed(),
+            carrier: columns.carrier || spec.carried_by.is_some(),
+            mtu: columns.mtu || spec.mtu.is_some(),
+            dns: columns.dns || !spec.dns.is_empty(),
+        })
     }
 }
 
@@ -571,15 +553,9 @@ pub(super) fn format_nat_or_exit(spec: &NetworkSpec) -> String {
 }
 
 fn format_table_row(view: &NetworkView<'_>, columns: OptionalColumns) -> Vec<String> {
-    let card = view
-        .spec
-        .parent
-        .as_ref()
-        .map(|card| format!("macvlan:{card}"));
-    let via_own_routers = format!(
-        " (default route: {})",
-        comma_list_or_dash(&view.spec.default_route_via)
-    );
+    let card = view.spec.parent.as_ref().map(|card| format!("macvlan:{card}"));
+    let via_own_routers =
+        format!(" (default route: {})", comma_list_or_dash(&view.spec.default_route_via));
     let default_route_text = if !view.spec.default_route_via.is_empty() {
         via_own_routers.as_str()
     } else if view.spec.default_route {
@@ -597,16 +573,9 @@ fn format_table_row(view: &NetworkView<'_>, columns: OptionalColumns) -> Vec<Str
         comma_list_or_dash(&view.spec.exclude),
     ];
     if columns.tenant {
-        cells.extend([
-            comma_list_or_dash(&view.spec.tenant),
-            format_nat_or_exit(view.spec),
-        ]);
+        cells.extend([comma_list_or_dash(&view.spec.tenant), format_nat_or_exit(view.spec)]);
     }
-    cells.extend(
-        columns
-            .carrier
-            .then(|| comma_list_or_dash(view.spec.carried_by)),
-    );
+    cells.extend(columns.carrier.then(|| comma_list_or_dash(view.spec.carried_by)));
     cells.extend(columns.mtu.then(|| comma_list_or_dash(view.spec.mtu)));
     cells.extend(columns.dns.then(|| comma_list_or_dash(&view.spec.dns)));
     cells

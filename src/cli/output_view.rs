@@ -160,10 +160,7 @@ impl NetworkAclAndServiceStatusLookup {
     }
 
     pub fn network_access_lists(&self, record: &AttachmentRecord) -> netpipe_spec::AccessLists {
-        let network = record
-            .network
-            .as_ref()
-            .and_then(|name| self.networks.get(name));
+        let network = record.network.as_ref().and_then(|name| self.networks.get(name));
         network.map_or_default(NetworkSpec::default_access_lists)
     }
 

@@ -76,10 +76,7 @@ fn print_planned_change(
 }
 
 fn count_changes(plan: &apply::ApplyPlan, action: ChangeAction) -> usize {
-    plan.changes
-        .iter()
-        .filter(|(change, _)| change.action == action)
-        .count()
+    plan.changes.iter().filter(|(change, _)| change.action == action).count()
 }
 
 /// Prints a plan, and returns whether it has any changes. Fails if a change is impossible.
@@ -114,11 +111,7 @@ pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool>
         plan.unchanged
     ));
 
-    let impossible_count = plan
-        .changes
-        .iter()
-        .filter(|(_, commands)| commands.is_err())
-        .count();
+    let impossible_count = plan.changes.iter().filter(|(_, commands)| commands.is_err()).count();
     match impossible_count {
         0 => Ok(!plan.changes.is_empty()),
         _ => Err(Error::failed(format!(

@@ -99,11 +99,7 @@ define_json_view! {
 }
 
 fn addresses_moved_to_bridge(moved: Option<&MovedNicConfig>) -> Vec<IpNetwork> {
-    moved
-        .into_iter()
-        .flat_map(|moved| &moved.addresses)
-        .map(|address| address.ip)
-        .collect()
+    moved.into_iter().flat_map(|moved| &moved.addresses).map(|address| address.ip).collect()
 }
 
 const TABLE_HEADER: &str = "PORT MAC MTU STATE OWNER TAKEN";
@@ -131,10 +127,7 @@ impl BridgePortCommand {
     pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
-            Self::Del {
-                place: BridgeAndNicArgs { bridge, nic },
-                dry_run,
-            } => {
+            Self::Del { place: BridgeAndNicArgs { bridge, nic }, dry_run } => {
                 let (bridge, nic) = port::resolve_bridge_and_nic_names(ctx, &bridge, &nic)?;
                 if dry_run {
                     return out.print_dry_run_commands(port::dry_run_delete(ctx, &bridge, &nic));
@@ -188,22 +181,13 @@ impl BridgePortAddArgs {
 
         let NicPortAddRequest { bridge, nic, .. } = &request;
         let moved_addresses = addresses_moved_to_bridge(added.moved.as_ref());
-        let routes: Vec<_> = added
-            .moved
-            .iter()
-            .flat_map(|moved| &moved.routes)
-            .map(ToString::to_string)
-            .collect();
+        let routes: Vec<_> =
+            added.moved.iter().flat_map(|moved| &moved.routes).map(ToString::to_string).collect();
         let view = json!({
             "bridge": bridge, "name": nic, "taken": moved_addresses,
             "routes": routes, "confirmed": added.confirmed_gateways,
         });
-        out.print_change(
-            "made",
-            added.created,
-            view,
-            &format!("port {nic} of {bridge}"),
-        );
+        out.print_change("made", added.created, view, &format!("port {nic} of {bridge}"));
 
         if added.created && !moved_addresses.is_empty() {
             out.print_field("taken", comma_list_or_dash(&moved_addresses));

@@ -34,10 +34,7 @@ impl TenantServiceLister for TenantServicePrinter {
 
         let views = fetch_connection_counts_and_ports(ctx, services)?;
         Ok(TenantServiceListOutput {
-            json: views
-                .iter()
-                .map(|service| serde_json::json!(service))
-                .collect(),
+            json: views.iter().map(|service| serde_json::json!(service)).collect(),
             print_table: Box::new(move |out| print_backends_and_port_conflicts(&views, out)),
         })
     }
@@ -140,9 +137,7 @@ fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String;
 }
 
 fn print_backends_and_port_conflicts(services: &[ServiceView], out: &ConsolePrinter) {
-    let has_single_tenant = services
-        .windows(2)
-        .all(|pair| pair[0].tenant == pair[1].tenant);
+    let has_single_tenant = services.windows(2).all(|pair| pair[0].tenant == pair[1].tenant);
     let mut hideable = vec!["PORTS"];
     if has_single_tenant {
         hideable.push("TENANT");
@@ -165,9 +160,6 @@ fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> 
         let port = conflict.port;
         let protocol = conflict.protocol;
         let host = escape_and_truncate(&conflict.host);
-        format!(
-            "port {port}/{protocol} is taken on host `{host}` by {}",
-            conflict.holder
-        )
+        format!("port {port}/{protocol} is taken on host `{host}` by {}", conflict.holder)
     })
 }

@@ -86,12 +86,7 @@ pub struct SetupCommand {
     #[arg(long, conflicts_with = "undo")]
     member: bool,
     /// Write below this directory instead of /, for packages and images
-    #[arg(
-        long,
-        value_name = "DIR",
-        default_value = "/",
-        env = "NETPIPE_SETUP_ROOT"
-    )]
+    #[arg(long, value_name = "DIR", default_value = "/", env = "NETPIPE_SETUP_ROOT")]
     root: PathBuf,
     /// With --member: the options of the member, as for `netpipe kv serve`
     #[arg(last = true, requires = "member", value_name = "OPTION")]
@@ -213,18 +208,8 @@ impl SetupCommand {
             require_runc_wrapper_file_exists()?;
         }
 
-        let member = if self.member {
-            Some(parse_kv_serve_settings(&self.options)?)
-        } else {
-            None
-        };
-        SetupPlan::new(
-            global,
-            member.as_ref(),
-            self.docker_runtime,
-            paths.clone(),
-            interrupt,
-        )
+        let member = if self.member { Some(parse_kv_serve_settings(&self.options)?) } else { None };
+        SetupPlan::new(global, member.as_ref(), self.docker_runtime, paths.clone(), interrupt)
     }
 
     fn print_advice_after_install(
@@ -235,17 +220,10 @@ impl SetupCommand {
     ) {
         let should_start_units = self.manages_units(paths);
         if should_start_units && !systemd::is_init_system() {
-            let member = if plan.has_member {
-                "`netpipe kv serve` and "
-            } else {
-                ""
-            };
+            let member = if plan.has_member { "`netpipe kv serve` and " } else { "" };
             out.print_line(&format!(
                 "next: without systemd, keep {member}`{}` running, from before the engines start",
-                command!(
-                    "netpipe agent --docker-plugin",
-                    systemd::DOCKER_PLUGIN_SOCKET
-                )
+                command!("netpipe agent --docker-plugin", systemd::DOCKER_PLUGIN_SOCKET)
             ));
         }
 
@@ -274,13 +252,10 @@ impl SetupCommand {
             return;
         };
         if self.dry_run {
-            return out.print_line(&format!(
-                "to move: this host's records ({count}), to the new store"
-            ));
+            return out
+                .print_line(&format!("to move: this host's records ({count}), to the new store"));
         }
-        out.print_line(&format!(
-            "moved: this host's records ({count}), to the new store"
-        ));
+        out.print_line(&format!("moved: this host's records ({count}), to the new store"));
 
         // The store gives each tenant a number, and the new store may have chosen other numbers. So
         // bring the host's networks in line with the new records.
@@ -338,11 +313,7 @@ impl SetupCommand {
         } else if let Ok(program) = std::env::current_exe() {
             out.print_line(&format!(
                 "next: {}",
-                command!(
-                    "rm",
-                    path_word(&program),
-                    format!("{}-member", path_word(&program))
-                )
+                command!("rm", path_word(&program), format!("{}-member", path_word(&program)))
             ));
         }
         Ok(())
@@ -450,10 +421,7 @@ pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesA
     let render_script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
     Ok(ManPagesAndCompletions {
         pages: super::man::render_all_pages()?,
-        scripts: SHELL_COMPLETION_PATHS
-            .into_iter()
-            .map(render_script)
-            .collect::<Result<_>>()?,
+        scripts: SHELL_COMPLETION_PATHS.into_iter().map(render_script).collect::<Result<_>>()?,
     })
 }
 
@@ -510,20 +478,15 @@ fn require_runc_wrapper_file_exists() -> Result<()> {
     }
 
     let path = runtime.path().display();
-    Err(
-        Error::not_found(format!("`{path}` does not exist")).with_hint(format!(
-            "make it a link to this program: {}",
-            command!("ln -s netpipe", path)
-        )),
-    )
+    Err(Error::not_found(format!("`{path}` does not exist"))
+        .with_hint(format!("make it a link to this program: {}", command!("ln -s netpipe", path))))
 }
 
 /// Prints whether this host's container engine supports CDI (Container Device Interface) devices.
 /// Prints nothing if the engine cannot be queried.
 fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
-    let Ok(engine_info) = ctx
-        .connect_engine()
-        .and_then(|mut engine| engine.query_info(&ctx.interrupt))
+    let Ok(engine_info) =
+        ctx.connect_engine().and_then(|mut engine| engine.query_info(&ctx.interrupt))
     else {
         return;
     };

@@ -53,10 +53,8 @@ impl RunCommand for ShowAttachmentsCommand {
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
         )?;
-        let views: Vec<_> = attachments
-            .iter()
-            .map(|attachment| attachment_to_json(attachment, &lookup))
-            .collect();
+        let views: Vec<_> =
+            attachments.iter().map(|attachment| attachment_to_json(attachment, &lookup)).collect();
         out.print_json(&views);
         for attachment in &attachments {
             print_attachment(attachment, &lookup, &ctx.host, out);
@@ -120,10 +118,8 @@ impl ShowAttachmentsCommand {
             subject_text += &format!(" `{name}`");
         }
         if records.is_empty() {
-            return Err(
-                Error::not_found(format!("nothing is attached to {subject_text}"))
-                    .with_hint("`netpipe list` shows all attachments"),
-            );
+            return Err(Error::not_found(format!("nothing is attached to {subject_text}"))
+                .with_hint("`netpipe list` shows all attachments"));
         }
 
         check_local_records_for_drift(ctx, records)
@@ -229,10 +225,7 @@ fn print_attachment(
         print_field("host", escape_and_truncate(&record.owner.host));
     }
     print_field("state", record.state_label().to_owned());
-    print_field(
-        "link",
-        format!("{} ({})", attach_point_name(record), record.kind),
-    );
+    print_field("link", format!("{} ({})", attach_point_name(record), record.kind));
     print_host_link_fields(record, &print_field);
 
     print_field("mac", record.mac.to_string());
@@ -244,10 +237,7 @@ fn print_attachment(
     print_field("gateways", comma_list_or_dash(&record.gateways));
     print_field("routes", comma_list_or_dash(&record.routes));
     print_field("ports", comma_list_or_dash(&record.publish));
-    print_field(
-        "aliases",
-        comma_list_or_dash(record.aliases.iter().chain(&record.service)),
-    );
+    print_field("aliases", comma_list_or_dash(record.aliases.iter().chain(&record.service)));
 
     for service in record.services() {
         let addresses = comma_list_or_dash(&service.addresses);
@@ -266,20 +256,14 @@ fn print_attachment(
     print_field("rules", comma_list_or_dash(&record.rules));
     // The `replaced` field lists the routes that the target had before the attachment replaced
     // them.
-    let replaced = record
-        .saved
-        .routes
-        .iter()
-        .map(|saved| format!("{} dev {}", saved.route, saved.dev));
+    let replaced =
+        record.saved.routes.iter().map(|saved| format!("{} dev {}", saved.route, saved.dev));
     print_field("replaced", comma_list_or_dash(replaced));
     print_field("container", comma_list_or_dash(&record.container));
     print_field("at start", comma_list_or_dash(&record.at_start));
 
     for drift in &attachment.drift {
-        out.print_field(
-            "drift",
-            out.colourize(StatusColour::Bad, &drift.to_string()),
-        );
+        out.print_field("drift", out.colourize(StatusColour::Bad, &drift.to_string()));
     }
 }
 
@@ -295,11 +279,7 @@ fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, Stri
             seconds => format!("{seconds} s left"),
         };
         let server_text = lease.server.map(|ip| format!(" from {ip}"));
-        let text = format!(
-            "{}{}, {time_left}",
-            lease.address,
-            server_text.unwrap_or_default()
-        );
+        let text = format!("{}{}, {time_left}", lease.address, server_text.unwrap_or_default());
 
         print_field(lease.kind.as_str(), text);
         print_field("routers", comma_list_or_dash(&lease.routers));
@@ -329,18 +309,12 @@ fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, 
         let addresses = comma_list_or_dash(original.addresses.iter().map(|address| address.ip));
         let link = &record.link;
         let mac = &original.mac;
-        print_field(
-            "at home",
-            format!("{link} {mac} {original_state} {addresses}"),
-        );
+        print_field("at home", format!("{link} {mac} {original_state} {addresses}"));
     }
 
     print_field("vlan", comma_list_or_dash(&record.vlan));
     let format_security = |on| format!("port security {}", if on { "on" } else { "off" });
-    print_field(
-        "security",
-        comma_list_or_dash(record.port_security.map(format_security)),
-    );
+    print_field("security", comma_list_or_dash(record.port_security.map(format_security)));
 
     if let Some(nic) = &record.nic {
         print_field("svlan", comma_list_or_dash(nic.svlan));
@@ -364,9 +338,8 @@ fn print_access_list_fields(
 ) {
     // A list from a label of the container's image may only narrow the network's default. If the
     // default cuts such a list down, show what remains of it, with an explanation.
-    let narrowed = record
-        .own_access_lists()
-        .narrowed_by_defaults(lookup.network_access_lists(record));
+    let narrowed =
+        record.own_access_lists().narrowed_by_defaults(lookup.network_access_lists(record));
     for (direction, own_list) in record.own_access_lists().text_by_direction() {
         let text = match narrowed.iter().find(|(key, _)| *key == direction) {
             Some((_, effective)) => format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"),

@@ -40,19 +40,13 @@ pub fn exec_wrapper_script_if_requested(args: &[OsString]) -> Result<()> {
     }
 
     // Without an answer this counts as a hook, which then reports why the engine is out of reach.
-    let url = env::var("NETPIPE_ENGINE")
-        .ok()
-        .filter(|url| !url.is_empty());
+    let url = env::var("NETPIPE_ENGINE").ok().filter(|url| !url.is_empty());
     let is_command = EngineClient::from_url(url.as_deref())
         .and_then(|mut engine| engine.is_own_session_interactive(&Interrupt::default()))
         .unwrap_or(false);
     let role = if is_command { "command" } else { "hook" };
 
-    let mut shell_args = vec![
-        "-c".into(),
-        include_str!("sidecar_exec.sh").into(),
-        role.into(),
-    ];
+    let mut shell_args = vec!["-c".into(), include_str!("sidecar_exec.sh").into(), role.into()];
     shell_args.extend(args.iter().skip(1).cloned());
     let error = process::exec_program("sh".as_ref(), &shell_args);
     Err(Error::failed("cannot run `sh` in the sidecar's image").with_cause(error))
@@ -88,9 +82,12 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
     files.push(state_dir.clone());
 
     let shared_dir = Path::new("/etc/netpipe");
-    let host_paths = host_mount_namespace::enter_host_mount_namespace(shared_dir, files).map_err(|error| {
-    Error::failed("the sidecar cannot use the host's files").with_cause(error).with_hint("extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`")
-    })?;
+    let host_paths =
+        host_mount_namespace::enter_host_mount_namespace(shared_dir, files).map_err(|error| {
+            Error::failed("the sidecar cannot use the host's files").with_cause(error).with_hint(
+                "extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`",
+            )
+        })?;
     let Some(host_paths) = host_paths else {
         // PID 1 sees a different directory at `shared_dir`, so PID 1 does not belong to the
         // sidecar's host. This process has stayed in the container's namespace, where the paths are
@@ -352,9 +349,7 @@ fn command_to_recordable_hook(
             let definition = AttachLinkArgs::augment_args(clap::Command::new("attach"));
             let (_, matches) = reparse()?;
             let args = clap_matches_to_canonical_argv(&definition, &matches);
-            attach
-                .build_hook_request(ctx, args, resolve_target)
-                .map(Some)
+            attach.build_hook_request(ctx, args, resolve_target).map(Some)
         }
         Command::Shape(shape) => shape.build_hook_request(resolve_target),
         _ => {
@@ -420,10 +415,7 @@ fn parse_innermost_subcommand(
         .map_err(|error| Error::usage(error.to_string()))?;
 
     while let Some((name, inner)) = matches.remove_subcommand() {
-        definition = definition
-            .find_subcommand(name)
-            .cloned()
-            .unwrap_or(definition);
+        definition = definition.find_subcommand(name).cloned().unwrap_or(definition);
         matches = inner;
     }
     Ok((definition, matches))
@@ -436,10 +428,7 @@ fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatch
     let mut options = Vec::new();
     let mut positionals = vec!["--".to_owned()];
 
-    for arg in definition
-        .get_arguments()
-        .filter(|arg| !arg.is_global_set())
-    {
+    for arg in definition.get_arguments().filter(|arg| !arg.is_global_set()) {
         let id = arg.get_id().as_str();
         // clap also reports values that come from defaults or from the environment, which the user
         // did not write in the hook.
@@ -449,11 +438,7 @@ fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatch
             continue;
         }
 
-        let values = matches
-            .get_raw(id)
-            .into_iter()
-            .flatten()
-            .map(|value| value.to_string_lossy());
+        let values = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
         match arg.get_long() {
             Some(name) if arg.get_action().takes_values() => {
                 options.extend(values.map(|value| match &*value {
@@ -481,14 +466,8 @@ mod tests {
     fn only_the_link_of_a_plain_attach_is_declared() {
         let web = HookTarget::Service("web".parse().unwrap());
         for (line, expected) in [
-            (
-                "netpipe attach web --alias red net:blue",
-                "--alias=red -- net:blue",
-            ),
-            (
-                "/bin/netpipe --json attach --wait --vlan $V web br0 ${IP}",
-                "--vlan=$V -- br0 ${IP}",
-            ),
+            ("netpipe attach web --alias red net:blue", "--alias=red -- net:blue"),
+            ("/bin/netpipe --json attach --wait --vlan $V web br0 ${IP}", "--vlan=$V -- br0 ${IP}"),
             ("netpipe attach db net:red --alias web", ""),
             ("netpipe attach docker:web net:red", ""),
             ("netpipe attach web net:red --dry-run", ""),

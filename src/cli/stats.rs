@@ -69,8 +69,7 @@ impl RunCommand for ContainerStatsCommand {
             print_new_warnings(ctx, &mut printed_warnings, out);
 
             out.check_stdout_open()?;
-            ctx.interrupt
-                .sleep_for(Duration::from_secs(interval_secs.into()))?;
+            ctx.interrupt.sleep_for(Duration::from_secs(interval_secs.into()))?;
         };
         out.set_status_if_interrupted(watch_loop())
     }
@@ -85,12 +84,8 @@ fn reject_ambiguous_watch_argument() -> Result<()> {
         return Ok(());
     };
 
-    let error = Error::usage(format!(
-        "`{number}` could be a number of seconds or a container"
-    ));
-    Err(error.with_hint(format!(
-        "write --watch={number}, or the container before --watch"
-    )))
+    let error = Error::usage(format!("`{number}` could be a number of seconds or a container"));
+    Err(error.with_hint(format!("write --watch={number}, or the container before --watch")))
 }
 
 /// Prints each warning only once, because an unresponsive source warns again on every sample.
@@ -110,19 +105,12 @@ fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &Con
         print_host_cpu_memory_disk_and_links(host, out);
         let rows = stats.images.iter().map(|image| {
             let name = image.names.first().unwrap_or(&image.id);
-            vec![
-                name.clone(),
-                format_bytes(image.bytes),
-                image.containers.join(", "),
-            ]
+            vec![name.clone(), format_bytes(image.bytes), image.containers.join(", ")]
         });
         print_table_if_nonempty(out, "IMAGE SIZE CONTAINERS", "", rows);
     }
 
-    let rows = stats
-        .containers
-        .iter()
-        .map(|container| format_container_row(container, out));
+    let rows = stats.containers.iter().map(|container| format_container_row(container, out));
     let header = "CONTAINER STATE CPU MEMORY DISK TASKS IMAGE PORTS COMMAND";
     let hideable = "COMMAND TASKS DISK";
     if has_targets {
@@ -131,10 +119,7 @@ fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &Con
         print_table_if_nonempty(out, header, hideable, rows);
     }
 
-    let all_interfaces = stats
-        .containers
-        .iter()
-        .flat_map(|container| &container.interfaces);
+    let all_interfaces = stats.containers.iter().flat_map(|container| &container.interfaces);
     let rows = stats.containers.iter().flat_map(|container| {
         container
             .interfaces
@@ -172,18 +157,11 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
     let [load_1, load_5, load_15] = host.load;
 
     out.print_line(&format!("host {}", host.host));
-    out.print_field(
-        "processors",
-        format!("{}, {}% used", host.processors, host.cpu_percent),
-    );
+    out.print_field("processors", format!("{}, {}% used", host.processors, host.cpu_percent));
     out.print_field("load", format!("{load_1:.2} {load_5:.2} {load_15:.2}"));
     out.print_field(
         "memory",
-        format!(
-            "{} of {} used",
-            format_bytes(used),
-            format_bytes(memory.total_bytes)
-        ),
+        format!("{} of {} used", format_bytes(used), format_bytes(memory.total_bytes)),
     );
     for disk in &host.disks {
         let free = format_bytes(disk.available_bytes);
@@ -191,10 +169,7 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
         out.print_field("disk", format!("{} {free} of {total} free", disk.mount));
     }
 
-    let rows = host
-        .interfaces
-        .iter()
-        .map(|interface| format_interface_cells(interface, out));
+    let rows = host.interfaces.iter().map(|interface| format_interface_cells(interface, out));
     print_table_if_nonempty(
         out,
         &format_interface_header(host.interfaces.iter()),
@@ -204,11 +179,8 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
 }
 
 fn format_interface_header<'a>(mut interfaces: impl Iterator<Item = &'a InterfaceStats>) -> String {
-    let tenant = if interfaces.any(|interface| interface.tenant.is_some()) {
-        " TENANT"
-    } else {
-        ""
-    };
+    let tenant =
+        if interfaces.any(|interface| interface.tenant.is_some()) { " TENANT" } else { "" };
     format!("INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS{tenant}")
 }
 
@@ -226,11 +198,9 @@ fn format_container_row(container: &ContainerStats, out: &ConsolePrinter) -> Vec
         out.colourize(colour, &container.state),
         usage_cell(|usage| format!("{}%", usage.cpu_percent)),
         usage_cell(|usage| match usage.memory_limit_bytes {
-            Some(limit) => format!(
-                "{} of {}",
-                format_bytes(usage.memory_bytes),
-                format_bytes(limit)
-            ),
+            Some(limit) => {
+                format!("{} of {}", format_bytes(usage.memory_bytes), format_bytes(limit))
+            }
             None => format_bytes(usage.memory_bytes),
         }),
         usage_cell(|usage| format!("{}/s", format_bytes(usage.disk_bytes_per_second as u64))),

@@ -71,14 +71,8 @@ impl StatusCommand {
 
 fn print_summary(summary: &StatusSummary, out: &ConsolePrinter) {
     out.print_json(summary);
-    let rows = summary
-        .hosts
-        .iter()
-        .map(|host| format_host_row(host, summary, out));
-    out.print_table(
-        &split_column_names("HOST ADDRESS ROLE CONTAINERS STATE"),
-        rows,
-    );
+    let rows = summary.hosts.iter().map(|host| format_host_row(host, summary, out));
+    out.print_table(&split_column_names("HOST ADDRESS ROLE CONTAINERS STATE"), rows);
 
     out.print_line("");
     for (name, text) in format_store_and_network_summary(summary) {
@@ -102,10 +96,7 @@ fn print_verdict(summary: &StatusSummary, out: &ConsolePrinter) -> Result<()> {
     let ok = out.colourize(StatusColour::Good, "ok");
     let line = match summary.warnings.len() {
         0 => format!("{ok}: all is well"),
-        count => format!(
-            "{ok}: no problems, {}",
-            format_count_with_noun(count, "warning")
-        ),
+        count => format!("{ok}: no problems, {}", format_count_with_noun(count, "warning")),
     };
     out.print_line(&line);
     Ok(())
@@ -127,10 +118,7 @@ fn format_host_row(
     let state = if host.reachable == Some(false) {
         out.colourize(StatusColour::Bad, "unreachable")
     } else if host.problems > 0 {
-        out.colourize(
-            StatusColour::Bad,
-            &format_count_with_noun(host.problems, "problem"),
-        )
+        out.colourize(StatusColour::Bad, &format_count_with_noun(host.problems, "problem"))
     } else if !are_containers_known {
         "reachable".into()
     } else if host.drained {
@@ -160,38 +148,24 @@ fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static st
     // `place` says where the store is.
     let location = match &store.copies[..] {
         [] => store.place.clone(),
-        copies => format!(
-            "on {}",
-            join_with_commas(copies.iter().map(|host| escape_and_truncate(host)))
-        ),
+        copies => {
+            format!("on {}", join_with_commas(copies.iter().map(|host| escape_and_truncate(host))))
+        }
     };
 
     let mut lines = vec![("store", location)];
     if let Some(backups) = &summary.backup {
-        let mut text = format!(
-            "last `fabric backup`: {}",
-            format_time_ago(backups.saved_at)
-        );
+        let mut text = format!("last `fabric backup`: {}", format_time_ago(backups.saved_at));
         if backups.daily_at.is_some() {
-            text = format!(
-                "{text}; this host's daily one: {}",
-                format_time_ago(backups.daily_at)
-            );
+            text = format!("{text}; this host's daily one: {}", format_time_ago(backups.daily_at));
         }
         lines.push(("backup", text));
     }
 
     let format_network = |network: &NetworkContainerCount| {
-        format!(
-            "{} ({})",
-            network.name,
-            format_count_with_noun(network.containers, "container")
-        )
+        format!("{} ({})", network.name, format_count_with_noun(network.containers, "container"))
     };
-    lines.push((
-        "networks",
-        format_truncated_list(summary.networks.iter().map(format_network)),
-    ));
+    lines.push(("networks", format_truncated_list(summary.networks.iter().map(format_network))));
 
     // List the services with unhealthy backends first, because the list may be truncated.
     let mut services = Vec::from_iter(&summary.services);
@@ -200,10 +174,7 @@ fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static st
         let name = &service.name;
         let tenant = &service.tenant;
         let healthy = service.healthy;
-        format!(
-            "{name} in {tenant} ({healthy} of {} healthy)",
-            service.backends
-        )
+        format!("{name} in {tenant} ({healthy} of {} healthy)", service.backends)
     });
     lines.push(("services", format_truncated_list(services)));
     lines

@@ -153,10 +153,7 @@ fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Re
     // A tenant exists through its networks, so if no network was removed, there was no such tenant.
     let removed = !networks.is_empty();
     let line = if removed {
-        format!(
-            "removed: tenant {tenant}, with {}",
-            netpipe_spec::join_with_commas(&networks)
-        )
+        format!("removed: tenant {tenant}, with {}", netpipe_spec::join_with_commas(&networks))
     } else {
         format!("not there: tenant {tenant}")
     };
@@ -176,9 +173,7 @@ fn parse_connection_limit(text: &str) -> Result<ConnectionLimitArg, String> {
     match text.parse() {
         Ok(limit @ 1..=MAX_CONNECTION_LIMIT) => Ok(ConnectionLimitArg(Some(limit))),
         _ if text == "default" => Ok(ConnectionLimitArg(None)),
-        _ => Err(format!(
-            "specify a number from 1 to {MAX_CONNECTION_LIMIT}, or `default`"
-        )),
+        _ => Err(format!("specify a number from 1 to {MAX_CONNECTION_LIMIT}, or `default`")),
     }
 }
 
@@ -205,20 +200,11 @@ impl TenantAcrossHosts {
     fn read(ctx: &Context, tenants: Vec<tenant::LocalTenantOverview>) -> Result<Vec<Self>> {
         let mut by_name = BTreeMap::new();
         for local in tenants {
-            by_name.insert(
-                local.name.clone(),
-                Self {
-                    local,
-                    remote_hosts: Vec::new(),
-                },
-            );
+            by_name.insert(local.name.clone(), Self { local, remote_hosts: Vec::new() });
         }
 
         let is_in_listed_tenant = |record: &AttachmentRecord| {
-            record
-                .tenant
-                .as_ref()
-                .is_some_and(|name| by_name.contains_key(name))
+            record.tenant.as_ref().is_some_and(|name| by_name.contains_key(name))
         };
         let hosts = remote_attachments::list_by_host(ctx, is_in_listed_tenant)?;
         remote_attachments::warn_of_missing_agents(ctx, &hosts);
@@ -279,10 +265,7 @@ fn views_of<'a, T, View: From<&'a T>>(values: &'a [T]) -> Vec<View> {
 }
 
 fn published_ports(attachments: &[AttachmentRecord]) -> Vec<&PortMapping> {
-    attachments
-        .iter()
-        .flat_map(|record| &record.publish)
-        .collect()
+    attachments.iter().flat_map(|record| &record.publish).collect()
 }
 
 /// Returns the state of the tenant's router on this host.
@@ -310,11 +293,7 @@ fn format_table_row(tenant: &TenantAcrossHosts) -> Vec<String> {
     // This host neither has nor needs the router, because all of the tenant's containers run on
     // other hosts.
     let is_elsewhere = !local.is_up && !local.is_needed && !tenant.remote_hosts.is_empty();
-    let state = if is_elsewhere {
-        "elsewhere"
-    } else {
-        router_state_label(local)
-    };
+    let state = if is_elsewhere { "elsewhere" } else { router_state_label(local) };
 
     vec![
         local.name.to_string(),
@@ -343,10 +322,7 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
     }
 
     let rows = tenants.iter().map(|tenant| {
-        let hosts: BTreeSet<_> = tenant
-            .attachments()
-            .map(|record| &record.owner.host)
-            .collect();
+        let hosts: BTreeSet<_> = tenant.attachments().map(|record| &record.owner.host).collect();
         let mut row = format_table_row(tenant);
         if has_rates {
             row.push(comma_list_or_dash(tenant.local.rate));
@@ -401,20 +377,12 @@ fn print_tenant_details(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
 fn print_access_lists(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
     let mut rows = Vec::new();
     for (name, spec) in &tenant.local.networks {
-        rows.extend(access_list_rows(
-            "(default)",
-            &name.to_string(),
-            &spec.default_access_lists(),
-        ));
+        rows.extend(access_list_rows("(default)", &name.to_string(), &spec.default_access_lists()));
     }
     for record in tenant.attachments() {
         let target = record.owner.target.to_string();
         let network = comma_list_or_dash(&record.network);
-        rows.extend(access_list_rows(
-            &target,
-            &network,
-            &record.own_access_lists(),
-        ));
+        rows.extend(access_list_rows(&target, &network, &record.own_access_lists()));
     }
 
     if !rows.is_empty() {
@@ -427,12 +395,7 @@ fn access_list_rows(target: &str, network: &str, lists: &AccessLists) -> Vec<Vec
     let mut rows = Vec::new();
     for (direction, entries) in lists.text_by_direction() {
         if let Some(entries) = entries {
-            rows.push(vec![
-                target.into(),
-                network.into(),
-                direction.into(),
-                entries,
-            ]);
+            rows.push(vec![target.into(), network.into(), direction.into(), entries]);
         }
     }
     rows

@@ -98,9 +98,7 @@ impl TopologyApplyArgs {
         for error in errors {
             out.print_error(&error);
         }
-        Error::usage(format!(
-            "`{file_name}` has {count} errors, and nothing was changed"
-        ))
+        Error::usage(format!("`{file_name}` has {count} errors, and nothing was changed"))
     }
 
     fn file_display_name(&self) -> String {
@@ -183,9 +181,8 @@ mod tests {
         ] {
             let mut root = build_clap_command();
             root.build();
-            let command = path
-                .iter()
-                .fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
+            let command =
+                path.iter().fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
 
             let keys = section_key_names(section);
             let own_args = command.get_arguments().filter(|arg| !arg.is_global_set());

@@ -117,10 +117,7 @@ impl FromStr for DestinationArg {
             });
         }
 
-        Ok(Self {
-            without_port: Some(whole_endpoint?),
-            with_port: None,
-        })
+        Ok(Self { without_port: Some(whole_endpoint?), with_port: None })
     }
 }
 
@@ -163,10 +160,7 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
 
     let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
     for note in notes {
-        out.print_line(&format!(
-            "{}: {note}",
-            out.colourize(StatusColour::Warn, "note")
-        ));
+        out.print_line(&format!("{}: {note}", out.colourize(StatusColour::Warn, "note")));
     }
 
     if results.len() > 1 {
@@ -180,10 +174,8 @@ fn print_hop_table(result: &trace::TraceResult, out: &ConsolePrinter) {
     if result.hops.is_empty() {
         return;
     }
-    let rows = result
-        .hops
-        .iter()
-        .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
+    let rows =
+        result.hops.iter().map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
     out.print_table(&split_column_names("AT LINK DETAIL"), rows);
 }
 
@@ -192,16 +184,9 @@ fn print_untested_backends(result: &trace::TraceResult, out: &ConsolePrinter) {
     let Some(service) = &result.service else {
         return;
     };
-    for backend in service
-        .backends
-        .iter()
-        .filter(|backend| !backend.is_healthy())
-    {
+    for backend in service.backends.iter().filter(|backend| !backend.is_healthy()) {
         let state = colourize_backend_state(backend.state, out);
-        out.print_line(&format!(
-            "left out: {} on {} is {state}",
-            backend.target, backend.host
-        ));
+        out.print_line(&format!("left out: {} on {} is {state}", backend.target, backend.host));
     }
 }
 
@@ -215,10 +200,8 @@ fn print_verdicts(results: &[&trace::TraceResult], port: Option<u16>, out: &Cons
             Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
             _ => String::new(),
         };
-        let endpoints = format!(
-            "{} to {} ({}{port_text}){host}",
-            result.from, result.to, result.address
-        );
+        let endpoints =
+            format!("{} to {} ({}{port_text}){host}", result.from, result.to, result.address);
         print_verdict_for_address(result, &endpoints, is_one_of_several, out);
     }
 }
@@ -231,25 +214,17 @@ fn print_verdict_for_address(
 ) {
     // A result without a `blockage`, the place where the packets stop, is a success.
     let Some(blockage) = &result.blockage else {
-        return out.print_line(&format!(
-            "{}: {endpoints}",
-            out.colourize(StatusColour::Good, "reaches")
-        ));
+        return out
+            .print_line(&format!("{}: {endpoints}", out.colourize(StatusColour::Good, "reaches")));
     };
 
     if is_one_of_several {
-        out.print_line(&format!(
-            "{}: {endpoints}",
-            out.colourize(StatusColour::Bad, "fails")
-        ));
+        out.print_line(&format!("{}: {endpoints}", out.colourize(StatusColour::Bad, "fails")));
     }
 
     let indent = if is_one_of_several { "  " } else { "" };
     let label = out.colourize(StatusColour::Bad, "ends");
-    out.print_line(&format!(
-        "{indent}{label} at {}: {}",
-        blockage.at, blockage.why
-    ));
+    out.print_line(&format!("{indent}{label} at {}: {}", blockage.at, blockage.why));
     if let Some(proof) = &blockage.proof {
         out.print_line(&format!("{indent}proof: {proof}"));
     }
@@ -273,10 +248,7 @@ mod tests {
             ("pid:80:81", "pid:80", Some(81)),
             ("netns:blue:80", "netns:blue", Some(80)),
         ] {
-            let parsed = text
-                .parse::<DestinationArg>()
-                .unwrap()
-                .into_endpoint_and_port(|_| false);
+            let parsed = text.parse::<DestinationArg>().unwrap().into_endpoint_and_port(|_| false);
             assert_eq!(parsed, Some((endpoint.parse().unwrap(), port)), "{text}");
         }
 

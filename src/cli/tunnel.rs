@@ -277,16 +277,8 @@ fn warn_of_other_users(ctx: &Context, name: &IfName) -> Result<()> {
 /// Builds the JSON of a tunnel that was just added from its record, without reading the tunnel back
 /// from the kernel.
 fn json_of_added_tunnel(record: TunnelRecord) -> serde_json::Value {
-    let state = if record.is_waiting() {
-        "waiting"
-    } else {
-        "active"
-    };
-    let entry = TunnelListEntry {
-        record: Some(record),
-        kernel_tunnel: None,
-        ovs_port: None,
-    };
+    let state = if record.is_waiting() { "waiting" } else { "active" };
+    let entry = TunnelListEntry { record: Some(record), kernel_tunnel: None, ovs_port: None };
     let mut view = json!(TunnelView::from(&entry));
     // An entry without kernel data would show the state `missing`.
     view["state"] = state.into();
@@ -375,10 +367,7 @@ fn print_peers(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()>
             _ if peer.is_live => "active",
             _ => "missing",
         };
-        let host = peer
-            .follows
-            .as_ref()
-            .map(|host| escape_and_truncate(&host.name));
+        let host = peer.follows.as_ref().map(|host| escape_and_truncate(&host.name));
         let mut row = vec![peer.host.to_string(), kind.to_owned(), state.to_owned()];
         row.extend(has_hosts.then(|| comma_list_or_dash(host)));
         row
@@ -459,11 +448,7 @@ fn state_label(entry: &TunnelListEntry) -> &'static str {
 
     let link_is_up = link.is_some_and(|link| link.up);
     let ovs_port_works = ovs_port.is_some_and(|port| port.error.is_none());
-    if link_is_up || ovs_port_works {
-        "up"
-    } else {
-        "down"
-    }
+    if link_is_up || ovs_port_works { "up" } else { "down" }
 }
 
 fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
@@ -488,11 +473,7 @@ const INHERIT_TTL: u8 = 0;
 const INHERIT_TOS: u8 = 1;
 
 fn format_or_inherit(number: u8, inherit_value: u8) -> String {
-    if number == inherit_value {
-        "inherit".to_owned()
-    } else {
-        number.to_string()
-    }
+    if number == inherit_value { "inherit".to_owned() } else { number.to_string() }
 }
 
 impl TunnelView<'_> {

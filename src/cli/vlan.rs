@@ -192,11 +192,7 @@ fn change_port_vlans(
 
 fn format_table_row(view: &PortVlansView<'_>) -> Vec<String> {
     let format_set = |vlans: &VlanSet| {
-        if vlans.is_empty() {
-            "-".to_owned()
-        } else {
-            vlans.to_string()
-        }
+        if vlans.is_empty() { "-".to_owned() } else { vlans.to_string() }
     };
     vec![
         view.bridge.to_owned(),

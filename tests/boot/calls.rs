@@ -36,11 +36,9 @@ fn the_next_agent_finishes_a_call_that_was_cut_off() {
         }
     }
     // A call that ends every agent is given up.
-    machine.sh(
-        "echo NETPIPE_FAULT=kill:1 >/run/fault; systemctl restart netpipe-agent
+    machine.sh("echo NETPIPE_FAULT=kill:1 >/run/fault; systemctl restart netpipe-agent
         if docker run --rm --network shop busybox true; then false; fi
-        rm /run/fault; systemctl restart netpipe-agent",
-    );
+        rm /run/fault; systemctl restart netpipe-agent");
     machine.until(&format!("netpipe gc; netpipe check; test {KEPT} = 0"));
 }
 

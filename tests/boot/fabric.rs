@@ -47,18 +47,10 @@ fn host(program: Option<&str>, number: usize, router: u32) -> Machine {
     };
     connect_to_router(&machine, number, router);
     let eth0 = format!("address 198.18.{number}.10/24\n gateway 198.18.{number}.1");
-    machine.write(
-        "/etc/network/interfaces",
-        &format!("auto eth0\niface eth0 inet static\n {eth0}\n"),
-    );
-    let engines = if number == 3 {
-        "docker podman"
-    } else {
-        "docker"
-    };
-    machine.sh(&format!(
-        "systemctl -q enable --now networking; images {engines}"
-    ));
+    machine
+        .write("/etc/network/interfaces", &format!("auto eth0\niface eth0 inet static\n {eth0}\n"));
+    let engines = if number == 3 { "docker podman" } else { "docker" };
+    machine.sh(&format!("systemctl -q enable --now networking; images {engines}"));
     machine
 }
 
@@ -109,20 +101,13 @@ pub fn run_hosts_page(hosts: &[Machine], joining: JoinMethod) {
 
 fn join_with_a_token(hosts: &[Machine]) {
     let lines = find_block_commands(HOSTS_PAGE, "h2# netpipe fabric join TOKEN");
-    let [
-        (0, init),
-        (1, first_join),
-        (0, create_token),
-        (2, second_join),
-    ] = lines[..]
-    else {
+    let [(0, init), (1, first_join), (0, create_token), (2, second_join)] = lines[..] else {
         panic!("{lines:?}");
     };
     let init = format!("{init} {EVERY_KERNELS_TRANSPORT}");
-    for (prints_token, host, join) in [
-        (&*init, &hosts[1], first_join),
-        (create_token, &hosts[2], second_join),
-    ] {
+    for (prints_token, host, join) in
+        [(&*init, &hosts[1], first_join), (create_token, &hosts[2], second_join)]
+    {
         let said = hosts[0].until(prints_token);
         host.until(&join.replace("TOKEN", said.split_whitespace().last().unwrap()));
     }
@@ -140,10 +125,8 @@ fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
         let (nth, line) = parse_prompt_line(&line).unwrap();
         hosts[nth].until(&format!("cd /two-hosts; {line} </dev/null"))
     };
-    let said: Vec<_> = install_compose_example(&hosts[0], "two-hosts")
-        .into_iter()
-        .map(run)
-        .collect();
+    let said: Vec<_> =
+        install_compose_example(&hosts[0], "two-hosts").into_iter().map(run).collect();
     assert_eq!(said.last().unwrap().trim(), "row 1 of the table");
 }
 
@@ -155,13 +138,7 @@ pub fn boot_three_hosts(program: &str) -> (RouterNetns, [Machine; 3]) {
 /// Hosts that start with these programs as `netpipe`, or with none, and their router.
 pub fn boot_hosts<const N: usize>(programs: [Option<&str>; N]) -> (RouterNetns, [Machine; N]) {
     let mut unshare = Command::new("unshare");
-    let router = RouterNetns(
-        unshare
-            .args(["--net", "cat"])
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap(),
-    );
+    let router = RouterNetns(unshare.args(["--net", "cat"]).stdin(Stdio::piped()).spawn().unwrap());
     let pid = router.pid();
     let hosts = thread::scope(|scope| {
         let all = std::array::from_fn(|nth| scope.spawn(move || host(programs[nth], nth + 1, pid)));
@@ -185,19 +162,14 @@ fn one_command_adds_hosts_and_containers_move_and_keep_their_lists() {
             "docker rm -f web; docker run -d --name web --network shop {options} --restart unless-stopped \
                --stop-signal KILL busybox sh -c 'echo {page} >index.html; exec httpd -f'"
         ));
-        h2.until(&format!(
-            "docker exec db wget -T 2 -qO- web | grep -x {page}"
-        ));
+        h2.until(&format!("docker exec db wget -T 2 -qO- web | grep -x {page}"));
         host.sh("docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' web")
     };
     let address = serve(h1, "", "first");
     h1.sh("docker stop web");
     assert_eq!(serve(h3, "", "by-name"), address);
     h3.sh("docker stop web");
-    assert_eq!(
-        serve(h1, &format!("--ip {address} -p 8080:80"), "by-address"),
-        address
-    );
+    assert_eq!(serve(h1, &format!("--ip {address} -p 8080:80"), "by-address"), address);
     h1.reboot();
     h2.until("docker exec db wget -T 2 -qO- web | grep -x by-address");
     h3.until("curl -fsS --noproxy '*' -m 2 198.18.1.10:8080");

@@ -20,9 +20,7 @@ table inet filter {
 /// Runs a command and then its advice, and returns how much advice there was.
 fn follow(machine: &Machine, command: &str) -> usize {
     let said = machine.sh(&format!("{command} 2>&1"));
-    let advice = said
-        .lines()
-        .filter_map(|line| line.split_once("to allow it, run: "));
+    let advice = said.lines().filter_map(|line| line.split_once("to allow it, run: "));
     advice.inspect(|(_, fix)| drop(machine.sh(fix))).count()
 }
 
@@ -63,19 +61,13 @@ fn beside(start: &str, reload: &str, expected: [usize; 3]) {
     );
     machine.sh(&vxlan);
     assert!(objections(&machine).contains("tunnel `vx7`"));
-    assert_ne!(
-        machine.run_on_router("ping -c 1 -W 0.5 10.7.0.2").code(),
-        Some(0)
-    );
+    assert_ne!(machine.run_on_router("ping -c 1 -W 0.5 10.7.0.2").code(), Some(0));
     let commands = [
         "netpipe bridge add br0 --address 10.1.0.1/24".to_owned(),
         vxlan,
         format!("netpipe direct-route add 10.4.0.0/24 via {ROUTER_ADDRESS}"),
     ];
-    assert_eq!(
-        commands.each_ref().map(|command| follow(&machine, command)),
-        expected
-    );
+    assert_eq!(commands.each_ref().map(|command| follow(&machine, command)), expected);
     assert_eq!(follow(&machine, &format!("({})", commands.join("; "))), 0);
 
     machine.sh(
@@ -91,10 +83,7 @@ fn beside(start: &str, reload: &str, expected: [usize; 3]) {
     machine.assert_no_failed_units();
 
     // Docker has set its policy although the route was there first, and keeps its forwarding.
-    assert_eq!(
-        machine.sh("iptables -S FORWARD | head -n 1"),
-        "-P FORWARD DROP"
-    );
+    assert_eq!(machine.sh("iptables -S FORWARD | head -n 1"), "-P FORWARD DROP");
     machine.sh("netpipe direct-route del 10.4.0.0/24");
     let forwarding = "cd /proc/sys/net/ipv4; cat ip_forward conf/{docker0,eth0}/forwarding";
     assert_eq!(machine.sh(forwarding), "1\n1\n1");
@@ -102,11 +91,7 @@ fn beside(start: &str, reload: &str, expected: [usize; 3]) {
 
 #[test]
 fn ufw() {
-    beside(
-        "ufw --force enable; systemctl enable ufw",
-        "ufw reload",
-        [1, 1, 0],
-    );
+    beside("ufw --force enable; systemctl enable ufw", "ufw reload", [1, 1, 0]);
 }
 
 /// ufw gives up if another program has xtables' lock.
@@ -143,21 +128,15 @@ fn a_tenant_beside(start: &str, reload: &str) {
         .status(0);
     assert_ne!(follow(&machine, "netpipe network add shop"), 0);
     machine.until("docker network inspect shop");
-    machine.sh(
-        "docker run -d --name web --network shop -p 8080:80 busybox httpd -f
-        docker run -d --name db busybox httpd -f",
-    );
+    machine.sh("docker run -d --name web --network shop -p 8080:80 busybox httpd -f
+        docker run -d --name db busybox httpd -f");
     for step in ["true", reload] {
         machine.sh(step);
         machine.until("docker exec web nc -w 1 10.4.0.1 53");
-        machine.until_on_router(&format!(
-            "timeout 1 bash -c ': </dev/tcp/{LAN_ADDRESS}/8080'"
-        ));
+        machine.until_on_router(&format!("timeout 1 bash -c ': </dev/tcp/{LAN_ADDRESS}/8080'"));
         for closed in ["10.4.0.2 53", "172.17.0.2 80"] {
             machine.until(&format!("busybox nc -w 1 {closed} </dev/null"));
-            machine
-                .run(&format!("docker exec web nc -w 1 {closed}"))
-                .status(1);
+            machine.run(&format!("docker exec web nc -w 1 {closed}")).status(1);
         }
         machine.until("netpipe status");
     }

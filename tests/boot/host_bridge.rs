@@ -57,14 +57,8 @@ fn count_lost_pings(machine: &Machine, work: impl FnOnce()) -> u32 {
 
         let text = std::fs::read_to_string(log.to_string()).unwrap();
         let answers = text.lines().filter(|line| line.contains("bytes from"));
-        let read_number = |line: &str| {
-            line.split_once("icmp_seq=")?
-                .1
-                .split(' ')
-                .next()?
-                .parse()
-                .ok()
-        };
+        let read_number =
+            |line: &str| line.split_once("icmp_seq=")?.1.split(' ').next()?.parse().ok();
         let answered: BTreeSet<u32> = answers.filter_map(read_number).collect();
         answered.last().unwrap() - u32::try_from(answered.len()).unwrap()
     })
@@ -117,10 +111,8 @@ fn leaves_the_bridge_to(manager: &Manager) {
             netpipe tunnel add vxlan vx10 --remote {ROUTER_ADDRESS} --vni 10 --bridge br0"
         ));
         if has_vlans {
-            machine.sh(
-                "netpipe attach tagged br0 10.2.0.1/24 --vlan 10 --vlan-filtering
-                netpipe attach by-hand br0 10.2.0.2/24 --vlan 10",
-            );
+            machine.sh("netpipe attach tagged br0 10.2.0.1/24 --vlan 10 --vlan-filtering
+                netpipe attach by-hand br0 10.2.0.2/24 --vlan 10");
         }
     });
     assert_eq!(lost, 0, "pings lost while attaching");
@@ -151,10 +143,7 @@ fn leaves_the_bridge_to(manager: &Manager) {
     let losses = disturb(&machine, manager, await_waiting, await_containers);
     eprintln!("lost pings without netpipe: {plain_losses:?}\nwith netpipe: {losses:?}");
     for ((name, plain), (_, lost)) in plain_losses.into_iter().zip(losses) {
-        assert!(
-            lost <= plain + MAX_EXTRA_LOST_PINGS,
-            "{name}: {lost} pings lost, not {plain}"
-        );
+        assert!(lost <= plain + MAX_EXTRA_LOST_PINGS, "{name}: {lost} pings lost, not {plain}");
     }
 
     let lost = count_lost_pings(&machine, || {
@@ -204,10 +193,7 @@ fn networkd_keeps_its_bridge() {
         restart: "systemctl restart systemd-networkd; networkctl reconfigure br0",
         down_and_up: &[
             ("networkctl down br0", "networkctl up br0"),
-            (
-                "networkctl delete br0",
-                "systemctl restart systemd-networkd",
-            ),
+            ("networkctl delete br0", "systemctl restart systemd-networkd"),
         ],
     });
 }

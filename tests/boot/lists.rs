@@ -33,9 +33,8 @@ fn engine(guest: &MatrixContainer) -> &'static str {
 impl Machines<'_> {
     fn find(&self, guest: &MatrixContainer) {
         let (host, engine, name) = (&self.hosts[guest.host], engine(guest), &guest.name);
-        let pid = host.until(&format!(
-            "{engine} inspect -f '{{{{.State.Pid}}}}' {name} | grep -vx 0"
-        ));
+        let pid =
+            host.until(&format!("{engine} inspect -f '{{{{.State.Pid}}}}' {name} | grep -vx 0"));
         let path = format!("/proc/{}/root/proc/{pid}/ns/net", host.pid());
         self.containers.borrow_mut().insert(name.clone(), path);
     }
@@ -44,11 +43,8 @@ impl Machines<'_> {
 impl MatrixFabric for Machines<'_> {
     fn addresses(&self, host: usize) -> DualStackIps {
         let number = host + 1;
-        [
-            format!("198.18.{number}.10"),
-            format!("2001:db8:{number}::10"),
-        ]
-        .map(|it| it.parse().unwrap())
+        [format!("198.18.{number}.10"), format!("2001:db8:{number}::10")]
+            .map(|it| it.parse().unwrap())
     }
 
     fn run(&self, host: usize, line: &str) -> RunOutput {
@@ -74,17 +70,9 @@ impl MatrixFabric for Machines<'_> {
     }
 
     fn start(&self, guest: &MatrixContainer) {
-        let MatrixContainer {
-            name,
-            ips: [four, six],
-            published: (outer, inner),
-            ..
-        } = guest;
-        let (host, engine, network) = (
-            &self.hosts[guest.host],
-            engine(guest),
-            NETWORKS[guest.network],
-        );
+        let MatrixContainer { name, ips: [four, six], published: (outer, inner), .. } = guest;
+        let (host, engine, network) =
+            (&self.hosts[guest.host], engine(guest), NETWORKS[guest.network]);
         let own = match engine {
             "docker" => format!("--ip {four} --ip6 {six} --restart always"),
             _ => String::new(),
@@ -94,9 +82,7 @@ impl MatrixFabric for Machines<'_> {
             "{engine} run -d --name {name} --network {network} {own} --network-alias {} \
                -p {outer}:{inner} -p {outer}:{inner}/udp{} busybox",
             guest.aliases.join(" --network-alias "),
-            guest
-                .lists
-                .format_options(|key| format!("--label netpipe.{key}=")),
+            guest.lists.format_options(|key| format!("--label netpipe.{key}=")),
         ));
         self.find(guest);
     }
@@ -123,17 +109,10 @@ impl MatrixFabric for Machines<'_> {
 
 /// Runs the matrix on a fabric of three voters at 198.18.N.10, which first get IPv6.
 pub fn assert_access_matrix(hosts: &[Machine], router: u32) {
-    let site = Machines {
-        hosts,
-        router,
-        containers: RefCell::default(),
-    };
+    let site = Machines { hosts, router, containers: RefCell::default() };
     site.on_router("ip link set lo up; sysctl -qw net.ipv6.conf.all.forwarding=1");
     for (host, number) in hosts.iter().zip(1..) {
-        let (own, gateway) = (
-            format!("2001:db8:{number}::10/64"),
-            format!("2001:db8:{number}::1"),
-        );
+        let (own, gateway) = (format!("2001:db8:{number}::10/64"), format!("2001:db8:{number}::1"));
         site.on_router(&format!("ip address add {gateway}/64 dev h{number} nodad"));
         let lines = [
             format!("ip address add {own} dev eth0 nodad"),

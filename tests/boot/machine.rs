@@ -126,8 +126,7 @@ impl Machine {
     #[track_caller]
     pub fn write(&self, path: &str, text: &str) {
         let lines = r#"mkdir -p "${1%/*}"; printf %s "$0" >"$1""#;
-        self.script("exec", &["sh", "-ec", lines, text, path])
-            .status(0);
+        self.script("exec", &["sh", "-ec", lines, text, path]).status(0);
     }
 
     /// Copies a file of the test's own machine into this one, with mode 755.
@@ -185,20 +184,16 @@ impl Machine {
         };
         match manager {
             NetworkConfigTool::Networkd => {
-                let lines = by(
-                    format!("Address={LAN_ADDRESS}/24\nGateway={ROUTER_ADDRESS}"),
-                    "DHCP=ipv4",
-                );
+                let lines =
+                    by(format!("Address={LAN_ADDRESS}/24\nGateway={ROUTER_ADDRESS}"), "DHCP=ipv4");
                 let text = format!("[Match]\nName=eth0\n[Network]\n{lines}\n");
                 self.write("/etc/systemd/network/50-eth0.network", &text);
                 self.sh("systemctl -q enable systemd-networkd-wait-online
                     systemctl -q enable --now systemd-networkd");
             }
             NetworkConfigTool::NetworkManager => {
-                let method = by(
-                    format!("manual ip4 {LAN_ADDRESS}/24 gw4 {ROUTER_ADDRESS}"),
-                    "auto",
-                );
+                let method =
+                    by(format!("manual ip4 {LAN_ADDRESS}/24 gw4 {ROUTER_ADDRESS}"), "auto");
                 self.sh(&format!(
                     "umask 077
                     nmcli --offline connection add type ethernet con-name eth0 ifname eth0 \
@@ -228,9 +223,7 @@ impl Machine {
     /// Claims that no unit has failed.
     #[track_caller]
     pub fn assert_no_failed_units(&self) {
-        self.run("systemctl --failed --no-legend --plain")
-            .status(0)
-            .stdout("");
+        self.run("systemctl --failed --no-legend --plain").status(0).stdout("");
     }
 }
 

@@ -1,12 +1,7 @@
 //! netpipe on a machine that boots: a Debian with systemd, Docker and Podman (`scripts/boot`).
 //! Each test has a machine and a LAN of its own. If there can be none, the test is named as not run.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stderr
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod machine;

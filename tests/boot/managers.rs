@@ -43,10 +43,7 @@ fn restart(manager: NetworkConfigTool) -> &'static str {
 /// The user ignores the warning for one boot, and then runs the commands that `doctor` shows.
 fn ignored_and_then_followed(manager: NetworkConfigTool, addressing: Addressing, name: &str) {
     let machine = machine(manager, addressing);
-    machine
-        .run(TAKE)
-        .status(0)
-        .stderr_has(&format!("{name} still configures `eth0`"));
+    machine.run(TAKE).status(0).stderr_has(&format!("{name} still configures `eth0`"));
     machine.reboot();
     is_on_the_lan(&machine);
     machine.assert_no_failed_units();
@@ -76,11 +73,7 @@ fn ignored_and_then_followed(manager: NetworkConfigTool, addressing: Addressing,
 
 #[test]
 fn networkd_with_a_static_address() {
-    ignored_and_then_followed(
-        NetworkConfigTool::Networkd,
-        Addressing::Static,
-        "systemd-networkd",
-    );
+    ignored_and_then_followed(NetworkConfigTool::Networkd, Addressing::Static, "systemd-networkd");
 }
 
 #[test]
@@ -122,10 +115,7 @@ fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() 
 fn a_file_of_networkd_that_matches_every_link_is_warned_of() {
     let machine = machine(NetworkConfigTool::Networkd, Addressing::Static);
     let file = "/etc/systemd/network/99-all.network";
-    machine.write(
-        file,
-        "[Match]\nType=ether bridge\nName=!docker0\n[Network]\nDHCP=yes\n",
-    );
+    machine.write(file, "[Match]\nType=ether bridge\nName=!docker0\n[Network]\nDHCP=yes\n");
     machine.sh("networkctl reload");
     let added = machine.run("netpipe bridge add br1 --address 10.1.0.1/24");
     let added = added.status(0).stderr_has(file);

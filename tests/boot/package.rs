@@ -19,10 +19,7 @@ const LOG_FORMAT: &str = "systemctl show -P Environment netpipe-agent";
 /// A machine with today's package in /new.deb, on which the old one is installed.
 fn with_old_package() -> Machine {
     let program = Path::new(checkout::netpipe_binary()).with_file_name("examples/static");
-    assert!(
-        program.exists(),
-        "build it: scripts/cargo build --workspace --example static"
-    );
+    assert!(program.exists(), "build it: scripts/cargo build --workspace --example static");
     let release = Release::from_program(program);
     release.sh(
         "readelf -h bin/netpipe | grep -q DYN; if ldd bin/netpipe | grep libc; then exit 1; fi",
@@ -32,10 +29,7 @@ fn with_old_package() -> Machine {
     machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     machine.copy_in(release.build_deb_package(), "/new.deb");
     machine.copy_in(Release::previous().build_deb_package(), "/old.deb");
-    machine.sh(&format!(
-        "images docker; dpkg -i /old.deb; {}",
-        all_are("active")
-    ));
+    machine.sh(&format!("images docker; dpkg -i /old.deb; {}", all_are("active")));
     machine
 }
 
@@ -124,10 +118,7 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
         upgrade(&machine);
         machine.sh("netpipe dhcp list --json | jq -e --argjson agent $(systemctl show -P MainPID netpipe-agent) \
             '.[0].holder != $agent' || netpipe dhcp hold --background leased");
-        machine
-            .run("dpkg --remove netpipe")
-            .status(0)
-            .stderr_has("can no longer start: lan\n");
+        machine.run("dpkg --remove netpipe").status(0).stderr_has("can no longer start: lan\n");
         nothing_runs(&machine);
         machine.run("dpkg -i /new.deb").status(0).stderr("");
         machine.sh(&format!("{}; netpipe check", all_are("active")));
@@ -137,19 +128,16 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
 
     // What the administrator has decided stays so.
     let agent = machine.sh(AGENT);
-    machine.sh(
-        "printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin /usr/sbin/policy-rc.d
-        dpkg -i /new.deb; rm /usr/sbin/policy-rc.d",
-    );
+    machine.sh("printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin /usr/sbin/policy-rc.d
+        dpkg -i /new.deb; rm /usr/sbin/policy-rc.d");
     assert_eq!(machine.sh(AGENT), agent);
     let off = "netpipe-agent.socket netpipe-agent.service";
     machine.sh(&format!("systemctl disable --now {off}; dpkg -i /new.deb"));
     let state = "systemctl show -P UnitFileState -P ActiveState netpipe-agent | sort | xargs";
     assert_eq!(machine.sh(state), "disabled inactive");
 
-    machine.sh(&format!(
-        "netpipe check --repair; systemctl enable --now {off}; dpkg --purge netpipe"
-    ));
+    machine
+        .sh(&format!("netpipe check --repair; systemctl enable --now {off}; dpkg --purge netpipe"));
     nothing_runs(&machine);
     machine.reboot();
     let left =
@@ -169,9 +157,8 @@ fn running_containers_resolve_names_after_an_upgrade_a_downgrade_and_a_removal()
     machine.sh("netpipe network add shop --tenant acme --subnet 10.2.0.0/24
         docker run -d --name web --network shop busybox");
     let resolves = |name: &str| {
-        machine.until(&format!(
-            "docker exec web nslookup -type=a {name}. | grep 'Address: 10.2.0.'"
-        ));
+        machine
+            .until(&format!("docker exec web nslookup -type=a {name}. | grep 'Address: 10.2.0.'"));
     };
     for package in ["new", "old", "new"] {
         machine.sh(&format!("dpkg -i /{package}.deb"));
@@ -206,9 +193,7 @@ fn a_host_of_a_shared_store_keeps_that_store() {
     loses_no_packet(&machine, || {
         upgrade(&machine);
         machine.sh(&format!("rm /usr/local/bin/netpipe; {settings}"));
-        machine.sh(&format!(
-            "dpkg --remove netpipe; dpkg -i /new.deb; {settings}"
-        ));
+        machine.sh(&format!("dpkg --remove netpipe; dpkg -i /new.deb; {settings}"));
     });
     machine.sh("docker restart -t 2 driven hooked leased");
     machine.until("netpipe check");
@@ -241,10 +226,7 @@ fn an_archive_and_setup_upgrade_a_single_host() {
     machine.configure_eth0(NetworkConfigTool::Networkd, Addressing::Static);
     Release::previous().install(&machine);
     machine.copy_in(Release::current().build_archive(), "/new.tar.gz");
-    machine.copy_in(
-        checkout::repo_root().join("scripts/install.sh"),
-        "/install.sh",
-    );
+    machine.copy_in(checkout::repo_root().join("scripts/install.sh"), "/install.sh");
     machine.sh("images docker; netpipe setup; netpipe network add shop
         docker run -d --name db --network shop -p 8080:80 busybox sh -c 'echo kept >index.html; exec httpd -f'");
     start_containers(&machine);

@@ -16,9 +16,8 @@ fn scene(machine: &Machine, name: &str) {
     tar.arg("-cf").arg(archive.path()).args(FILES.split(' '));
     assert!(tar.current_dir(repo_root()).status().unwrap().success());
     machine.copy_in(archive.path(), "/repository/files.tar");
-    machine.sh(&format!(
-        "cd /repository; tar -xf files.tar; DISPOSABLE_HOST=yes tests/pages/{name}"
-    ));
+    machine
+        .sh(&format!("cd /repository; tar -xf files.tar; DISPOSABLE_HOST=yes tests/pages/{name}"));
     machine.assert_no_failed_units();
 }
 

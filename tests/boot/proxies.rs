@@ -72,10 +72,7 @@ fn start_application(host: &Machine) {
 
 fn start_proxies(host: &Machine) {
     save_examples(host);
-    host.copy_in(
-        require_env_var("NETPIPE_TEST_TRAEFIK"),
-        "/usr/local/bin/traefik",
-    );
+    host.copy_in(require_env_var("NETPIPE_TEST_TRAEFIK"), "/usr/local/bin/traefik");
     let prometheus = format!("{}/prometheus", require_env_var("NETPIPE_TEST_MONITORING"));
     host.copy_in(prometheus, "/usr/local/bin/prometheus");
     host.sh("mkdir /certs; cp /caddy/compose.yaml /nginx; cp /caddy/compose.yaml /haproxy
@@ -94,11 +91,9 @@ fn start_proxies(host: &Machine) {
               OPENSSL:198.18.3.10:{nth}443,verify=0,snihost=shop.example.com,nodelay"
         ));
     }
-    host.sh(
-        "docker run -d --name prometheus --network shop -l netpipe.discovery=true \
+    host.sh("docker run -d --name prometheus --network shop -l netpipe.discovery=true \
         -v /usr/local/bin/prometheus:/usr/bin/prometheus -v /prometheus:/etc/prometheus \
-        apps:1 prometheus --config.file /etc/prometheus/prometheus.yml --storage.tsdb.path /tmp",
-    );
+        apps:1 prometheus --config.file /etc/prometheus/prometheus.yml --storage.tsdb.path /tmp");
 }
 
 fn replica(host: &Machine) -> String {
@@ -252,10 +247,7 @@ impl Scene {
         let mut all = load.requests_since(cut).into_iter();
         let last =
             all.rfind(|it| !matches!(it.outcome, Some(Ok(_))) && it.began < cut + MAX_OUTAGE);
-        eprintln!(
-            "a power cut: losses for {:.1?}",
-            last.expect("nothing is lost").began - cut
-        );
+        eprintln!("a power cut: losses for {:.1?}", last.expect("nothing is lost").began - cut);
         thread::scope(|scope| {
             scope.spawn(|| h1.power_on());
             h1.until_on_router("ip link show lan");
@@ -289,9 +281,7 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
     scene.are_found(&scene.hosts[..2]);
     scene.second_tenant();
     scene.loses_nothing("a rolling update", 4, |_| {
-        let update = ROLLING_UPDATE_SCRIPT
-            .replace("api=6", "web=2")
-            .replace("api", "web");
+        let update = ROLLING_UPDATE_SCRIPT.replace("api=6", "web=2").replace("api", "web");
         for host in &scene.hosts[..2] {
             host.sh(&format!("cd /shop; echo VERSION=2 >.env\n{update}"));
         }

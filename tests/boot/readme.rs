@@ -16,10 +16,7 @@ pub fn sh_blocks(page: &str) -> Vec<&str> {
 
 /// Publishes today's programs at a server on the machine, and has their install.sh refuse what it must.
 fn install_from_a_server(machine: &Machine) {
-    let (release, name) = (
-        Release::current(),
-        format!("netpipe-{VERSION}-linux-amd64.tar.gz"),
-    );
+    let (release, name) = (Release::current(), format!("netpipe-{VERSION}-linux-amd64.tar.gz"));
     let archive = release.build_archive();
     release.sh(&format!(
         "ln netpipe.tar.gz {name}; echo other >netpipe-{VERSION}-linux-arm64.tar.gz
@@ -29,20 +26,14 @@ fn install_from_a_server(machine: &Machine) {
     machine.copy_in(archive.with_file_name("install.sh"), "/srv/v1/install.sh");
     machine.sh("systemd-run -q -u files busybox httpd -f -p 127.0.0.1:8099 -h /srv");
     machine.until("curl -fs 127.0.0.1:8099/v1/install.sh");
-    let install = |before: &str| {
-        machine.run(&format!(
-            "curl -fs 127.0.0.1:8099/v1/install.sh | {before} sh"
-        ))
-    };
+    let install =
+        |before: &str| machine.run(&format!("curl -fs 127.0.0.1:8099/v1/install.sh | {before} sh"));
     install("").status(1).stderr_has("cannot download");
     machine.copy_in(&archive, &format!("/srv/v1/{name}"));
-    install("runuser -u nobody --")
-        .status(1)
-        .stderr_has("as root");
-    for (processor, words) in [
-        ("aarch64", "arm64.tar.gz has a wrong checksum"),
-        ("riscv64", "amd64 or arm64"),
-    ] {
+    install("runuser -u nobody --").status(1).stderr_has("as root");
+    for (processor, words) in
+        [("aarch64", "arm64.tar.gz has a wrong checksum"), ("riscv64", "amd64 or arm64")]
+    {
         machine.sh(&format!(
             "echo changed >/srv/v1/netpipe-{VERSION}-linux-arm64.tar.gz
             printf '#!/bin/sh\necho Linux {processor}' | install -D /dev/stdin /other/uname"
@@ -96,17 +87,11 @@ fn the_quick_start_and_the_projects_for_one_host_work() {
     };
     machine.sh(install.split_once('\n').unwrap().1);
     machine.sh(first);
-    machine
-        .run(project)
-        .status(0)
-        .stdout_has("reaches: hello-api-1")
-        .stdout_has("ok: all is well");
+    machine.run(project).status(0).stdout_has("reaches: hello-api-1").stdout_has("ok: all is well");
     machine.until("curl -fsS -m 2 localhost:8080");
-    machine.sh(
-        "docker compose -p hello down -t 0; netpipe shape cache --rate 10mbit
+    machine.sh("docker compose -p hello down -t 0; netpipe shape cache --rate 10mbit
         netpipe tc cache qdisc | grep 10Mbit; netpipe check
-        docker restart -t 0 cache; docker exec cache ping -c 1 example.org",
-    );
+        docker restart -t 0 cache; docker exec cache ping -c 1 example.org");
     machine.sh("test -s /usr/local/share/man/man1/netpipe-attach.1
         test -s /usr/local/share/bash-completion/completions/netpipe");
 

@@ -15,10 +15,7 @@ fn every_table_can_be_saved_and_loaded() {
 
     let loaded = machine.run_slow("bash /run/saved_rules.sh").status(0).out;
     for table in TABLES.split(' ').map(|name| format!("netpipe-{name}")) {
-        assert!(
-            loaded.split_whitespace().any(|it| it == table),
-            "no {table} in:\n{loaded}"
-        );
+        assert!(loaded.split_whitespace().any(|it| it == table), "no {table} in:\n{loaded}");
     }
     assert!(loaded.contains("netpipe-tunnels-"), "{loaded}");
 }

@@ -187,8 +187,7 @@ fn assert_witnesses_hear(hosts: &[(usize, &Machine)]) {
 
 fn assert_no_foreign_frames(host: &Machine) {
     for (tenant, other) in [("acme", "emca"), ("emca", "acme")] {
-        host.run(&format!("grep -ac '<{other}-' /frames-{tenant}/all"))
-            .stdout("0\n");
+        host.run(&format!("grep -ac '<{other}-' /frames-{tenant}/all")).stdout("0\n");
     }
 }
 
@@ -223,6 +222,5 @@ fn lead_a_vlan_to_a_machine(hosts: &[Machine; 4]) {
         "ip netns exec machine sh -ec 'ping -c 1 -W 2 -s 4000 {db}; ping -c 1 -W 2 198.18.4.1
           timeout 20 tcpdump -Anc 12 -i vlan10 udp port 9 | grep -a acme-h4'"
     ));
-    h1.run("ip netns exec machine cat /sys/class/net/vlan20/statistics/rx_packets")
-        .stdout("0\n");
+    h1.run("ip netns exec machine cat /sys/class/net/vlan20/statistics/rx_packets").stdout("0\n");
 }

@@ -4,11 +4,8 @@ use crate::checkout::require_env_var;
 use crate::machine::{Addressing, LAN_ADDRESS, Machine, NetworkConfigTool, ROUTER_ADDRESS};
 
 /// Each tenant with its network, and the port that its server has on the host.
-const TENANTS: [(&str, &str, u16); 3] = [
-    ("acme", "shop", 8080),
-    ("emca", "blog", 8081),
-    ("mace", "wiki", 8082),
-];
+const TENANTS: [(&str, &str, u16); 3] =
+    [("acme", "shop", 8080), ("emca", "blog", 8081), ("mace", "wiki", 8082)];
 
 const COMPOSE: &str = "services:
   web:
@@ -77,11 +74,7 @@ fn all_is_there(machine: &Machine, when: &str) {
     for (client, name, tenant) in [
         ("docker run --network shop", "web", "acme"),
         ("docker run --network blog", "web", "emca"),
-        (
-            "docker run --network none --device netpipe/net=wiki",
-            "web",
-            "mace",
-        ),
+        ("docker run --network none --device netpipe/net=wiki", "web", "mace"),
         ("podman run --network wiki", "web", "mace"),
         ("podman run --network blog", "diary", "emca"),
     ] {
@@ -90,14 +83,8 @@ fn all_is_there(machine: &Machine, when: &str) {
         let got = machine.sh(&format!("{client} --rm busybox sh -c '{lines}' # {when}"));
         assert_eq!(got, tenant, "{client}, {when}");
     }
-    machine
-        .run("docker exec web wget -qO- diary")
-        .status(1)
-        .stderr_has("bad address");
-    machine
-        .run("docker network ls")
-        .status(0)
-        .stdout_lacks("docker_gwbridge");
+    machine.run("docker exec web wget -qO- diary").status(1).stderr_has("bad address");
+    machine.run("docker network ls").status(0).stdout_lacks("docker_gwbridge");
     machine.assert_no_failed_units();
 }
 

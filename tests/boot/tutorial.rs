@@ -132,8 +132,7 @@ fn the_site_runs_is_updated_and_backed_up() {
     h1.until("test $(sort -u /run/answers | grep -c 'version 1') = 4");
     run(update).status(0).stdout_has("version 2 from");
     h1.sh("systemctl stop visitor");
-    h1.run("grep -v '^version [12] from' /run/answers")
-        .stdout("");
+    h1.run("grep -v '^version [12] from' /run/answers").stdout("");
 
     run(backup).status(0).stdout_has("ok: all is well");
     the_backup_has_the_whole_site(&hosts);
@@ -158,14 +157,10 @@ fn names_mean_what_the_client_gets(h1: &Machine) {
     h1.run("netpipe trace stale proxy:443")
         .status(1)
         .stdout_has("its /etc/hosts has the address 10.9.9.9");
-    h1.sh(
-        "docker run -d --name unnumbered --network shop -l com.docker.compose.project=blog \
-        -l com.docker.compose.service=app --network-alias app busybox",
-    );
+    h1.sh("docker run -d --name unnumbered --network shop -l com.docker.compose.project=blog \
+        -l com.docker.compose.service=app --network-alias app busybox");
     h1.until("netpipe show blog-app | grep unnumbered");
-    h1.run("netpipe trace app db:5432")
-        .status(2)
-        .stderr_has("`app` matches several containers");
+    h1.run("netpipe trace app db:5432").status(2).stderr_has("`app` matches several containers");
     h1.sh("docker rm -f stale unnumbered");
 }
 
@@ -186,9 +181,7 @@ fn status_names_the_faults_of_the_other_host() {
         .status(1)
         .stdout("")
         .stderr_has("needs root");
-    h2.run("netpipe show app.shop")
-        .status(0)
-        .stdout_has("shop-app-");
+    h2.run("netpipe show app.shop").status(0).stdout_has("shop-app-");
     h1.power_off();
     h2.run("netpipe status")
         .status(1)

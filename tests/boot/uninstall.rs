@@ -52,10 +52,7 @@ fn one_command_leaves_the_host_as_it_was() {
     // As a voter leaves it when it loses its vote.
     machine.sh("mkdir -p /var/lib/netpipe/backups/member-1-2");
 
-    machine
-        .run("netpipe setup --undo --all --yes")
-        .status(0)
-        .stderr("");
+    machine.run("netpipe setup --undo --all --yes").status(0).stderr("");
     for container in ["docker exec web", "docker exec hooked", "podman exec pod"] {
         assert_eq!(machine.sh(&format!("{container} ls /sys/class/net")), "lo");
     }

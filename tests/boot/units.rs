@@ -44,9 +44,7 @@ fn only_real_warnings_have_their_priority(machine: &Machine) {
     machine.sh("netpipe network del taken; docker network rm taken");
 
     machine.sh("! systemd-run --collect -q --wait netpipe agent pause nothing");
-    machine.until(&log(
-        "3..3 | grep -A 1 '^error: .*nothing' | grep '^hint: '",
-    ));
+    machine.until(&log("3..3 | grep -A 1 '^error: .*nothing' | grep '^hint: '"));
     // It inherits JOURNAL_STREAM, but writes to a file.
     machine.sh("! systemd-run --collect -q --wait sh -c 'netpipe agent pause nothing 2>/run/said'");
     machine.sh("grep '^error: ' /run/said");
@@ -61,15 +59,9 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
         .status(0)
         .stderr("");
     let pid = machine.sh(AGENT_PID);
-    machine
-        .run("netpipe setup")
-        .status(0)
-        .stdout_lacks("written");
+    machine.run("netpipe setup").status(0).stdout_lacks("written");
     assert_eq!(machine.sh(AGENT_PID), pid, "nothing has changed");
-    assert_eq!(
-        doctor(&machine, "netpipe-agent.service"),
-        "ok: enabled, active"
-    );
+    assert_eq!(doctor(&machine, "netpipe-agent.service"), "ok: enabled, active");
 
     only_real_warnings_have_their_priority(&machine);
 
@@ -80,10 +72,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     assert_eq!(machine.sh(AGENT_PID), pid);
 
     // Quadlet's containers start after the agent.
-    machine.write(
-        "/etc/containers/systemd/q.container",
-        "[Container]\nImage=busybox\n",
-    );
+    machine.write("/etc/containers/systemd/q.container", "[Container]\nImage=busybox\n");
     machine.sh("systemctl daemon-reload; systemctl show -p After q | grep netpipe-agent");
 
     // The devices follow a new state directory.
@@ -106,10 +95,8 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
         doctor(&machine, "netpipe-agent.socket"),
         "warn: netpipe-agent.socket is enabled, inactive"
     );
-    machine.sh(
-        "cp /etc/netpipe/netpipe.toml /root; echo mistake >>/etc/netpipe/netpipe.toml
-        ! systemctl restart netpipe-boot; cp /root/netpipe.toml /etc/netpipe",
-    );
+    machine.sh("cp /etc/netpipe/netpipe.toml /root; echo mistake >>/etc/netpipe/netpipe.toml
+        ! systemctl restart netpipe-boot; cp /root/netpipe.toml /etc/netpipe");
     assert_eq!(
         doctor(&machine, "netpipe-boot.service"),
         "warn: netpipe-boot.service is disabled, failed"
@@ -133,10 +120,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     machine.sh("echo mistake >>/etc/netpipe/netpipe.toml");
     machine.reboot();
     machine.sh("! journalctl -b -u docker | grep 'retrying in'");
-    machine
-        .run("docker start web")
-        .status(1)
-        .stderr_has("netpipe.toml`, line ");
+    machine.run("docker start web").status(1).stderr_has("netpipe.toml`, line ");
     machine.sh("cp /root/netpipe.toml /etc/netpipe; docker start web; netpipe setup");
     all_run(&machine, UNITS);
 
@@ -148,9 +132,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     );
 
     machine.sh("docker rm -f web; docker network rm dn; netpipe setup --undo");
-    machine
-        .run("pgrep -a netpipe; find /etc /run/docker/plugins -name '*netpipe*'")
-        .stdout("");
+    machine.run("pgrep -a netpipe; find /etc /run/docker/plugins -name '*netpipe*'").stdout("");
     machine.assert_no_failed_units();
 }
 
@@ -160,12 +142,9 @@ fn a_member_starts_first_and_stops_last() {
     let files = "find /etc -name '*netpipe*' | sort; cat /etc/netpipe/*";
     let before = machine.sh(files);
     let member = "netpipe setup --member -- --listen-client";
-    let failed = machine.run(&format!(
-        "{member} https://127.0.0.1:2379 --cert-file no --key-file no"
-    ));
-    failed
-        .status(1)
-        .stderr_has("netpipe-member.service does not start");
+    let failed =
+        machine.run(&format!("{member} https://127.0.0.1:2379 --cert-file no --key-file no"));
+    failed.status(1).stderr_has("netpipe-member.service does not start");
     assert_eq!(machine.sh(files), before);
     all_run(&machine, UNITS);
     machine.run("netpipe list").status(0).stdout_has("10.2.0.");
@@ -178,9 +157,7 @@ fn a_member_starts_first_and_stops_last() {
     );
     machine.sh("systemctl daemon-reload; systemctl stop netpipe-boot");
     let failed = machine.run(&format!("{member} http://127.0.0.1:2479"));
-    failed
-        .status(1)
-        .stderr_has("netpipe-boot.service does not start");
+    failed.status(1).stderr_has("netpipe-boot.service does not start");
     machine.run("netpipe list").status(0).stdout_has("10.2.0.");
     machine.sh(&format!("rm -r {broken}"));
 
@@ -206,14 +183,9 @@ fn a_member_starts_first_and_stops_last() {
     machine.until("netpipe list | grep 10.2.0.");
 
     machine.sh("systemctl stop netpipe-member");
-    machine
-        .run("netpipe kv take-back")
-        .status(0)
-        .stderr_has("netpipe setup --kv embedded");
-    machine.sh(
-        "sed -i '/^.member/,$d' /etc/netpipe/netpipe.toml; netpipe setup --kv embedded
-        netpipe list | grep 10.2.0.; ! systemctl is-enabled netpipe-member",
-    );
+    machine.run("netpipe kv take-back").status(0).stderr_has("netpipe setup --kv embedded");
+    machine.sh("sed -i '/^.member/,$d' /etc/netpipe/netpipe.toml; netpipe setup --kv embedded
+        netpipe list | grep 10.2.0.; ! systemctl is-enabled netpipe-member");
 }
 
 #[test]
@@ -251,10 +223,7 @@ fn queries_wait_for_the_next_dns_server_and_an_undo_brings_dockers_back() {
         kill -KILL $pid || true; wait $!
         systemctl restart netpipe-dns; {ask}"
     ));
-    machine
-        .run("netpipe setup --undo")
-        .status(0)
-        .stderr_has("their engines' DNS back");
+    machine.run("netpipe setup --undo").status(0).stderr_has("their engines' DNS back");
     machine.until("docker exec web nslookup -type=a web. | grep 'Address: 10.2.0.'");
     machine.assert_no_failed_units();
 }

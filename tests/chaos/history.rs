@@ -125,11 +125,7 @@ impl Op {
     /// The steps that ran, with what came of them; none if that is not known.
     pub fn executed_steps(&self) -> Option<impl Iterator<Item = (&TxnStep, &TxnStepResult)>> {
         let answer = self.answer.as_ref()?;
-        let steps = if answer.succeeded {
-            &self.then
-        } else {
-            &self.other
-        };
+        let steps = if answer.succeeded { &self.then } else { &self.other };
         Some(steps.iter().zip(&answer.outcomes))
     }
 
@@ -140,8 +136,7 @@ impl Op {
             (TxnStep::Delete(_), TxnStepResult::Deleted(gone)) => !gone.is_empty(),
             _ => false,
         };
-        self.executed_steps()
-            .is_some_and(|mut ran| ran.any(changes))
+        self.executed_steps().is_some_and(|mut ran| ran.any(changes))
     }
 }
 

@@ -6,12 +6,7 @@
 //! - Clients reach every member, even one that is cut off from the others.
 //! - Only a full disk may end a server.
 //! - A preloaded library changes the wall clock, so that of a static program such as etcd stays right.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stderr
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod check;

@@ -40,11 +40,8 @@ impl Wanted {
         let word = |name: &str| std::env::var(format!("NETPIPE_CHAOS_{name}")).ok();
         let number =
             |name: &str, or: u64| word(name).map_or(or, |text| text.parse().expect("a number"));
-        let only: Vec<String> = word("ONLY")
-            .iter()
-            .flat_map(|names| names.split(','))
-            .map(Into::into)
-            .collect();
+        let only: Vec<String> =
+            word("ONLY").iter().flat_map(|names| names.split(',')).map(Into::into).collect();
         for name in &only {
             let known = name == "none" || FAULT_KINDS.iter().any(|(kind, _)| kind == name);
             assert!(known, "no kind of fault is called {name}");
@@ -72,10 +69,7 @@ impl Wanted {
 #[ignore = "scripts/chaos runs it"]
 fn run() {
     let wanted = Wanted::read();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let faults = runtime.block_on(chaos(&wanted));
     for fault in &faults {
         eprintln!("WRONG: {fault}");
@@ -111,9 +105,7 @@ async fn chaos(wanted: &Wanted) -> Vec<String> {
         .collect();
     let only: Vec<&str> = wanted.only.iter().map(String::as_str).collect();
     let mut nemesis = Nemesis::new(wanted.seed, &only);
-    nemesis
-        .run(&mut cluster, Duration::from_secs(wanted.seconds))
-        .await;
+    nemesis.run(&mut cluster, Duration::from_secs(wanted.seconds)).await;
     let mended = cluster.wait_for_all(Duration::from_secs(60)).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     stage.stop_clients();
@@ -126,10 +118,7 @@ async fn chaos(wanted: &Wanted) -> Vec<String> {
     faults.extend(finish(&stage, &cluster, &last, &known, &mut watchers).await);
     faults.extend(judge(&stage, &wanted.dir, wanted.seconds));
     if !faults.is_empty() {
-        cluster
-            .members
-            .iter_mut()
-            .for_each(|member| member.kill_and_save_data());
+        cluster.members.iter_mut().for_each(|member| member.kill_and_save_data());
     }
     eprintln!("faults made: {:?}", nemesis.made);
     drop(proxy);
@@ -161,11 +150,7 @@ fn start_watchers(
     for member in 0..=wanted.members {
         let is_late = member == wanted.members;
         let all = WatcherConfig {
-            name: if is_late {
-                "late".into()
-            } else {
-                format!("all at {}", member + 1)
-            },
+            name: if is_late { "late".into() } else { format!("all at {}", member + 1) },
             member,
             stays: !is_late,
             prefix: String::new(),
@@ -211,9 +196,7 @@ async fn finish(
     while begin.elapsed() < LONGEST {
         // The keys that go with a lease: no watcher waits for what changes after the last write.
         let looks = ["lease/", "lock/"].map(|prefix| TxnStep::Prefix(prefix.into()));
-        let answer = connection
-            .run_and_record(stage, Op::new(40, looks.into()))
-            .await;
+        let answer = connection.run_and_record(stage, Op::new(40, looks.into())).await;
         let is_gone =
             |left: &TxnStepResult| matches!(left, TxnStepResult::Got(left) if left.is_empty());
         if answer.is_some_and(|answer| answer.outcomes.iter().all(is_gone)) {
@@ -221,10 +204,7 @@ async fn finish(
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    let end = Op::new(
-        40,
-        vec![TxnStep::Put("r/end".into(), stage.next_unique_value(), 0)],
-    );
+    let end = Op::new(40, vec![TxnStep::Put("r/end".into(), stage.next_unique_value(), 0)]);
     let Some(end) = connection.run_and_record(stage, end).await else {
         return vec!["the last write was not answered".into()];
     };
@@ -278,20 +258,12 @@ async fn hashes(cluster: &Cluster, revision: Revision) -> Option<String> {
 fn judge(stage: &SharedRunState, dir: &Path, seconds: u64) -> Vec<String> {
     let history = stage.history();
     let answered = history.ops.iter().filter(|op| op.answer.is_some()).count();
-    eprintln!(
-        "{answered} operations answered, {} not",
-        history.ops.len() - answered
-    );
+    eprintln!("{answered} operations answered, {} not", history.ops.len() - answered);
     let (found, said) = check::run_all_checkers(&history);
     eprintln!("checked: {said}");
     let mut faults = Vec::new();
     for (checker, found) in found {
-        faults.extend(
-            found
-                .iter()
-                .take(MOST)
-                .map(|fault| format!("{checker}: {fault}")),
-        );
+        faults.extend(found.iter().take(MOST).map(|fault| format!("{checker}: {fault}")));
         if found.len() > MOST {
             faults.push(format!("{checker}: and {} more", found.len() - MOST));
         }

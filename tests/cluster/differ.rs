@@ -20,10 +20,7 @@ async fn tamper(data: &Path) {
     // In the place of what the others have there.
     let mut next = machine.applied_position().applied.unwrap();
     next.index += 1;
-    let put = Op::Put(PutRequest {
-        key: "nobody else's".into(),
-        ..PutRequest::default()
-    });
+    let put = Op::Put(PutRequest { key: "nobody else's".into(), ..PutRequest::default() });
     let command =
         RaftCommand::with_internal_identity(StateMachineOperation::Txn(Txn::unconditional([put])));
     let entry = EntryOf::<TypeConfig>::new_normal(next, command);
@@ -79,10 +76,7 @@ async fn members_that_are_alike_work_on() {
         member.put(&format!("k{}", number % 50), "v").await.unwrap();
         if number % 100 == 99 {
             let revision = member.status().await.unwrap().header.unwrap().revision;
-            let compaction = pb::CompactionRequest {
-                revision: revision - 10,
-                physical: false,
-            };
+            let compaction = pb::CompactionRequest { revision: revision - 10, physical: false };
             member.kv_client().compact(compaction).await.unwrap();
         }
         if tokio::time::Instant::now() > end {

@@ -13,15 +13,9 @@ use crate::checkout;
 /// Gives a member a small disk of its own, which only its process sees.
 fn shrink(member: &mut Member) {
     fs::create_dir(&member.data).unwrap();
-    let mount = format!(
-        "mount -t tmpfs -o size=32m none '{}' && exec \"$@\"",
-        member.data.display()
-    );
-    let around = [
-        checkout::unshare_mounts_prefix(),
-        &["sh", "-c", &mount, "sh"],
-    ]
-    .concat();
+    let mount =
+        format!("mount -t tmpfs -o size=32m none '{}' && exec \"$@\"", member.data.display());
+    let around = [checkout::unshare_mounts_prefix(), &["sh", "-c", &mount, "sh"]].concat();
     member.prefix = around.into_iter().map(Into::into).collect();
 }
 
@@ -58,29 +52,17 @@ async fn a_full_disk_refuses_writes_and_answers_reads() {
     }
     let refused = refused.expect("a full disk has room for everything");
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    assert_eq!(
-        refused.message(),
-        "etcdserver: mvcc: database space exceeded"
-    );
-    assert!(
-        member.read_log().contains("the disk is full"),
-        "{}",
-        member.read_log()
-    );
+    assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
+    assert!(member.read_log().contains("the disk is full"), "{}", member.read_log());
     assert_eq!(member.get("k0").await.unwrap(), Some(value.clone()));
     // What makes room is taken.
-    let request = pb::DeleteRangeRequest {
-        key: "k0".into(),
-        ..Default::default()
-    };
+    let request = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     member.kv_client().delete_range(request).await.unwrap();
     assert_eq!(member.get("k0").await.unwrap(), None);
     assert!(member.put("k0", &value).await.is_err());
     fs::remove_file(filler).unwrap();
-    until("writes go on when there is room", || async {
-        member.put("k0", &value).await.ok()
-    })
-    .await;
+    until("writes go on when there is room", || async { member.put("k0", &value).await.ok() })
+        .await;
     assert_eq!(member.get("k0").await.unwrap(), Some(value));
 }
 
@@ -105,14 +87,8 @@ async fn reads_go_on_where_most_disks_are_full() {
     for filler in fillers {
         fs::remove_file(filler).unwrap();
     }
-    until("writes go on when there is room", || async {
-        leader.put("k", "last").await.ok()
-    })
-    .await;
-    assert_eq!(
-        followers[0].get("k").await.unwrap().as_deref(),
-        Some("last")
-    );
+    until("writes go on when there is room", || async { leader.put("k", "last").await.ok() }).await;
+    assert_eq!(followers[0].get("k").await.unwrap().as_deref(), Some("last"));
 }
 
 #[tokio::test]
@@ -136,20 +112,12 @@ async fn a_member_with_a_full_disk_holds_nobody_up() {
         full.read_log().contains("the disk is full").then_some(())
     })
     .await;
-    let request = pb::RangeRequest {
-        key: "k0".into(),
-        serializable: true,
-        ..Default::default()
-    };
+    let request = pb::RangeRequest { key: "k0".into(), serializable: true, ..Default::default() };
     let found = full.kv_client().range(request).await.unwrap().into_inner();
     assert_eq!(found.kvs[0].value, b"first");
     fs::remove_file(filler).unwrap();
     until("it has what it missed", || async {
-        full.get("k24")
-            .await
-            .ok()
-            .flatten()
-            .filter(|got| *got == value)
+        full.get("k24").await.ok().flatten().filter(|got| *got == value)
     })
     .await;
 }

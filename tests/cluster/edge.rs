@@ -38,23 +38,13 @@ async fn connected(url: &str) -> Channel {
 }
 
 fn put(key: &str, bytes: usize) -> pb::PutRequest {
-    pb::PutRequest {
-        key: key.into(),
-        value: vec![b'x'; bytes],
-        ..Default::default()
-    }
+    pb::PutRequest { key: key.into(), value: vec![b'x'; bytes], ..Default::default() }
 }
 
 /// A stream that watches all keys.
 async fn watch(channel: &Channel, needs_leader: bool) -> Streaming<pb::WatchResponse> {
-    let create = pb::WatchCreateRequest {
-        key: vec![0],
-        range_end: vec![0],
-        ..Default::default()
-    };
-    let create = pb::WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
+    let create = pb::WatchCreateRequest { key: vec![0], range_end: vec![0], ..Default::default() };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let request = led(endless(create), needs_leader);
     let mut stream = WatchClient::new(channel.clone())
         .max_decoding_message_size(usize::MAX)
@@ -124,9 +114,7 @@ async fn handshakes_that_never_end_hold_up_nobody() {
     assert_eq!(silent.len(), 1500);
     let ca = Certificate::from_pem(std::fs::read(certs.join("ca.crt")).unwrap());
     let endpoint = Endpoint::from_shared(url).unwrap();
-    let endpoint = endpoint
-        .tls_config(ClientTlsConfig::new().ca_certificate(ca))
-        .unwrap();
+    let endpoint = endpoint.tls_config(ClientTlsConfig::new().ca_certificate(ca)).unwrap();
     // A silent one is given up after ten seconds.
     let served = timeout(Duration::from_secs(8), async {
         let mut kv = KvClient::new(endpoint.connect().await.unwrap());
@@ -152,32 +140,16 @@ async fn streams_that_need_a_leader_end_without_one() {
         member.send_signal(Signal::SIGSTOP);
     }
     let ended = |status: Status| {
-        assert_eq!(
-            (status.code(), status.message()),
-            (Code::Unavailable, "etcdserver: no leader")
-        );
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     };
-    ended(
-        timeout(WAIT_TIMEOUT, needs.message())
-            .await
-            .unwrap()
-            .unwrap_err(),
-    );
-    ended(
-        timeout(WAIT_TIMEOUT, leases.message())
-            .await
-            .unwrap()
-            .unwrap_err(),
-    );
+    ended(timeout(WAIT_TIMEOUT, needs.message()).await.unwrap().unwrap_err());
+    ended(timeout(WAIT_TIMEOUT, leases.message()).await.unwrap().unwrap_err());
     // Whoever did not ask for it waits for the next one.
     for member in &cluster.members[1..] {
         member.send_signal(Signal::SIGCONT);
     }
     cluster.leader().await;
-    until("a change", || async {
-        cluster.members[0].put("k", "v").await.ok()
-    })
-    .await;
+    until("a change", || async { cluster.members[0].put("k", "v").await.ok() }).await;
     let next = timeout(WAIT_TIMEOUT, other.message()).await.unwrap();
     assert_eq!(next.unwrap().unwrap().events.len(), 1);
 }
@@ -203,11 +175,7 @@ async fn metrics_and_health_have_a_port_of_their_own() {
     cluster.wait_ready().await;
     let ask = |path: &str| {
         let mut stream = TcpStream::connect(&metrics).unwrap();
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-        )
-        .unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         answer
@@ -236,18 +204,13 @@ async fn nonsense_is_refused_and_others_go_on() {
             .body(Body::new(body.to_owned()))
             .unwrap();
         let mut channel = connected(url).await;
-        std::future::poll_fn(|cx| channel.poll_ready(cx))
-            .await
-            .unwrap();
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
         let answer = channel.call(request).await.unwrap();
         let status = Status::from_header_map(answer.headers()).unwrap();
         assert_eq!(status.code(), code, "{body:?}: {status}");
         kv.put(put("k", 1)).await.unwrap();
     }
-    for bytes in [
-        &[0xff; 4096][..],
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff",
-    ] {
+    for bytes in [&[0xff; 4096][..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff"] {
         let mut stream = silent(url, 1).remove(0);
         stream.write_all(bytes).unwrap();
         kv.put(put("k", 1)).await.unwrap();
@@ -265,16 +228,11 @@ async fn fields_that_are_not_known_are_left_out() {
         .body(Body::new(body))
         .unwrap();
     let mut channel = connected(url).await;
-    std::future::poll_fn(|cx| channel.poll_ready(cx))
-        .await
-        .unwrap();
+    std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
     let answer = channel.call(request).await.unwrap();
     let refused = Status::from_header_map(answer.headers());
     assert!(refused.is_none(), "{refused:?}");
-    assert_eq!(
-        cluster.members[0].get("k").await.unwrap().as_deref(),
-        Some("")
-    );
+    assert_eq!(cluster.members[0].get("k").await.unwrap().as_deref(), Some(""));
 }
 
 #[tokio::test]

@@ -39,10 +39,7 @@ async fn no_acknowledged_write_is_lost_with_its_leader() {
         let mut done = Vec::new();
         for number in 0.. {
             let key = format!("k{number}");
-            let request = pb::PutRequest {
-                key: key.clone().into(),
-                ..Default::default()
-            };
+            let request = pb::PutRequest { key: key.clone().into(), ..Default::default() };
             if kv.clone().put(request).await.is_ok() {
                 done.push(key);
             }
@@ -78,9 +75,7 @@ async fn no_acknowledged_write_is_lost_with_its_leader() {
 #[tokio::test]
 async fn a_leader_that_is_told_to_end_hands_over() {
     let mut cluster = Cluster::new(3);
-    cluster.flags = ["--heartbeat-interval=100", "--election-timeout=10000"]
-        .map(Into::into)
-        .into();
+    cluster.flags = ["--heartbeat-interval=100", "--election-timeout=10000"].map(Into::into).into();
     cluster.start_all();
     cluster.wait_ready().await;
     let leader = cluster.leader().await;
@@ -102,18 +97,11 @@ async fn a_leader_that_is_told_to_end_hands_over() {
             }
             let since = Instant::now();
             member.put(&key, "v").await.unwrap();
-            let read = pb::RangeRequest {
-                key: key.clone().into(),
-                ..Default::default()
-            };
+            let read = pb::RangeRequest { key: key.clone().into(), ..Default::default() };
             let read = member.kv_client().range(read).await.unwrap().into_inner();
             assert_eq!(read.kvs[0].version, round, "each write is made once");
             let left = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
-            let left = member
-                .lease_client()
-                .lease_time_to_live(left)
-                .await
-                .unwrap();
+            let left = member.lease_client().lease_time_to_live(left).await.unwrap();
             assert!(left.into_inner().ttl > 0);
             assert!(since.elapsed() < soon, "{:?}", since.elapsed());
         }
@@ -129,10 +117,7 @@ async fn a_leader_that_is_told_to_end_hands_over() {
 async fn a_restart_keeps_everything() {
     let mut cluster = Cluster::start_new(1).await;
     for number in 0..30 {
-        cluster.members[0]
-            .put(&format!("k{number}"), "v")
-            .await
-            .unwrap();
+        cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();
     }
     let id = cluster.members[0].id().await;
     for round in 0..2 {
@@ -151,11 +136,7 @@ async fn a_restart_keeps_everything() {
 async fn every_member_tells_what_is_left_of_a_lease() {
     let cluster = Cluster::start_new(3).await;
     let granted = pb::LeaseGrantRequest { ttl: 1000, id: 7 };
-    cluster.members[0]
-        .lease_client()
-        .lease_grant(granted)
-        .await
-        .unwrap();
+    cluster.members[0].lease_client().lease_grant(granted).await.unwrap();
     for member in &cluster.members {
         until("the time runs", || async {
             let asked = pb::LeaseTimeToLiveRequest { id: 7, keys: false };
@@ -177,11 +158,7 @@ async fn what_is_older_than_is_to_be_kept_is_compacted() {
     let member = &cluster.members[0];
     member.put("k", "1").await.unwrap();
     member.put("k", "2").await.unwrap();
-    let old = pb::RangeRequest {
-        key: "k".into(),
-        revision: 2,
-        ..Default::default()
-    };
+    let old = pb::RangeRequest { key: "k".into(), revision: 2, ..Default::default() };
     let refused = until("the first value is gone", || async {
         member.kv_client().range(old.clone()).await.err()
     })
@@ -197,12 +174,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
     let mut other = Cluster::new(1);
     let initial = format!("m0={},x={peer}", other.members[0].peer);
     other.members[0].start(|command| {
-        command.args([
-            "--initial-cluster-token",
-            "another",
-            "--initial-cluster",
-            &initial,
-        ])
+        command.args(["--initial-cluster-token", "another", "--initial-cluster", &initial])
     });
     assert!(!other.members[0].wait_for_exit().success());
     let log = other.members[0].read_log();
@@ -215,10 +187,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
         &[0xff, 0xff, 0xff, 0x7f, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
         &[64, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
     ] {
-        TcpStream::connect(address)
-            .unwrap()
-            .write_all(bytes)
-            .unwrap();
+        TcpStream::connect(address).unwrap().write_all(bytes).unwrap();
     }
     cluster.members[0].put("k", "v").await.unwrap();
     // The data of one member does not make another.
@@ -235,10 +204,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
 async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
     use netpipe_store::{Kv as _, LocalKv};
     let state = tempdir().unwrap();
-    LocalKv::open(state.path())
-        .unwrap()
-        .put(b"local", b"1")
-        .unwrap();
+    LocalKv::open(state.path()).unwrap().put(b"local", b"1").unwrap();
     let mut cluster = Cluster::new(1);
     let member = &mut cluster.members[0];
     let data = state.path().join("cluster");
@@ -256,21 +222,10 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
         .arg(state.path())
         .output()
         .unwrap();
-    assert_eq!(
-        String::from_utf8_lossy(&asked.stdout).trim(),
-        "2",
-        "{asked:?}"
-    );
+    assert_eq!(String::from_utf8_lossy(&asked.stdout).trim(), "2", "{asked:?}");
     // A server that is named is the one that is asked.
     let elsewhere = std::process::Command::new(checkout::netpipe_binary())
-        .args([
-            "kv",
-            "get",
-            "shared",
-            "--kv",
-            "http://127.0.0.1:9",
-            "--state-dir",
-        ])
+        .args(["kv", "get", "shared", "--kv", "http://127.0.0.1:9", "--state-dir"])
         .arg(state.path())
         .output()
         .unwrap();
@@ -300,9 +255,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     let mut cluster = Cluster::new(1);
     let path = cluster.path("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
-    socket
-        .set_read_timeout(Some(crate::support::WAIT_TIMEOUT))
-        .unwrap();
+    socket.set_read_timeout(Some(crate::support::WAIT_TIMEOUT)).unwrap();
     let heard = || {
         let mut text = [0; 100];
         let length = socket.recv(&mut text).unwrap();
@@ -311,10 +264,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     let member = &mut cluster.members[0];
     member.start(|command| command.env("NOTIFY_SOCKET", &path));
     assert_eq!(heard(), "READY=1");
-    let mode = std::fs::metadata(&member.data)
-        .unwrap()
-        .permissions()
-        .mode();
+    let mode = std::fs::metadata(&member.data).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
     member.stop();
     assert_eq!(heard(), "STOPPING=1");
@@ -327,11 +277,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     std::fs::write(&identity, newer).unwrap();
     member.start(|command| command);
     assert!(!member.wait_for_exit().success());
-    assert!(
-        member.read_log().contains("is of format 2"),
-        "{}",
-        member.read_log()
-    );
+    assert!(member.read_log().contains("is of format 2"), "{}", member.read_log());
 }
 
 #[tokio::test]
@@ -353,11 +299,7 @@ async fn a_log_on_a_disk_of_its_own_is_found_or_missed() {
     cluster.start_member(0, &[&flag]);
     let member = &mut cluster.members[0];
     assert!(!member.wait_for_exit().success());
-    assert!(
-        member.read_log().contains("is mounted"),
-        "{}",
-        member.read_log()
-    );
+    assert!(member.read_log().contains("is mounted"), "{}", member.read_log());
 }
 
 #[test]

@@ -9,18 +9,12 @@ use crate::support::{Cluster, until};
 async fn a_learner_is_promoted_once_it_has_caught_up() {
     let mut cluster = Cluster::start_new(1).await;
     for number in 0..50 {
-        cluster.members[0]
-            .put(&format!("k{number}"), "v")
-            .await
-            .unwrap();
+        cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();
     }
     let new = cluster.add_unstarted_member("late");
     let peer = cluster.members[new].peer.clone();
     let id = cluster.members[0].add_member(&peer, true).await.unwrap();
-    let again = cluster.members[0]
-        .add_member(&peer, true)
-        .await
-        .unwrap_err();
+    let again = cluster.members[0].add_member(&peer, true).await.unwrap_err();
     assert_eq!(again.message(), "etcdserver: Peer URLs already exists");
     let early = cluster.members[0].promote_member(id).await.unwrap_err();
     assert_eq!(
@@ -29,16 +23,11 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
     );
     cluster.start_member(new, &["--initial-cluster-state", "existing"]);
     cluster.wait_ready().await;
-    until("it can be promoted", || async {
-        cluster.members[0].promote_member(id).await.ok()
-    })
-    .await;
+    until("it can be promoted", || async { cluster.members[0].promote_member(id).await.ok() })
+        .await;
     let twice = cluster.members[0].promote_member(id).await.unwrap_err();
     assert_eq!(twice.code(), Code::FailedPrecondition);
-    assert_eq!(
-        twice.message(),
-        "etcdserver: can only promote a learner member"
-    );
+    assert_eq!(twice.message(), "etcdserver: can only promote a learner member");
     assert_eq!(cluster.members[new].id().await, id);
     assert_eq!(cluster.members[new].count_keys().await.unwrap(), 50);
     let listed = cluster.members[new].list_members().await.unwrap();
@@ -49,10 +38,7 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
 #[tokio::test]
 async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
     let mut cluster = Cluster::new(3);
-    cluster.flags.extend([
-        "--snapshot-count=20".into(),
-        "--snapshot-catchup-entries=5".into(),
-    ]);
+    cluster.flags.extend(["--snapshot-count=20".into(), "--snapshot-catchup-entries=5".into()]);
     cluster.start_all();
     cluster.wait_ready().await;
     let leader = cluster.leader().await;
@@ -61,10 +47,7 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
     cluster.members[lost].kill();
     std::fs::remove_dir_all(&cluster.members[lost].data).unwrap();
     for number in 0..100 {
-        cluster.members[leader]
-            .put(&format!("k{number}"), "v")
-            .await
-            .unwrap();
+        cluster.members[leader].put(&format!("k{number}"), "v").await.unwrap();
     }
     // As the same one it would break what it promised.
     cluster.start_member(lost, &[]);
@@ -74,10 +57,7 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
     let _ = std::fs::remove_dir_all(&cluster.members[lost].data);
 
     cluster.members[leader].remove_member(old).await.unwrap();
-    let unknown = cluster.members[leader]
-        .remove_member(old)
-        .await
-        .unwrap_err();
+    let unknown = cluster.members[leader].remove_member(old).await.unwrap_err();
     assert_eq!(unknown.message(), "etcdserver: member not found");
     let peer = cluster.members[lost].peer.clone();
     let new = until("the others are healthy", || async {
@@ -108,20 +88,12 @@ async fn a_member_that_was_removed_ends() {
     let leader = cluster.leader().await;
     let gone = (leader + 1) % 3;
     let id = cluster.members[gone].id().await;
-    until("all are healthy", || async {
-        cluster.members[leader].remove_member(id).await.ok()
-    })
-    .await;
+    until("all are healthy", || async { cluster.members[leader].remove_member(id).await.ok() })
+        .await;
     assert!(cluster.members[gone].wait_for_exit().success());
     let log = cluster.members[gone].read_log();
-    assert!(
-        log.contains("the member has been permanently removed from the cluster"),
-        "{log}"
-    );
-    until("the others go on", || async {
-        cluster.members[leader].put("k", "v").await.ok()
-    })
-    .await;
+    assert!(log.contains("the member has been permanently removed from the cluster"), "{log}");
+    until("the others go on", || async { cluster.members[leader].put("k", "v").await.ok() }).await;
     // A start finds it out anew.
     cluster.start_member(gone, &[]);
     assert!(cluster.members[gone].wait_for_exit().success());
@@ -135,10 +107,8 @@ async fn a_member_that_was_removed_ends() {
     })
     .await;
     assert!(cluster.members[leader].wait_for_exit().success());
-    until("one is left", || async {
-        cluster.members[(leader + 2) % 3].put("k", "w").await.ok()
-    })
-    .await;
+    until("one is left", || async { cluster.members[(leader + 2) % 3].put("k", "w").await.ok() })
+        .await;
 }
 
 #[tokio::test]
@@ -148,20 +118,11 @@ async fn the_lead_moves_where_it_is_wanted() {
     let to = (leader + 1) % 3;
     let target_id = cluster.members[to].id().await;
     let request = || pb::MoveLeaderRequest { target_id };
-    let elsewhere = cluster.members[to]
-        .maintenance_client()
-        .move_leader(request())
-        .await;
+    let elsewhere = cluster.members[to].maintenance_client().move_leader(request()).await;
     assert_eq!(elsewhere.unwrap_err().message(), "etcdserver: not leader");
     let nobody = pb::MoveLeaderRequest { target_id: 1 };
-    let bad = cluster.members[leader]
-        .maintenance_client()
-        .move_leader(nobody)
-        .await;
-    assert_eq!(
-        bad.unwrap_err().message(),
-        "etcdserver: bad leader transferee"
-    );
+    let bad = cluster.members[leader].maintenance_client().move_leader(nobody).await;
+    assert_eq!(bad.unwrap_err().message(), "etcdserver: bad leader transferee");
     let mut leading = cluster.members[leader].maintenance_client();
     leading.move_leader(request()).await.unwrap();
     assert_eq!(cluster.leader().await, to);

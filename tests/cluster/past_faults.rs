@@ -18,40 +18,26 @@ async fn revision(member: &Member) -> i64 {
 }
 
 async fn delete(member: &Member, key: &str) -> i64 {
-    let request = pb::DeleteRangeRequest {
-        key: key.into(),
-        ..Default::default()
-    };
+    let request = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
     let deleted = member.kv_client().delete_range(request).await.unwrap();
     deleted.into_inner().header.unwrap().revision
 }
 
 async fn compact(member: &Member, revision: i64) {
-    let request = pb::CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let request = pb::CompactionRequest { revision, physical: true };
     member.kv_client().compact(request).await.unwrap();
 }
 
 fn put_op(key: &str) -> pb::RequestOp {
-    let put = pb::PutRequest {
-        key: key.into(),
-        ..Default::default()
-    };
-    pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(put)),
-    }
+    let put = pb::PutRequest { key: key.into(), ..Default::default() };
+    pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
 async fn txn(
     member: &Member,
     success: Vec<pb::RequestOp>,
 ) -> Result<pb::TxnResponse, tonic::Status> {
-    let request = pb::TxnRequest {
-        success,
-        ..Default::default()
-    };
+    let request = pb::TxnRequest { success, ..Default::default() };
     Ok(member.kv_client().txn(request).await?.into_inner())
 }
 
@@ -84,10 +70,7 @@ fn load(
             let (mut acknowledged, mut tries) = (Vec::new(), tries);
             for number in 0.. {
                 let key = format!("{client}/{number}");
-                let put = pb::PutRequest {
-                    key: key.clone().into(),
-                    ..Default::default()
-                };
+                let put = pb::PutRequest { key: key.clone().into(), ..Default::default() };
                 if kv.put(put).await.is_ok() {
                     acknowledged.push(key);
                     continue;
@@ -153,16 +136,11 @@ async fn one_member_keeps_what_it_acknowledged() {
 
 /// A request of the administrator, who is known to a member by this.
 async fn as_root<T>(member: &Member, message: T) -> Request<T> {
-    let login = pb::AuthenticateRequest {
-        name: "root".into(),
-        password: "pw".into(),
-    };
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "pw".into() };
     let known = AuthClient::new(member.channel()).authenticate(login).await;
     let token = known.unwrap().into_inner().token;
     let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert("token", token.parse().unwrap());
+    request.metadata_mut().insert("token", token.parse().unwrap());
     request
 }
 
@@ -174,43 +152,22 @@ async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
     cluster.members[away].kill();
     let here = &cluster.members[(away + 1) % 3];
     let mut auth = AuthClient::new(here.channel());
-    let root = pb::AuthUserAddRequest {
-        name: "root".into(),
-        password: "pw".into(),
-        ..Default::default()
-    };
+    let root =
+        pb::AuthUserAddRequest { name: "root".into(), password: "pw".into(), ..Default::default() };
     auth.user_add(root).await.unwrap();
-    let role = pb::AuthUserGrantRoleRequest {
-        user: "root".into(),
-        role: "root".into(),
-    };
+    let role = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     auth.user_grant_role(role).await.unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-    let put = pb::PutRequest {
-        key: "a".into(),
-        ..Default::default()
-    };
-    here.kv_client()
-        .put(as_root(here, put).await)
-        .await
-        .unwrap();
+    let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+    here.kv_client().put(as_root(here, put).await).await.unwrap();
     cluster.start_member(away, &[]);
     cluster.wait_ready().await;
     let late = &cluster.members[away];
-    let read = pb::RangeRequest {
-        key: "a".into(),
-        serializable: true,
-        ..Default::default()
-    };
-    let refused = until("it tells everybody", || async {
-        late.kv_client().range(read.clone()).await.err()
-    });
+    let read = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+    let refused =
+        until("it tells everybody", || async { late.kv_client().range(read.clone()).await.err() });
     assert_eq!(refused.await.message(), "etcdserver: user name is empty");
-    let known = late
-        .kv_client()
-        .range(as_root(late, read).await)
-        .await
-        .unwrap();
+    let known = late.kv_client().range(as_root(late, read).await).await.unwrap();
     assert_eq!(known.into_inner().count, 1);
 }
 
@@ -220,18 +177,13 @@ async fn a_crash_during_defragmentation_loses_nothing() {
     let mut cluster = Cluster::start_new(1).await;
     for number in 0..200 {
         let key = format!("k{number}");
-        cluster.members[0]
-            .put(&key, &"v".repeat(10_000))
-            .await
-            .unwrap();
+        cluster.members[0].put(&key, &"v".repeat(10_000)).await.unwrap();
     }
     let before = revision(&cluster.members[0]).await;
     for pause in [0, 2, 5, 10, 20] {
         let mut maintenance = cluster.members[0].maintenance_client();
         let asked = tokio::spawn(async move {
-            let _ = maintenance
-                .defragment(pb::DefragmentRequest::default())
-                .await;
+            let _ = maintenance.defragment(pb::DefragmentRequest::default()).await;
         });
         tokio::time::sleep(Duration::from_millis(pause)).await;
         cluster.members[0].kill();
@@ -256,15 +208,8 @@ async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
     calls.defragment(pb::DefragmentRequest {}).await.unwrap();
     let after = calls.hash(pb::HashRequest {}).await.unwrap().into_inner();
     assert_eq!(before.hash, after.hash);
-    let status = calls
-        .status(pb::StatusRequest {})
-        .await
-        .unwrap()
-        .into_inner();
-    assert!(
-        status.db_size_in_use >= 10_000_000 && status.db_size < 13_000_000,
-        "{status:?}"
-    );
+    let status = calls.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert!(status.db_size_in_use >= 10_000_000 && status.db_size < 13_000_000, "{status:?}");
 }
 
 /// 15220: a watch that is told how far it is before it has the events up to there.
@@ -333,18 +278,14 @@ async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
 #[tokio::test]
 async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
     let mut cluster = Cluster::new(3);
-    cluster
-        .flags
-        .extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
+    cluster.flags.extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
     cluster.start_all();
     cluster.wait_ready().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     cluster.members[follower].send_signal(nix::sys::signal::Signal::SIGSTOP);
     for number in 0..1000 {
-        let put = cluster.members[leader]
-            .put(&format!("k{number}"), "v")
-            .await;
+        let put = cluster.members[leader].put(&format!("k{number}"), "v").await;
         put.unwrap();
     }
     let start = revision(&cluster.members[leader]).await + 1;
@@ -359,9 +300,7 @@ async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
 async fn a_transaction_tells_each_event_once() {
     let cluster = Cluster::start_new(1).await;
     let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
-    txn(&cluster.members[0], vec![put_op("a"), put_op("b")])
-        .await
-        .unwrap();
+    txn(&cluster.members[0], vec![put_op("a"), put_op("b")]).await.unwrap();
     cluster.members[0].put("c", "v").await.unwrap();
     let told = [(2, "a"), (2, "b"), (3, "c")].map(|(at, key)| (at, key.to_owned(), false));
     assert_eq!(watches.next_events(3).await, told);
@@ -374,16 +313,9 @@ async fn a_slow_watch_gets_all_events() {
     let mut watches = TestWatchStream::watch_all_from(&cluster.members[0], 1).await;
     let value = "v".repeat(100_000);
     for number in 0..500 {
-        cluster.members[0]
-            .put(&format!("k{number}"), &value)
-            .await
-            .unwrap();
+        cluster.members[0].put(&format!("k{number}"), &value).await.unwrap();
     }
-    let revisions = watches
-        .next_events(500)
-        .await
-        .into_iter()
-        .map(|(at, ..)| at);
+    let revisions = watches.next_events(500).await.into_iter().map(|(at, ..)| at);
     assert!(revisions.eq(2..502));
 }
 
@@ -425,14 +357,8 @@ async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
     member.put("a", "v").await.unwrap();
     member.put("a", "w").await.unwrap();
     compact(member, 3).await;
-    let read = pb::RangeRequest {
-        key: "a".into(),
-        revision: 2,
-        ..Default::default()
-    };
-    let read = pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestRange(read)),
-    };
+    let read = pb::RangeRequest { key: "a".into(), revision: 2, ..Default::default() };
+    let read = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(read)) };
     let refused = txn(member, vec![put_op("b"), read]).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange, "{refused}");
     assert_eq!(member.get("b").await.unwrap(), None);
@@ -457,9 +383,7 @@ async fn a_watch_of_the_future_hears_nothing_before_it() {
 #[tokio::test]
 async fn a_member_that_is_sent_the_state_catches_up_with_writers() {
     let mut cluster = Cluster::new(3);
-    cluster
-        .flags
-        .extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
+    cluster.flags.extend(["--snapshot-count=100", "--snapshot-catchup-entries=10"].map(Into::into));
     cluster.start_all();
     cluster.wait_ready().await;
     let leader = cluster.leader().await;

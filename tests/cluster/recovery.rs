@@ -13,10 +13,7 @@ use crate::support::Cluster;
 async fn a_cluster_is_forced_out_of_one_member() {
     let mut cluster = Cluster::start_new(3).await;
     for number in 0..20 {
-        cluster.members[0]
-            .put(&format!("k{number}"), "v")
-            .await
-            .unwrap();
+        cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();
     }
     // The other two are a majority without it.
     assert_eq!(cluster.members[1].count_keys().await.unwrap(), 20);
@@ -41,10 +38,7 @@ async fn a_cluster_is_forced_out_of_one_member() {
 async fn a_snapshot_makes_a_cluster() {
     let cluster = Cluster::start_new(1).await;
     for number in 0..20 {
-        cluster.members[0]
-            .put(&format!("k{number}"), "v")
-            .await
-            .unwrap();
+        cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();
     }
     let file = cluster.path("saved");
     let mut maintenance = cluster.members[0].maintenance_client();
@@ -63,12 +57,7 @@ async fn a_snapshot_makes_a_cluster() {
         Command::new(checkout::netpipe_binary())
             .args(["kv", "snapshot", "restore", "--skip-hash-check"])
             .arg(file)
-            .args([
-                "--name",
-                &member.name,
-                "--initial-cluster",
-                &made.initial_cluster_arg(),
-            ])
+            .args(["--name", &member.name, "--initial-cluster", &made.initial_cluster_arg()])
             .args(["--initial-advertise-peer-urls", &member.peer])
             .args(["--initial-cluster-token", "restored", "--data-dir"])
             .arg(&member.data)

@@ -40,10 +40,7 @@ async fn data_opens(commit: &str) {
     let mut cluster = Cluster::new(1);
     let data = cluster.path("data");
     std::fs::create_dir(&data).unwrap();
-    sh(&format!(
-        "tar -xJf {FOLDER}/{commit}/member.tar.xz -C {}",
-        data.display()
-    ));
+    sh(&format!("tar -xJf {FOLDER}/{commit}/member.tar.xz -C {}", data.display()));
     cluster.members[0].name = "m1".into();
     cluster.members[0].data = data.join("m1");
     cluster.start_all();
@@ -55,20 +52,12 @@ async fn data_opens(commit: &str) {
 async fn snapshot_is_restored(commit: &str) {
     let mut cluster = Cluster::new(1);
     let file = cluster.path("snapshot.db");
-    sh(&format!(
-        "xz -dc {FOLDER}/{commit}/snapshot.db.xz > {}",
-        file.display()
-    ));
+    sh(&format!("xz -dc {FOLDER}/{commit}/snapshot.db.xz > {}", file.display()));
     let member = &cluster.members[0];
     let run = Command::new(checkout::netpipe_binary())
         .args(["kv", "snapshot", "restore"])
         .arg(&file)
-        .args([
-            "--name",
-            &member.name,
-            "--initial-cluster",
-            &cluster.initial_cluster_arg(),
-        ])
+        .args(["--name", &member.name, "--initial-cluster", &cluster.initial_cluster_arg()])
         .args(["--initial-advertise-peer-urls", &member.peer, "--data-dir"])
         .arg(&member.data)
         .output()

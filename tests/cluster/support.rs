@@ -55,9 +55,7 @@ impl Cluster {
             members: Vec::new(),
             token: format!("test-{}", std::process::id()),
             // A write fails if the lead changes under it, so a busy machine must cause no election.
-            flags: ["--heartbeat-interval=50", "--election-timeout=3000"]
-                .map(Into::into)
-                .into(),
+            flags: ["--heartbeat-interval=50", "--election-timeout=3000"].map(Into::into).into(),
         };
         for number in 0..count {
             cluster.add_unstarted_member(&format!("m{number}"));
@@ -96,10 +94,7 @@ impl Cluster {
 
     /// `NAME=URL,…` of all members that there are now.
     pub fn initial_cluster_arg(&self) -> String {
-        let named = self
-            .members
-            .iter()
-            .map(|m| format!("{}={}", m.name, m.peer));
+        let named = self.members.iter().map(|m| format!("{}={}", m.name, m.peer));
         named.collect::<Vec<_>>().join(",")
     }
 
@@ -146,10 +141,7 @@ impl Cluster {
     }
 
     pub fn logs(&self) -> String {
-        let logs = self
-            .members
-            .iter()
-            .map(|m| format!("{}: {}", m.name, m.read_log()));
+        let logs = self.members.iter().map(|m| format!("{}: {}", m.name, m.read_log()));
         logs.collect()
     }
 }
@@ -176,11 +168,7 @@ impl Member {
     pub async fn wait_ready(&mut self) {
         let end = Instant::now() + WAIT_TIMEOUT;
         while !self.is_serving() {
-            assert!(
-                Instant::now() < end,
-                "it does not serve: {}",
-                self.read_log()
-            );
+            assert!(Instant::now() < end, "it does not serve: {}", self.read_log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -207,10 +195,7 @@ impl Member {
     }
 
     pub async fn status(&self) -> Result<pb::StatusResponse, Status> {
-        let asked = self
-            .maintenance_client()
-            .status(pb::StatusRequest::default())
-            .await;
+        let asked = self.maintenance_client().status(pb::StatusRequest::default()).await;
         asked.map(tonic::Response::into_inner)
     }
 
@@ -219,20 +204,13 @@ impl Member {
     }
 
     pub async fn put(&self, key: &str, value: &str) -> Result<(), Status> {
-        let request = pb::PutRequest {
-            key: key.into(),
-            value: value.into(),
-            ..Default::default()
-        };
+        let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
         self.kv_client().put(request).await.map(drop)
     }
 
     /// The value of a key, after all that was acknowledged.
     pub async fn get(&self, key: &str) -> Result<Option<String>, Status> {
-        let request = pb::RangeRequest {
-            key: key.into(),
-            ..Default::default()
-        };
+        let request = pb::RangeRequest { key: key.into(), ..Default::default() };
         let response = self.kv_client().range(request).await?.into_inner();
         let value = response.kvs.into_iter().next();
         Ok(value.map(|kv| String::from_utf8(kv.value).unwrap()))
@@ -250,15 +228,8 @@ impl Member {
     }
 
     pub async fn add_member(&self, peer: &str, learner: bool) -> Result<u64, Status> {
-        let request = pb::MemberAddRequest {
-            peer_ur_ls: vec![peer.into()],
-            is_learner: learner,
-        };
-        let added = self
-            .cluster_client()
-            .member_add(request)
-            .await?
-            .into_inner();
+        let request = pb::MemberAddRequest { peer_ur_ls: vec![peer.into()], is_learner: learner };
+        let added = self.cluster_client().member_add(request).await?.into_inner();
         Ok(added.member.unwrap().id)
     }
 
@@ -269,10 +240,7 @@ impl Member {
 
     pub async fn promote_member(&self, id: u64) -> Result<(), Status> {
         let request = pb::MemberPromoteRequest { id };
-        self.cluster_client()
-            .member_promote(request)
-            .await
-            .map(drop)
+        self.cluster_client().member_promote(request).await.map(drop)
     }
 
     pub async fn list_members(&self) -> Result<Vec<pb::Member>, Status> {

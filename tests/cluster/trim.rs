@@ -18,9 +18,6 @@ async fn few_large_entries_are_cut_off_as_many_small_ones_are() {
     for _ in 0..90 {
         cluster.members[0].put("k", &value).await.unwrap();
     }
-    until("the log stays long", async || {
-        (size(&cluster) <= 80 * MIB).then_some(())
-    })
-    .await;
+    until("the log stays long", async || (size(&cluster) <= 80 * MIB).then_some(())).await;
     assert_eq!(cluster.members[0].get("k").await.unwrap(), Some(value));
 }

@@ -24,16 +24,11 @@ impl TestWatchStream {
         let client = WatchClient::new(member.channel());
         let mut client = client.max_decoding_message_size(usize::MAX);
         let opened = client.watch(stream).await.unwrap();
-        Self {
-            requests,
-            responses: opened.into_inner(),
-        }
+        Self { requests, responses: opened.into_inner() }
     }
 
     pub async fn send(&self, union: RequestUnion) {
-        let request = pb::WatchRequest {
-            request_union: Some(union),
-        };
+        let request = pb::WatchRequest { request_union: Some(union) };
         self.requests.send(request).await.unwrap();
     }
 
@@ -60,13 +55,7 @@ impl TestWatchStream {
     pub async fn next_events(&mut self, count: usize) -> Vec<(i64, String, bool)> {
         let mut events = Vec::new();
         while events.len() < count {
-            events.extend(
-                self.next_response()
-                    .await
-                    .events
-                    .into_iter()
-                    .map(summarize_event),
-            );
+            events.extend(self.next_response().await.events.into_iter().map(summarize_event));
         }
         events
     }
@@ -122,10 +111,7 @@ async fn watches_are_canceled_and_rejected_during_writes() {
         let mut kv = member.kv_client();
         writers.spawn(async move {
             loop {
-                let put = pb::PutRequest {
-                    key: "changing".into(),
-                    ..Default::default()
-                };
+                let put = pb::PutRequest { key: "changing".into(), ..Default::default() };
                 kv.put(put).await.unwrap();
             }
         });

@@ -40,12 +40,8 @@ fn the_rule_goes_to_the_end_of_forward_in_both_families() {
 fn iptables_and_nft_go_on_working_on_the_table() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
-        let ours = bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let ours =
+            bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         add_rule(&ours).unwrap();
         let listing = sh("iptables-nft -nvL");
         assert!(listing.contains("ACCEPT"), "{listing}");
@@ -70,12 +66,8 @@ fn a_saved_and_restored_table_keeps_the_mark() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
         let before = dump_rules();
-        let ours = bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let ours =
+            bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         add_rule(&ours).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().display();
@@ -98,12 +90,8 @@ fn only_a_policy_of_drop_is_answered() {
         sh("iptables-nft -A FORWARD -i eth7 -j DROP");
         assert!(needed_rules("br0").unwrap().is_empty());
         sh("iptables-nft -P FORWARD DROP");
-        let wanted = bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let wanted =
+            bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         assert_eq!(needed_rules("br0").unwrap(), from_ref(&wanted));
         add_rule(&wanted).unwrap();
         let chain = sh("iptables-nft -S FORWARD");
@@ -133,19 +121,10 @@ fn without_br_netfilter_or_chains_nothing_is_needed() {
         // A name that no rule could hold matters only where a rule is needed.
         assert!(needed_rules("br+").unwrap().is_empty());
         std::fs::write("/proc/sys/net/bridge/bridge-nf-call-ip6tables", "1").unwrap();
-        let wanted = bridge_rule(
-            IpFamily::V6,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let wanted =
+            bridge_rule(IpFamily::V6, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         assert_eq!(needed_rules("br0").unwrap(), [wanted]);
-        assert!(
-            needed_rules("br+")
-                .unwrap_err()
-                .to_string()
-                .contains("wildcard")
-        );
+        assert!(needed_rules("br+").unwrap_err().to_string().contains("wildcard"));
     });
 }
 
@@ -155,17 +134,10 @@ fn names_at_the_edge_of_what_the_kernel_takes() {
         add_docker_chains(FirewallBackend::Nft);
         let before = dump_rules();
         for name in ["b", "a23456789012345", "br-é", "a\"b", "x'y\\z"] {
-            let ours = bridge_rule(
-                IpFamily::V6,
-                FirewallBackend::Nft,
-                IptablesChainName::Forward,
-                name,
-            );
+            let ours =
+                bridge_rule(IpFamily::V6, FirewallBackend::Nft, IptablesChainName::Forward, name);
             add_rule(&ours).unwrap();
-            assert_eq!(
-                list_own_bridge_accept_rules(Some(name)).unwrap(),
-                from_ref(&ours)
-            );
+            assert_eq!(list_own_bridge_accept_rules(Some(name)).unwrap(), from_ref(&ours));
             assert!(!sh("ip6tables-nft -S").contains("incompatible"));
             remove_rule(&ours).unwrap();
         }

@@ -64,11 +64,7 @@ pub fn try_sh(line: &str) -> Output {
 pub fn sh(line: &str) -> String {
     let output = try_sh(line);
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-    assert!(
-        output.status.success(),
-        "`{line}` failed: {}",
-        text.concat()
-    );
+    assert!(output.status.success(), "`{line}` failed: {}", text.concat());
     text.concat()
 }
 
@@ -119,16 +115,8 @@ pub fn create_routed_netns(link: &str, n: u8) -> File {
 pub fn assert_pings(from: &File, peers: &[&str], expected: bool) {
     let tries = if expected { 300 } else { 1 };
     for peer in peers {
-        let ping = |_| {
-            try_sh(&format!("ping -n -q -c 1 -W 0.1 {peer}"))
-                .status
-                .success()
-        };
-        assert_eq!(
-            run_in_netns(from, || (0..tries).any(ping)),
-            expected,
-            "{peer}"
-        );
+        let ping = |_| try_sh(&format!("ping -n -q -c 1 -W 0.1 {peer}")).status.success();
+        assert_eq!(run_in_netns(from, || (0..tries).any(ping)), expected, "{peer}");
     }
 }
 
@@ -155,9 +143,7 @@ impl Container {
         };
         let patience = if expected { "-i 0.05 -w 3" } else { "-W 0.3" };
         run_in_netns(&self.0, || {
-            try_sh(&format!("ping -n -q -c 1 {patience} {peer}"))
-                .status
-                .success()
+            try_sh(&format!("ping -n -q -c 1 {patience} {peer}")).status.success()
         })
     }
 }
@@ -208,9 +194,7 @@ pub fn dump_rules() -> String {
     for line in kept {
         let line = line.split_once(" [").map_or(line, |(chain, _)| chain);
         let words: Vec<_> = line.split(' ').collect();
-        let counter = words
-            .windows(4)
-            .position(|w| w[0] == "packets" && w[2] == "bytes");
+        let counter = words.windows(4).position(|w| w[0] == "packets" && w[2] == "bytes");
         let words = words.iter().enumerate();
         let plain = words.filter(|(at, _)| counter.is_none_or(|c| !(c..c + 4).contains(at)));
         out += &plain.map(|(_, word)| *word).collect::<Vec<_>>().join(" ");
@@ -227,13 +211,7 @@ pub fn bridge_rule(
     bridge: &str,
 ) -> BridgeAcceptRule {
     let bridge = IptablesSafeBridgeName::new(bridge).unwrap();
-    BridgeAcceptRule {
-        family,
-        backend,
-        table: IptablesFilterTable::Filter,
-        chain,
-        bridge,
-    }
+    BridgeAcceptRule { family, backend, table: IptablesFilterTable::Filter, chain, bridge }
 }
 
 /// What a bridge needs that asks for nothing itself.

@@ -21,10 +21,7 @@ const NAME: &str = "netpipe-test";
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn chain(name: &'static str, hook: Option<(NfHook, i32)>, rules: Vec<Vec<NftExpr>>) -> NftChain {
-    let rule = |terms| NftRule {
-        description: "a reason",
-        terms,
-    };
+    let rule = |terms| NftRule { description: "a reason", terms };
     NftChain {
         name,
         hook,
@@ -41,11 +38,7 @@ fn table() -> NftTable {
     let ports = IpFamily::ALL.map(|family| [publish(family, true), publish(family, false)]);
     let within = |end, subnet: &str| Within(end, subnet.parse().unwrap());
     let hide = |subnet| {
-        vec![
-            within(Source, subnet),
-            NotLink(Destination, "in*".into()),
-            NftExpr::Masquerade,
-        ]
+        vec![within(Source, subnet), NotLink(Destination, "in*".into()), NftExpr::Masquerade]
     };
     let early = vec![
         vec![NftExpr::Icmp6(135), NftExpr::NoTrack, Accept],
@@ -68,19 +61,12 @@ fn table() -> NftTable {
         family: NftFamily::Inet,
         is_patched: false,
         sets: DnatPortMapKind::build_all_nft_maps(),
-        elements: some_forwards()
-            .iter()
-            .map(PortForward::nft_map_element)
-            .collect(),
+        elements: some_forwards().iter().map(PortForward::nft_map_element).collect(),
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![
             chain("early", Some((NfHook::Prerouting, -300)), early),
-            chain(
-                "arriving",
-                Some((NfHook::Prerouting, -101)),
-                to_ports.clone(),
-            ),
+            chain("arriving", Some((NfHook::Prerouting, -101)), to_ports.clone()),
             chain("own", Some((NfHook::Output, -101)), to_ports),
             chain("forward", Some((NfHook::Forward, 0)), forward),
             chain(
@@ -124,18 +110,12 @@ fn published() -> BTreeSet<PortForward> {
         .unwrap()
         .unwrap_or_default()
         .elements;
-    elements
-        .iter()
-        .map(|element| PortForward::from_element(element).unwrap())
-        .collect()
+    elements.iter().map(|element| PortForward::from_element(element).unwrap()).collect()
 }
 
 fn edit(gone: &[PortForward], new: &[PortForward]) -> SetElementChanges {
     let [gone, new] = [gone, new].map(|all| all.iter().map(PortForward::nft_map_element).collect());
-    SetElementChanges {
-        removed: gone,
-        added: new,
-    }
+    SetElementChanges { removed: gone, added: new }
 }
 
 const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#;
@@ -144,10 +124,7 @@ const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$sav
 fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
     run_in_new_netns(|| {
         let (table, forwards) = (table(), some_forwards());
-        assert_eq!(
-            NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::Chains),
-            Ok(None)
-        );
+        assert_eq!(NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::Chains), Ok(None));
         assert_eq!(published(), BTreeSet::new());
         assert_eq!(NftTable::delete(NAME), Ok(false));
         table.create_or_replace().unwrap();
@@ -198,17 +175,11 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
 fn large_changes_apply_as_a_whole_or_not_at_all() {
     run_in_new_netns(|| {
         let mut table = table();
-        let rules = (0..600).map(|n| {
-            vec![
-                NftExpr::Link(PacketSide::Source, format!("l{n}")),
-                NftExpr::Drop,
-            ]
-        });
+        let rules = (0..600)
+            .map(|n| vec![NftExpr::Link(PacketSide::Source, format!("l{n}")), NftExpr::Drop]);
         table.chains.push(chain("many", None, rules.collect()));
         let first = forward(Some("fd02::1"), L4Protocol::Udp, 1, "[fd01::2]:1");
-        let many: Vec<_> = (1..=20_000)
-            .map(|port| PortForward { port, ..first })
-            .collect();
+        let many: Vec<_> = (1..=20_000).map(|port| PortForward { port, ..first }).collect();
         let all: BTreeSet<_> = many.iter().copied().collect();
         table.elements = all.iter().map(PortForward::nft_map_element).collect();
         table.create_or_replace().unwrap();
@@ -221,12 +192,7 @@ fn large_changes_apply_as_a_whole_or_not_at_all() {
         let refused = broken.create_or_replace().unwrap_err();
         assert_eq!(refused.errno, libc::ENOENT);
         let absent = PortForward { port: 0, ..first };
-        assert!(
-            edit(&[first, absent], &[])
-                .apply(NAME, false)
-                .unwrap_err()
-                .is_not_found()
-        );
+        assert!(edit(&[first, absent], &[]).apply(NAME, false).unwrap_err().is_not_found());
         assert!(is_there(&table));
         assert!(published() == all);
 
@@ -240,24 +206,15 @@ fn large_changes_apply_as_a_whole_or_not_at_all() {
 /// Sets and maps of every type. The rules stop `blocked`, and drop what `by_link` sends to `stop`.
 fn table_of_sets() -> NftTable {
     use PacketSide::{Destination, Source};
-    let (v4, v6) = (
-        NftDataType::Address(IpFamily::V4),
-        NftDataType::Address(IpFamily::V6),
-    );
+    let (v4, v6) = (NftDataType::Address(IpFamily::V4), NftDataType::Address(IpFamily::V6));
     let (ip, link) = (
         |text: &str| NftValue::Address(text.parse().unwrap()),
         |name: &str| NftValue::Link(name.into()),
     );
-    let pair = vec![
-        SetKeyField::Address(IpFamily::V4, Source),
-        SetKeyField::Link(Destination),
-    ];
+    let pair = vec![SetKeyField::Address(IpFamily::V4, Source), SetKeyField::Link(Destination)];
     let forward = vec![
         vec![NftExpr::In("blocked".into(), pair), NftExpr::Drop],
-        vec![NftExpr::VerdictMap(
-            "by_link".into(),
-            vec![SetKeyField::Link(Source)],
-        )],
+        vec![NftExpr::VerdictMap("by_link".into(), vec![SetKeyField::Link(Source)])],
     ];
     NftTable {
         family: NftFamily::Inet,
@@ -271,26 +228,14 @@ fn table_of_sets() -> NftTable {
         sets: vec![
             NftSet::new("blocked", &[v4, NftDataType::Link], &[]),
             NftSet::new("by_link", &[NftDataType::Link], &[NftDataType::Verdict]),
-            NftSet::new(
-                "flows",
-                &[v6, v6, NftDataType::Protocol, NftDataType::Port],
-                &[],
-            ),
+            NftSet::new("flows", &[v6, v6, NftDataType::Protocol, NftDataType::Port], &[]),
             NftSet::new("by_port", &[NftDataType::Port], &[v6]),
-            NftSet::new(
-                "by_protocol",
-                &[NftDataType::Protocol],
-                &[NftDataType::Link],
-            ),
+            NftSet::new("by_protocol", &[NftDataType::Protocol], &[NftDataType::Link]),
         ],
         elements: BTreeSet::from([
             SetElement::new("blocked", &[ip("10.1.0.2"), link("out0")], &[]),
             SetElement::new("blocked", &[ip("10.1.0.3"), link("out0")], &[]),
-            SetElement::new(
-                "by_link",
-                &[link("in0")],
-                &[NftValue::Verdict(NftVerdict::Accept)],
-            ),
+            SetElement::new("by_link", &[link("in0")], &[NftValue::Verdict(NftVerdict::Accept)]),
             SetElement::new(
                 "by_link",
                 &[link("in1")],
@@ -298,12 +243,7 @@ fn table_of_sets() -> NftTable {
             ),
             SetElement::new(
                 "flows",
-                &[
-                    ip("fd01::2"),
-                    ip("fd02::2"),
-                    NftValue::Protocol(6),
-                    NftValue::Port(443),
-                ],
+                &[ip("fd01::2"), ip("fd02::2"), NftValue::Protocol(6), NftValue::Port(443)],
                 &[],
             ),
             SetElement::new("by_port", &[NftValue::Port(8080)], &[ip("fd01::2")]),
@@ -315,10 +255,7 @@ fn table_of_sets() -> NftTable {
 #[test]
 fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
     run_in_new_netns(|| {
-        let (near, _far) = (
-            create_routed_netns("in0", 1),
-            create_routed_netns("out0", 2),
-        );
+        let (near, _far) = (create_routed_netns("in0", 1), create_routed_netns("out0", 2));
         let before = table_of_sets();
         before.create_or_replace().unwrap();
         assert!(is_there(&before));
@@ -350,9 +287,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         };
         let mut after = before.clone();
         after.elements.remove(&verdict(NftVerdict::Accept));
-        after
-            .elements
-            .insert(verdict(NftVerdict::Jump("stop".into())));
+        after.elements.insert(verdict(NftVerdict::Jump("stop".into())));
         let found = NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::ChainsAndSets)
             .unwrap()
             .unwrap();
@@ -364,12 +299,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         assert!(is_there(&after));
         assert_pings(&near, &["fd02::2"], false);
         let (gone, new) = (edit.added, edit.removed);
-        SetElementChanges {
-            removed: gone,
-            added: new,
-        }
-        .apply(NAME, false)
-        .unwrap();
+        SetElementChanges { removed: gone, added: new }.apply(NAME, false).unwrap();
         assert!(is_there(&before));
         assert_pings(&near, &["fd02::2"], true);
         assert_eq!(rules(), counted);
@@ -378,10 +308,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         let found = NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::ChainsAndSets)
             .unwrap()
             .unwrap();
-        assert_eq!(
-            found.diff_against_desired(&before),
-            Some(NftTableDiff::Definition)
-        );
+        assert_eq!(found.diff_against_desired(&before), Some(NftTableDiff::Definition));
     });
 }
 
@@ -395,10 +322,7 @@ fn seen(from: &File, to: &str, listener: &TcpListener) -> String {
 #[test]
 fn packets_are_translated_and_stopped_and_follow_a_change() {
     run_in_new_netns(|| {
-        let (near, far) = (
-            create_routed_netns("in0", 1),
-            create_routed_netns("out0", 2),
-        );
+        let (near, far) = (create_routed_netns("in0", 1), create_routed_netns("out0", 2));
         assert_pings(&far, &["10.1.0.2", "fd01::2"], true);
         table().create_or_replace().unwrap();
         let listen = |namespace| run_in_netns(namespace, || TcpListener::bind("[::]:80").unwrap());
@@ -426,27 +350,14 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
         let (old, new) = (bind(&near, "10.1.0.2:5001"), bind(&near, "10.1.0.2:5002"));
         arrives_at(&old);
         let [gone, next] = [&old, &new].map(|server| {
-            forward(
-                None,
-                L4Protocol::Udp,
-                5000,
-                &server.local_addr().unwrap().to_string(),
-            )
+            forward(None, L4Protocol::Udp, 5000, &server.local_addr().unwrap().to_string())
         });
         edit(&[gone], &[next]).apply(NAME, false).unwrap();
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let is_stale = |flow: &ConntrackFlow| {
-            (
-                flow.transport,
-                flow.source,
-                flow.destination,
-                flow.reply_source,
-            ) == (
-                L4Protocol::Udp,
-                at("10.2.0.2:4000"),
-                at("10.2.0.1:5000"),
-                gone.to,
-            ) && !flow.is_source_translated
+            (flow.transport, flow.source, flow.destination, flow.reply_source)
+                == (L4Protocol::Udp, at("10.2.0.2:4000"), at("10.2.0.1:5000"), gone.to)
+                && !flow.is_source_translated
         };
         assert_eq!(conntrack::delete_matching_tcp_udp_flows(is_stale), Ok(1));
         arrives_at(&new);
@@ -454,10 +365,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
         // Open connections are tracked for days, however slowly this test runs.
         let _open = ["10.2.0.2:81", "[fd02::2]:81"].map(|to| {
             let server = run_in_netns(&far, || TcpListener::bind(to).unwrap());
-            (
-                run_in_netns(&near, || TcpStream::connect(to).unwrap()),
-                server.accept().unwrap(),
-            )
+            (run_in_netns(&near, || TcpStream::connect(to).unwrap()), server.accept().unwrap())
         });
         let is_hidden =
             |flow: &ConntrackFlow| flow.is_source_translated && flow.destination.port() == 81;

@@ -21,14 +21,8 @@ fn adds_once_at_the_end_and_removes_exactly_that() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Legacy);
         let before = saved();
-        let wanted = IpFamily::ALL.map(|f| {
-            bridge_rule(
-                f,
-                FirewallBackend::Legacy,
-                IptablesChainName::Forward,
-                "br0",
-            )
-        });
+        let wanted = IpFamily::ALL
+            .map(|f| bridge_rule(f, FirewallBackend::Legacy, IptablesChainName::Forward, "br0"));
         assert_eq!(needed_rules("br0").unwrap(), wanted);
         for rule in wanted.iter().chain(&wanted) {
             add_rule(rule).unwrap();
@@ -63,10 +57,7 @@ fn names_that_the_listing_quotes() {
             );
             add_rule(&ours).unwrap();
             add_rule(&ours).unwrap();
-            assert_eq!(
-                list_own_bridge_accept_rules(Some(name)).unwrap(),
-                from_ref(&ours)
-            );
+            assert_eq!(list_own_bridge_accept_rules(Some(name)).unwrap(), from_ref(&ours));
             remove_rule(&ours).unwrap();
             assert_eq!(saved(), before);
         }
@@ -80,19 +71,12 @@ fn only_a_policy_of_drop_is_answered() {
         sh("ip6tables-legacy -w 10 -A FORWARD -i eth7 -j DROP");
         assert!(needed_rules("br0").unwrap().is_empty());
         sh("ip6tables-legacy -w 10 -P FORWARD DROP");
-        let wanted = bridge_rule(
-            IpFamily::V6,
-            FirewallBackend::Legacy,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let wanted =
+            bridge_rule(IpFamily::V6, FirewallBackend::Legacy, IptablesChainName::Forward, "br0");
         assert_eq!(needed_rules("br0").unwrap(), from_ref(&wanted));
         add_rule(&wanted).unwrap();
         let chain = sh("ip6tables-legacy -w 10 -S FORWARD");
-        assert!(
-            chain.lines().last().unwrap().contains("netpipe:br0"),
-            "{chain}"
-        );
+        assert!(chain.lines().last().unwrap().contains("netpipe:br0"), "{chain}");
     });
 }
 

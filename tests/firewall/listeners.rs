@@ -15,10 +15,7 @@ fn a_socket_holds_its_port_for_the_addresses_that_it_hears() {
         run_shell_script("echo 1 >/proc/sys/net/ipv6/bindv6only");
         let _only_ipv6 = listen("[::]:5");
         let server = listen("127.0.0.1:6");
-        let _connection = (
-            TcpStream::connect("127.0.0.1:6").unwrap(),
-            server.accept().unwrap(),
-        );
+        let _connection = (TcpStream::connect("127.0.0.1:6").unwrap(), server.accept().unwrap());
         drop(server);
         let [_waiting, connected] =
             ["0.0.0.0:7", "0.0.0.0:8"].map(|at| UdpSocket::bind(at).unwrap());
@@ -38,17 +35,10 @@ fn a_socket_holds_its_port_for_the_addresses_that_it_hears() {
             let held = (1..=9).filter(|port| {
                 find_first_used_port_and_process(transport, address, *port..=*port).is_some()
             });
-            assert_eq!(
-                held.collect::<Vec<u16>>(),
-                ports,
-                "{transport:?} {address:?}"
-            );
+            assert_eq!(held.collect::<Vec<u16>>(), ports, "{transport:?} {address:?}");
         }
         let (port, words) = find_first_used_port_and_process(Tcp, None, 2..=100).unwrap();
         assert_eq!(port, 2);
-        assert!(
-            words.starts_with("process `") && words.contains("` (pid "),
-            "{words}"
-        );
+        assert!(words.starts_with("process `") && words.contains("` (pid "), "{words}");
     });
 }

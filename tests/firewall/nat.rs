@@ -19,32 +19,19 @@ fn flows() -> Vec<LinkAndSubnetMatch> {
             direction,
         })
     };
-    let all = [
-        ("npr*", "10.1.0.0/18"),
-        ("npr7", "fd01::/64"),
-        ("br0", "10.7.0.0/24"),
-    ];
+    let all = [("npr*", "10.1.0.0/18"), ("npr7", "fd01::/64"), ("br0", "10.7.0.0/24")];
     all.into_iter().flat_map(both).collect()
 }
 
 fn round(backend: FirewallBackend) {
-    let (near, _far) = (
-        create_routed_netns("npr7", 1),
-        create_routed_netns("out0", 2),
-    );
+    let (near, _far) = (create_routed_netns("npr7", 1), create_routed_netns("out0", 2));
     let reach = |expected| assert_pings(&near, &["10.2.0.2", "fd02::2"], expected);
     let missing = || missing_nat_subnet_accept_rules(&flows()).unwrap();
     assert_eq!(missing(), []);
     add_docker_chains(backend);
     reach(false);
     let rules = missing();
-    assert_eq!(
-        (
-            rules.len(),
-            &accept_rules_not_yet_installed(&rules).unwrap()
-        ),
-        (6, &rules)
-    );
+    assert_eq!((rules.len(), &accept_rules_not_yet_installed(&rules).unwrap()), (6, &rules));
     ensure_forward_accept_rules(&rules).unwrap();
     reach(true);
 
@@ -56,10 +43,7 @@ fn round(backend: FirewallBackend) {
             r#"saved=$({program}-save); echo "$saved" | {program}-restore -w 10"#
         ));
     }
-    assert_eq!(
-        (missing(), &list_own_nat_subnet_accept_rules().unwrap()),
-        (vec![], &rules)
-    );
+    assert_eq!((missing(), &list_own_nat_subnet_accept_rules().unwrap()), (vec![], &rules));
     assert!(
         list_own_bridge_accept_rules(None).unwrap().is_empty()
             && list_own_route_accept_rules(None).unwrap().is_empty()
@@ -71,18 +55,9 @@ fn round(backend: FirewallBackend) {
     sh(&format!("{v4} -w 10 -A FORWARD -i npr7 -o out0 -j DROP"));
     sh(&format!("{v6} -w 10 -A FORWARD -i np+ -o out0 -j DROP"));
     let misplaced = missing();
-    assert_eq!(
-        (
-            misplaced.len(),
-            accept_rules_not_yet_installed(&misplaced).unwrap()
-        ),
-        (2, vec![])
-    );
+    assert_eq!((misplaced.len(), accept_rules_not_yet_installed(&misplaced).unwrap()), (2, vec![]));
     ensure_forward_accept_rules(&misplaced).unwrap();
-    assert_eq!(
-        (missing(), &list_own_nat_subnet_accept_rules().unwrap()),
-        (vec![], &rules)
-    );
+    assert_eq!((missing(), &list_own_nat_subnet_accept_rules().unwrap()), (vec![], &rules));
     reach(false);
     remove_forward_accept_rules(&rules).unwrap();
     assert_eq!(list_own_nat_subnet_accept_rules().unwrap(), []);

@@ -21,10 +21,7 @@ fn removing_leaves_the_rules_as_they_were() {
         sh("nft add table inet mine");
         sh("iptables-nft -I DOCKER-USER -i br0 -o eth0 -j DROP");
         let before = dump_rules();
-        let rules: Vec<_> = ["br0", "br1"]
-            .iter()
-            .flat_map(|b| needed_rules(b).unwrap())
-            .collect();
+        let rules: Vec<_> = ["br0", "br1"].iter().flat_map(|b| needed_rules(b).unwrap()).collect();
         assert_eq!(rules.len(), 4);
         ensure_forward_accept_rules(&[rules.clone(), rules.clone()].concat()).unwrap();
         assert_ne!(dump_rules(), before);
@@ -39,12 +36,8 @@ fn removing_leaves_the_rules_as_they_were() {
 fn adding_twice_makes_one_rule() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
-        let ours = bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let ours =
+            bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         add_rule(&ours).unwrap();
         let once = dump_rules();
         add_rule(&ours).unwrap();
@@ -56,12 +49,8 @@ fn adding_twice_makes_one_rule() {
 fn eight_that_add_at_one_time_make_one_rule() {
     run_in_new_netns(|| {
         add_docker_chains(FirewallBackend::Nft);
-        let ours = bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let ours =
+            bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         let (host, busy) = (open_current_netns(), AtomicBool::new(true));
         thread::scope(|scope| {
             // Somebody else changes the rules all the while.
@@ -112,9 +101,7 @@ fn rules_that_only_look_like_netpipes_stay() {
             ] {
                 sh(&format!("{program} -w 10 -I DOCKER-USER {foreign}"));
             }
-            sh(&format!(
-                "{program} -w 10 -I FORWARD -i br0 -o br0 -j ACCEPT"
-            ));
+            sh(&format!("{program} -w 10 -I FORWARD -i br0 -o br0 -j ACCEPT"));
             let before = sh(&format!("{program} -w 10 -S"));
             assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());
             remove_rule(&ours).unwrap();
@@ -151,25 +138,11 @@ fn removing_what_is_not_there_is_no_error() {
 #[test]
 fn adding_to_a_chain_that_is_gone_says_so() {
     run_in_new_netns(|| {
-        let ours = bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::Forward,
-            "br0",
-        );
+        let ours =
+            bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         let error = add_rule(&ours).unwrap_err();
-        assert!(
-            error.to_string().contains("iptables -A FORWARD -i br0"),
-            "{error}"
-        );
-        assert!(
-            error.to_string().contains("No such file or directory"),
-            "{error}"
-        );
-        assert!(
-            error.hints()[0].contains("no longer exists"),
-            "{:?}",
-            error.hints()
-        );
+        assert!(error.to_string().contains("iptables -A FORWARD -i br0"), "{error}");
+        assert!(error.to_string().contains("No such file or directory"), "{error}");
+        assert!(error.hints()[0].contains("no longer exists"), "{:?}", error.hints());
     });
 }

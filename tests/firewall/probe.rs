@@ -9,9 +9,7 @@ use crate::host::{Container, run_in_new_netns, run_shell_script, set_bridge_netf
 
 fn obstacles(flow: &SimulatedFlow) -> Vec<FirewallBlockerAdvice> {
     let mut probe = FirewallSimulator::open().unwrap();
-    probe
-        .find_blockers(flow, BridgeNfCallFlags::default())
-        .unwrap()
+    probe.find_blockers(flow, BridgeNfCallFlags::default()).unwrap()
 }
 
 const CLEAR: &str = "nft flush ruleset; iptables-legacy -w 10 -F; iptables-legacy -w 10 -X; \
@@ -30,34 +28,16 @@ fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
     let mut cases = vec![
         (inet("drop", "ct state established,related accept"), true),
         (inet("accept", "iif lo accept; counter reject"), true),
-        (
-            inet("drop", "iifname { br0, br1 } oifname \"br*\" accept"),
-            false,
-        ),
+        (inet("drop", "iifname { br0, br1 } oifname \"br*\" accept"), false),
         (inet("drop", "iifname . oifname { br0 . br1 } accept"), true),
-        (
-            inet("drop", "iifname vmap { br0 : accept, br1 : drop }"),
-            false,
-        ),
+        (inet("drop", "iifname vmap { br0 : accept, br1 : drop }"), false),
         (inet("accept", "ct state vmap { new : drop }"), true),
-        (
-            inet("drop", "ip saddr { 9.0.0.0/8, 10.0.0.0/9 } accept"),
-            false,
-        ),
-        (
-            inet("drop", "ip saddr { 9.0.0.0/8, 11.0.0.0/9 } accept"),
-            true,
-        ),
+        (inet("drop", "ip saddr { 9.0.0.0/8, 10.0.0.0/9 } accept"), false),
+        (inet("drop", "ip saddr { 9.0.0.0/8, 11.0.0.0/9 } accept"), true),
         (inet("drop", "ip daddr != 10.0.0.0-10.99.0.0 accept"), true),
         (inet("drop", "goto other; accept"), true),
-        (
-            inet("drop", "jump other; limit rate 1000/second accept"),
-            false,
-        ),
-        (
-            table("bridge", "forward", "drop", "ether type arp accept"),
-            true,
-        ),
+        (inet("drop", "jump other; limit rate 1000/second accept"), false),
+        (table("bridge", "forward", "drop", "ether type arp accept"), true),
         (table("ip6", "forward", "drop", "counter"), false),
     ];
     for program in ["iptables-nft", "iptables-legacy -w 10"] {
@@ -102,10 +82,7 @@ fn bridged_packets_fare_as_foretold_and_pass_after_the_fix() {
 fn ports_of_the_host_are_judged_by_all_spellings() {
     let inet = |rules| table("inet", "input", "drop", rules);
     let mut cases = vec![
-        (
-            inet("tcp dport 53 accept; udp dport { 50, 60-70 } accept"),
-            true,
-        ),
+        (inet("tcp dport 53 accept; udp dport { 50, 60-70 } accept"), true),
         (inet("udp dport { 7, 50-60 } accept"), false),
         (inet("fib daddr type != local accept"), true),
     ];
@@ -139,10 +116,7 @@ fn ports_of_the_host_are_judged_by_all_spellings() {
 fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
     let inet = |policy, rules| table("inet", "forward", policy, rules);
     let mut cases = vec![
-        (
-            inet("drop", "ct state established accept; udp dport 53 accept"),
-            true,
-        ),
+        (inet("drop", "ct state established accept; udp dport 53 accept"), true),
         (
             inet(
                 "drop",
@@ -151,33 +125,12 @@ fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
             false,
         ),
         (inet("accept", "ct mark 7 drop"), true),
-        (
-            inet("accept", "ct state new meta mark set 7; meta mark 7 drop"),
-            true,
-        ),
+        (inet("accept", "ct state new meta mark set 7; meta mark 7 drop"), true),
         (inet("drop", "udp dport 5060 accept"), true),
-        (
-            inet("accept", "udp dport 53 drop; udp dport 54 drop"),
-            false,
-        ),
-        (
-            table("ip", "prerouting", "accept", "ct state new drop"),
-            true,
-        ),
-        (
-            inet(
-                "accept",
-                "ct state established accept; ip saddr vmap { 10.1.1.1 : drop }",
-            ),
-            true,
-        ),
-        (
-            inet(
-                "accept",
-                "ip saddr 10.1.1.1 drop; ct state established accept",
-            ),
-            false,
-        ),
+        (inet("accept", "udp dport 53 drop; udp dport 54 drop"), false),
+        (table("ip", "prerouting", "accept", "ct state new drop"), true),
+        (inet("accept", "ct state established accept; ip saddr vmap { 10.1.1.1 : drop }"), true),
+        (inet("accept", "ip saddr 10.1.1.1 drop; ct state established accept"), false),
     ];
     let answers = "-m conntrack --ctstate RELATED,ESTABLISHED -j RETURN";
     for program in ["iptables-nft", "iptables-legacy -w 10"] {
@@ -187,31 +140,17 @@ fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
             )
         };
         cases.extend([
-            (
-                rules(answers, "-d 10.1.1.1 -p udp --dport 53 -j DROP"),
-                true,
-            ),
+            (rules(answers, "-d 10.1.1.1 -p udp --dport 53 -j DROP"), true),
             (rules(answers, "-i eth0 -j DROP"), false),
-            (
-                rules(answers, "-m conntrack --ctstate INVALID -j DROP"),
-                false,
-            ),
-            (
-                rules("-i eth0 -j DROP", "-m state --state NEW -j REJECT"),
-                true,
-            ),
-            (
-                rules("-i br0 -o br0 -j ACCEPT", "-m state --state NEW -j REJECT"),
-                false,
-            ),
+            (rules(answers, "-m conntrack --ctstate INVALID -j DROP"), false),
+            (rules("-i eth0 -j DROP", "-m state --state NEW -j REJECT"), true),
+            (rules("-i br0 -o br0 -j ACCEPT", "-m state --state NEW -j REJECT"), false),
         ]);
     }
     run_in_new_netns(|| {
         for (rules, is_stateful) in &cases {
             run_shell_script(&format!("{CLEAR}; {rules}"));
-            let found = FirewallSimulator::open()
-                .unwrap()
-                .has_stateful_rules("br0", IpFamily::V4);
+            let found = FirewallSimulator::open().unwrap().has_stateful_rules("br0", IpFamily::V4);
             assert_eq!(found.unwrap(), *is_stateful, "{rules}");
         }
     });

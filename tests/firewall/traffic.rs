@@ -18,11 +18,7 @@ fn round(backends: &[FirewallBackend]) {
     let (one, _two) = (Container::new("br0", 1), Container::new("br0", 2));
     let check = |expected: bool| {
         for family in IpFamily::ALL {
-            assert_eq!(
-                one.reaches(family, 2, expected),
-                expected,
-                "{family} {backends:?}"
-            );
+            assert_eq!(one.reaches(family, 2, expected), expected, "{family} {backends:?}");
         }
     };
     check(true);
@@ -70,11 +66,7 @@ fn what_an_administrator_drops_stays_dropped(backend: FirewallBackend) {
         }
     };
     reach(true);
-    for rule in [
-        "DOCKER-USER 1 -i br0 -o br0",
-        "FORWARD 1 -i br+",
-        "FORWARD 3 -o br0",
-    ] {
+    for rule in ["DOCKER-USER 1 -i br0 -o br0", "FORWARD 1 -i br+", "FORWARD 3 -o br0"] {
         sh(&format!("{v4} -w 10 -I {rule} -p icmp -j DROP"));
         sh(&format!("{v6} -w 10 -I {rule} -j DROP"));
         assert!(needed_rules("br0").unwrap().is_empty(), "{rule}");
@@ -123,11 +115,7 @@ fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
         settle();
         let rules = list_own_bridge_accept_rules(None).unwrap();
         assert_eq!(rules.len(), 4);
-        assert!(
-            rules
-                .iter()
-                .all(|rule| rule.chain == IptablesChainName::Forward)
-        );
+        assert!(rules.iter().all(|rule| rule.chain == IptablesChainName::Forward));
         remove_forward_accept_rules(&rules).unwrap();
         assert!(list_own_bridge_accept_rules(None).unwrap().is_empty());
     });

@@ -5,12 +5,7 @@
 //! `commands` and `links` run wherever there are namespaces, in the virtual machine too. A kernel that
 //! lacks a feature is reported by `support::needs`, never passed over in silence.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stderr
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod access;

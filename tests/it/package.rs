@@ -44,11 +44,7 @@ impl System {
         ));
         let mut made = fs::read_dir(&packages).unwrap();
         let package = made.next().unwrap().unwrap().path();
-        Self {
-            host,
-            root,
-            package,
-        }
+        Self { host, root, package }
     }
 
     /// The libraries of the debug program are there without their packages.
@@ -97,13 +93,8 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     assert!(!system.has("var/lib/netpipe/kv.redb"));
     // The units are what the program itself would write.
     let told = system.netpipe("setup --no-start");
-    assert!(
-        told.out
-            .lines()
-            .all(|line| line.starts_with("unchanged: /"))
-    );
-    told.stdout_has(&format!("/{HOOK}\n"))
-        .stdout_has(&format!("/{UNIT}\n"));
+    assert!(told.out.lines().all(|line| line.starts_with("unchanged: /")));
+    told.stdout_has(&format!("/{HOOK}\n")).stdout_has(&format!("/{UNIT}\n"));
 
     // The units belong to the package, and a new one writes the rest again.
     system.netpipe("setup --undo");
@@ -122,19 +113,13 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     assert!(!system.has(DEVICES) && !system.has(HOOK) && !system.has("usr/bin/netpipe"));
     assert!(system.has("var/lib/netpipe/kv.redb") && settings().contains("\"other\""));
     let kept = system.root.join("var/lib/netpipe/disk");
-    let mount = format!(
-        "mount --mkdir -t tmpfs disk {0}; touch {0}/data",
-        kept.display()
-    );
+    let mount = format!("mount --mkdir -t tmpfs disk {0}; touch {0}/data", kept.display());
     system.host.sh(&mount);
     let purge = system.dpkg("--purge netpipe");
     purge.stderr_has("/var/lib/netpipe/disk has a mount, and is kept");
-    system.host.sh(&format!(
-        "set -e; rm {0}/data; umount {0}; rmdir {0} $(dirname {0})",
-        kept.display()
-    ));
-    assert!(!system.has("var/lib/netpipe") && !system.has("etc/netpipe"));
     system
         .host
-        .sh(&format!("umount {}/proc", system.root.display()));
+        .sh(&format!("set -e; rm {0}/data; umount {0}; rmdir {0} $(dirname {0})", kept.display()));
+    assert!(!system.has("var/lib/netpipe") && !system.has("etc/netpipe"));
+    system.host.sh(&format!("umount {}/proc", system.root.display()));
 }

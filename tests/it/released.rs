@@ -23,11 +23,7 @@ fn without_kernel(value: &mut Value) {
         }
         // So does the state of a tunnel, and of a tenant's router.
         if row.get("state").is_some_and(|state| state == "missing") {
-            let whole = if row.contains_key("router") {
-                "up"
-            } else {
-                "active"
-            };
+            let whole = if row.contains_key("router") { "up" } else { "active" };
             row.insert("state".into(), whole.into());
         }
     }
@@ -72,24 +68,15 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
             far["owner"]["target"] = "netns:db".into();
         }
         // A later release may add fields, which are empty for what was stored before.
-        for (row, before) in now
-            .as_array_mut()
-            .unwrap()
-            .iter_mut()
-            .zip(then.as_array().unwrap())
-        {
+        for (row, before) in now.as_array_mut().unwrap().iter_mut().zip(then.as_array().unwrap()) {
             row.as_object_mut()
                 .unwrap()
                 .retain(|name, value| !value.is_null() || before.get(name).is_some());
         }
         assert_eq!(now, then, "{command}");
     }
-    host.netpipe("export")
-        .status(0)
-        .stdout(&said("export.yaml"));
-    host.netpipe(["kv", "get", "--prefix", "", "-w", "json"])
-        .status(0)
-        .stdout(&said("kv.json"));
+    host.netpipe("export").status(0).stdout(&said("export.yaml"));
+    host.netpipe(["kv", "get", "--prefix", "", "-w", "json"]).status(0).stdout(&said("kv.json"));
 }
 
 #[test]
@@ -108,27 +95,14 @@ fn state_of_47bf2135() {
 #[test]
 fn state_of_da17702c() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
-    let lists = [
-        "list",
-        "ip list",
-        "network list",
-        "tunnel list",
-        "tenant list",
-    ];
+    let lists = ["list", "ip list", "network list", "tunnel list", "tenant list"];
     assert_whole("da17702c", &bridges, &lists);
 }
 
 #[test]
 fn state_of_0012020a_and_later() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
-    let lists = [
-        "list",
-        "ip list",
-        "network list",
-        "tunnel list",
-        "tenant list",
-        "service list",
-    ];
+    let lists = ["list", "ip list", "network list", "tunnel list", "tenant list", "service list"];
     assert_whole("0012020a", &bridges, &lists);
     assert_whole("0ed9fc3d", &bridges, &lists);
     assert_whole("0a6f5ee0", &bridges, &lists);
@@ -156,19 +130,13 @@ fn assert_vlans_are_restored(commit: &str) {
         host.directory().display()
     ));
     let said = |file: &str| std::fs::read_to_string(host.directory().join(file)).unwrap();
-    host.netpipe(["kv", "get", "--prefix", "", "-w", "json"])
-        .status(0)
-        .stdout(&said("kv.json"));
+    host.netpipe(["kv", "get", "--prefix", "", "-w", "json"]).status(0).stdout(&said("kv.json"));
 
     host.add_container("web");
-    host.sh(
-        "ip link add eth0 up type veth peer name far0; ip link set far0 up; \
-        ip address add 192.0.2.1/24 dev eth0; ip link add trunk0 up type veth peer name far1",
-    );
+    host.sh("ip link add eth0 up type veth peer name far0; ip link set far0 up; \
+        ip address add 192.0.2.1/24 dev eth0; ip link add trunk0 up type veth peer name far1");
     host.netpipe("check --repair").status(0);
-    host.netpipe("export")
-        .status(0)
-        .stdout(&said("export.yaml"));
+    host.netpipe("export").status(0).stdout(&said("export.yaml"));
 }
 
 #[test]
@@ -192,8 +160,5 @@ fn the_bridges_of_47bf2135_get_their_entries_and_nothing_else_changes() {
     new.retain(|pair| !before.contains(pair));
     let keys: Vec<_> = new.iter().map(|(key, _)| key.as_str()).collect();
     let expected = ["br0@/10.0.0.1/h1/br0", "lan/10.0.0.1"];
-    assert_eq!(
-        keys,
-        expected.map(|it| format!("/netpipe/v1/addresses/{it}"))
-    );
+    assert_eq!(keys, expected.map(|it| format!("/netpipe/v1/addresses/{it}")));
 }

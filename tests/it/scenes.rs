@@ -13,11 +13,7 @@ fn run_scene(script: &str, function: &str, downloads: &'static [&'static str], f
     let has_compose_5 = downloads.contains(&COMPOSE_5_ENV_VAR);
     let programs = ScenarioPrograms {
         netpipe: checkout::netpipe_binary().into(),
-        compose: if has_compose_5 {
-            COMPOSE_5_ENV_VAR
-        } else {
-            COMPOSE_2_ENV_VAR
-        },
+        compose: if has_compose_5 { COMPOSE_5_ENV_VAR } else { COMPOSE_2_ENV_VAR },
         downloads,
     };
     if needs("bridge") && features.iter().all(|feature| needs(feature)) {

@@ -27,11 +27,7 @@ impl EtcdTranscript {
         let path = directory.join(format!("{name}.txt"));
         let renew = std::env::var_os("NETPIPE_TEST_RENEW").is_some_and(|value| value == "1");
         let text = std::fs::read_to_string(&path).ok().filter(|_| !renew);
-        Self {
-            path,
-            known: text.map(|text| read(&text).into_iter()),
-            new: Vec::new(),
-        }
+        Self { path, known: text.map(|text| read(&text).into_iter()), new: Vec::new() }
     }
 
     /// Whether etcd itself has to be asked.
@@ -91,8 +87,7 @@ fn read(text: &str) -> Vec<Exchange> {
         }
     }
     let all = all.into_iter();
-    all.map(|(question, answer)| (question.to_owned(), answer.join("\n")))
-        .collect()
+    all.map(|(question, answer)| (question.to_owned(), answer.join("\n"))).collect()
 }
 
 /// Claims that netpipe answers more than `least` questions as etcd does, whose answers have that name.

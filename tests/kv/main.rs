@@ -1,10 +1,5 @@
 //! The key-value store as the program has it: its command line, its member, and any etcd.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stderr
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod answers;

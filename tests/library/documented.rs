@@ -32,9 +32,7 @@ fn errors(commands: &[Vec<String>]) -> Vec<String> {
             words.insert(1, "kv".into());
         }
         let error = parser.try_get_matches_from_mut(&words).err()?;
-        error
-            .use_stderr()
-            .then(|| format!("{}: {error}", words.join(" ")))
+        error.use_stderr().then(|| format!("{}: {error}", words.join(" ")))
     };
     commands.iter().filter_map(error).collect()
 }
@@ -42,13 +40,9 @@ fn errors(commands: &[Vec<String>]) -> Vec<String> {
 #[test]
 fn the_commands_of_sh_blocks_parse() {
     let entries = fs::read_dir(repo_root().join("docs")).unwrap();
-    let pages = entries
-        .map(|entry| entry.unwrap().path())
-        .chain([repo_root().join("README.md")]);
+    let pages = entries.map(|entry| entry.unwrap().path()).chain([repo_root().join("README.md")]);
     let pages = pages.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
-    let all: Vec<_> = pages
-        .flat_map(|path| commands(&fs::read_to_string(path).unwrap()))
-        .collect();
+    let all: Vec<_> = pages.flat_map(|path| commands(&fs::read_to_string(path).unwrap())).collect();
     assert!(all.len() > 50, "only {} commands found", all.len());
     let errors = errors(&all);
     assert!(errors.is_empty(), "{errors:#?}");

@@ -23,9 +23,7 @@ fn a_list_keeps_the_states_that_only_podman_has() {
     let (url, _told) = start(&host, version, web);
     let mut engine = EngineClient::from_url(Some(&url)).unwrap();
     let all = engine.list_containers(&[], &Interrupt::default()).unwrap();
-    let [web] = all.as_slice() else {
-        panic!("{all:?}")
-    };
+    let [web] = all.as_slice() else { panic!("{all:?}") };
     assert_eq!((web.name.as_str(), web.state.as_str()), ("web", "stopped"));
     assert_eq!(web.labels["tier"], "front");
 }
@@ -66,13 +64,7 @@ fn the_size_of_each_event_is_bounded_and_not_that_of_the_stream() {
     let body = format!("{event}\n").repeat(30) + &endless;
     let expected = [
         vec![EngineEvent::Connected],
-        vec![
-            EngineEvent::Stopped {
-                id: String::new(),
-                project: None
-            };
-            30
-        ],
+        vec![EngineEvent::Stopped { id: String::new(), project: None }; 30],
         vec![EngineEvent::Disconnected],
     ];
     assert_eq!(events_of(&Host::new(), body), expected.concat());

@@ -34,18 +34,10 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
         let mut outside = NetlinkSocket::open().unwrap();
         let none = Interrupt::default();
         let mut executor = Executor::new(&mut outside, Some((&target, &mut inside)), &none);
-        let steps = [
-            pair(1, Some(70), "br0"),
-            pair(2, Some(77), "br0"),
-            pair(3, None, "br0"),
-        ];
+        let steps = [pair(1, Some(70), "br0"), pair(2, Some(77), "br0"), pair(3, None, "br0")];
         executor.run_steps(&steps).unwrap();
         let gone = executor.run_steps(&[pair(4, Some(70), "br1")]).unwrap_err();
-        assert!(
-            gone.to_string()
-                .starts_with("bridge `br1` no longer exists"),
-            "{gone}"
-        );
+        assert!(gone.to_string().starts_with("bridge `br1` no longer exists"), "{gone}");
         executor.commit();
     });
     let ports = host.sh("ip -br link show master br0");

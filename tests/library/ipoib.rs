@@ -22,10 +22,7 @@ fn sender() {
     let asked = std::env::var(ASKED).unwrap();
     let words: Vec<_> = asked.split(' ').collect();
     let netns = Netns::open(Path::new(words[0])).unwrap();
-    let ipoib = IpoibOptions {
-        pkey: words[1].parse().ok(),
-        mode: words[2].parse().ok(),
-    };
+    let ipoib = IpoibOptions { pkey: words[1].parse().ok(), mode: words[2].parse().ok() };
     let name = "eth1".parse().unwrap();
     let child = NewLinkParams {
         netns: Some(netns.as_fd()),
@@ -77,15 +74,7 @@ fn the_message_is_that_of_iproute2() {
     host.sh("ip link add nic0 type veth peer name nic1");
     let trace = host.directory().join("trace");
     let trace = trace.to_str().unwrap();
-    let strace = [
-        "-f",
-        "-o",
-        trace,
-        "-e",
-        "trace=sendmsg,sendto",
-        "-e",
-        "write=all",
-    ];
+    let strace = ["-f", "-o", trace, "-e", "trace=sendmsg,sendto", "-e", "write=all"];
     let netns = blue.netns_path();
     for (pkey, mode) in [
         ("0x8001", "datagram"),

@@ -72,18 +72,13 @@ pub fn record_skip_reason(subject: &str, lacking: &str) {
 fn build_binaries(directory: &Path, suite: &str) {
     let profile = directory.file_name().unwrap().to_str().unwrap();
     let mut cargo = Command::new(env!("CARGO"));
-    cargo
-        .current_dir(REPO_ROOT)
-        .args(["build", "--workspace", "--bins"]);
+    cargo.current_dir(REPO_ROOT).args(["build", "--workspace", "--bins"]);
     // With a test among the targets, dependencies have the same features as in `cargo test`.
     cargo.args(["--test", suite]);
     if suite == "boot" {
         cargo.args(["--example", "static"]);
     }
-    cargo.args([
-        "--profile",
-        if profile == "debug" { "dev" } else { profile },
-    ]);
+    cargo.args(["--profile", if profile == "debug" { "dev" } else { profile }]);
     cargo.arg("--target-dir").arg(directory.parent().unwrap());
     // Cargo sets these for a test. Build scripts that watch them would run again.
     for (name, _) in env::vars_os() {

@@ -58,11 +58,7 @@ impl<T: AsRef<OsStr>> IntoArgs for &[T] {
 fn docker_command(words: &[OsString]) -> Command {
     const OLD_CLIENT_SUBCOMMANDS: &str =
         "exec inspect kill logs ps rename restart rm start stop wait";
-    let verb = words.get(if words.first().is_some_and(|first| first == "-H") {
-        2
-    } else {
-        0
-    });
+    let verb = words.get(if words.first().is_some_and(|first| first == "-H") { 2 } else { 0 });
     let is_plain =
         verb.is_some_and(|verb| OLD_CLIENT_SUBCOMMANDS.split(' ').any(|plain| verb == plain));
     let older = std::env::var_os("NETPIPE_TEST_DOCKER20").filter(|_| is_plain);
@@ -143,10 +139,7 @@ impl<'a> TestCommand<'a> {
 
     /// Runs it as another user, without any capability.
     #[must_use]
-    #[expect(
-        unsafe_code,
-        reason = "std changes the user before it looks for the program"
-    )]
+    #[expect(unsafe_code, reason = "std changes the user before it looks for the program")]
     pub fn with_uid(mut self, id: u32) -> Self {
         // The capabilities stay until the program starts, because it may be below a closed home directory.
         let become_user = move || {

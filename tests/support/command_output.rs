@@ -42,12 +42,7 @@ impl RunOutput {
         drop(done);
         let late = watch.join().unwrap();
         assert!(!late, "{line}: no end within {longest:?}\n{out}{err}");
-        Self {
-            line: line.to_owned(),
-            ended,
-            out,
-            err,
-        }
+        Self { line: line.to_owned(), ended, out, err }
     }
 
     /// Its exit status, if it was not killed.
@@ -82,10 +77,7 @@ impl RunOutput {
     /// Claims this exit status.
     #[track_caller]
     pub fn status(self, code: i32) -> Self {
-        self.assert_that(
-            self.code() == Some(code),
-            &format!("exit status {code} expected"),
-        );
+        self.assert_that(self.code() == Some(code), &format!("exit status {code} expected"));
         self
     }
 

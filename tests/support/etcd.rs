@@ -29,10 +29,7 @@ pub struct ByteCountingProxy {
 
 impl TestEtcd {
     pub fn start(place: &Namespaces) -> Self {
-        let url = format!(
-            "http://{}",
-            bind_loopback_listener(place).local_addr().unwrap()
-        );
+        let url = format!("http://{}", bind_loopback_listener(place).local_addr().unwrap());
         let place = Namespaces::open(&place.netns_path());
         let server = TestKvServer::new(Etcd35, &url).in_namespaces(&place);
         let server = server.with_options("--listen-peer-urls unix://peer:0");

@@ -19,10 +19,9 @@ pub fn add_docker_firewall(host: &Host) {
 /// tracking on.
 pub fn add_docker_firewall_and_nat(host: &Host) {
     add_docker_firewall(host);
-    for (program, subnet, container) in [
-        ("iptables", "172.17.0.0/16", "172.17.0.2"),
-        ("ip6tables", "fd17::/64", "fd17::2"),
-    ] {
+    for (program, subnet, container) in
+        [("iptables", "172.17.0.0/16", "172.17.0.2"), ("ip6tables", "fd17::/64", "fd17::2")]
+    {
         host.sh(&format!(
             "set -e; {program} -w 10 -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
             {program} -w 10 -t nat -A POSTROUTING -s {subnet} ! -o docker0 -j MASQUERADE
@@ -34,12 +33,10 @@ pub fn add_docker_firewall_and_nat(host: &Host) {
 /// Gives a container a link that was there before netpipe came, with the default routes
 /// of both families.
 pub fn add_default_uplink(container: &Container) {
-    container.sh(
-        "ip link add up0 type veth peer name up1 && ip link set up1 up && \
+    container.sh("ip link add up0 type veth peer name up1 && ip link set up1 up && \
          ip link set up0 up && \
          ip address add 192.168.7.2/24 dev up0 && ip -6 address add fd07::2/64 dev up0 nodad && \
-         ip route add default via 192.168.7.1 && ip -6 route add default via fd07::1",
-    );
+         ip route add default via 192.168.7.1 && ip -6 route add default via fd07::1");
 }
 
 /// Wires the host's `eth0` to a LAN: a switch, a `gateway` with something beyond it, and an
@@ -49,9 +46,7 @@ pub fn create_lan(host: &Host) {
     switch.sh("ip link set lo up && ip link add sw0 type bridge && ip link set sw0 up");
     for (name, number) in [("gateway", 1), ("other", 9)] {
         let end = host.add_container(name);
-        host.sh(&format!(
-            "ip link add {name} netns switch type veth peer name eth0 netns {name}"
-        ));
+        host.sh(&format!("ip link add {name} netns switch type veth peer name eth0 netns {name}"));
         switch.sh(&format!("ip link set {name} master sw0 up"));
         end.sh(&format!(
             "ip link set lo up && ip link set eth0 up && \

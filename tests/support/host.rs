@@ -128,9 +128,7 @@ impl Host {
     /// Takes a container's name away; the namespace ends with the last value of it.
     pub fn remove_container(&self, container: Container) {
         self.set_netns_symlink(&container.name, None);
-        self.containers
-            .borrow_mut()
-            .retain(|other| other.name != container.name);
+        self.containers.borrow_mut().retain(|other| other.name != container.name);
         drop(container);
     }
 
@@ -254,8 +252,6 @@ impl Container {
     /// Whether the container gets an answer from an address at once.
     #[track_caller]
     pub fn reaches(&self, address: &str) -> bool {
-        self.try_sh(&format!("ping -n -q -c 1 -W 1 {address}"))
-            .code()
-            == Some(0)
+        self.try_sh(&format!("ping -n -q -c 1 -W 1 {address}")).code() == Some(0)
     }
 }

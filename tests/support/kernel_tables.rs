@@ -39,29 +39,17 @@ impl KernelTableDump {
         let mut all = links(0, libc::RTEXT_FILTER_SKIP_STATS);
         all.retain(|row| !is_fallback_device(row));
         let name = |row: &Vec<u8>| {
-            Some((
-                parse_u32(&row[4..]),
-                parse_string(find_attribute(&row[16..], IFLA_IFNAME)?),
-            ))
+            Some((parse_u32(&row[4..]), parse_string(find_attribute(&row[16..], IFLA_IFNAME)?)))
         };
         let names: LinkNamesByIndex = all.iter().filter_map(name).collect();
-        let mut of_interfaces: Vec<_> = all
-            .iter()
-            .flat_map(|row| format_link_sysctls(row))
-            .collect();
+        let mut of_interfaces: Vec<_> =
+            all.iter().flat_map(|row| format_link_sysctls(row)).collect();
         of_interfaces.sort();
         let mut lines = vec![
-            (
-                "links",
-                format_sorted_lines(&all, |row| format_link(row, &names)),
-            ),
+            ("links", format_sorted_lines(&all, |row| format_link(row, &names))),
             ("settings of interfaces", of_interfaces),
         ];
-        if lines[0]
-            .1
-            .iter()
-            .any(|line| line.contains("kind=\"bridge\""))
-        {
+        if lines[0].1.iter().any(|line| line.contains("kind=\"bridge\"")) {
             let ports = links(AF_BRIDGE, libc::RTEXT_FILTER_BRVLAN_COMPRESSED);
             lines.push(("vlans", format_sorted_lines(&ports, format_port_vlans)));
         }
@@ -78,15 +66,9 @@ impl KernelTableDump {
                 found
             };
             let found = of_family(libc::RTM_GETADDR, 8);
-            lines.push((
-                addresses,
-                format_sorted_lines(&found, |row| format_address(row, &names)),
-            ));
+            lines.push((addresses, format_sorted_lines(&found, |row| format_address(row, &names))));
             let found = of_family(libc::RTM_GETROUTE, 12);
-            lines.push((
-                routes,
-                format_sorted_lines(&found, |row| format_route(row, &names)),
-            ));
+            lines.push((routes, format_sorted_lines(&found, |row| format_route(row, &names))));
             let found = of_family(libc::RTM_GETRULE, 12);
             lines.push((rules, format_sorted_lines(&found, format_rule)));
         }
@@ -105,10 +87,7 @@ fn is_fallback_device(link: &[u8]) -> bool {
         "erspan0 gre0 gretap0 ip6_vti0 ip6gre0 ip6tnl0 ip_vti0 sit0 tunl0";
     let name = find_attribute(&link[16..], IFLA_IFNAME).map(parse_string);
     let is_up = parse_u32(&link[8..]) & 1 == 1;
-    !is_up
-        && FALLBACK_DEVICE_NAMES
-            .split(' ')
-            .any(|it| Some(it) == name.as_deref())
+    !is_up && FALLBACK_DEVICE_NAMES.split(' ').any(|it| Some(it) == name.as_deref())
 }
 
 fn dump_rtnetlink(question: u16, body: &[u8]) -> Vec<Vec<u8>> {
@@ -152,14 +131,8 @@ fn append_field(line: &mut String, name: &str, value: Option<impl Debug>) {
 /// An address as people write it, of either family.
 pub fn bytes_to_ip(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
-        4 => <[u8; 4]>::try_from(bytes)
-            .ok()
-            .map(Ipv4Addr::from)
-            .map(Into::into),
-        _ => <[u8; 16]>::try_from(bytes)
-            .ok()
-            .map(Ipv6Addr::from)
-            .map(Into::into),
+        4 => <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from).map(Into::into),
+        _ => <[u8; 16]>::try_from(bytes).ok().map(Ipv6Addr::from).map(Into::into),
     }
 }
 
@@ -255,18 +228,12 @@ fn format_port_vlans(row: &[u8]) -> Option<String> {
     const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
     let all = iter_attributes(find_attribute(&row[16..], IFLA_AF_SPEC)?);
     let all = all.filter(|(kind, _)| *kind == IFLA_BRIDGE_VLAN_INFO);
-    let all: Vec<_> = all
-        .map(|(_, vlan)| (parse_u16(vlan), parse_u16(&vlan[2..])))
-        .collect();
+    let all: Vec<_> = all.map(|(_, vlan)| (parse_u16(vlan), parse_u16(&vlan[2..]))).collect();
     if all.is_empty() {
         return None;
     }
     let mut line = String::new();
-    append_field(
-        &mut line,
-        "ifname",
-        find_attribute(&row[16..], IFLA_IFNAME).map(parse_string),
-    );
+    append_field(&mut line, "ifname", find_attribute(&row[16..], IFLA_IFNAME).map(parse_string));
     append_field(&mut line, "vlans", Some(all));
     Some(line)
 }
@@ -285,11 +252,7 @@ fn format_address(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     let local = field(IFA_LOCAL).or_else(|| field(IFA_ADDRESS));
     append_field(&mut line, "local", local.and_then(bytes_to_ip));
     append_field(&mut line, "prefixlen", Some(row[1]));
-    append_field(
-        &mut line,
-        "broadcast",
-        field(IFA_BROADCAST).and_then(bytes_to_ip),
-    );
+    append_field(&mut line, "broadcast", field(IFA_BROADCAST).and_then(bytes_to_ip));
     append_field(&mut line, "scope", Some(row[3]));
     append_field(&mut line, "label", field(IFA_LABEL).map(parse_string));
     Some(line)
@@ -313,27 +276,15 @@ fn format_route(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     append_field(&mut line, "type", Some(kind));
     append_field(&mut line, "dst", to);
     append_field(&mut line, "length", Some(row[1]));
-    append_field(
-        &mut line,
-        "gateway",
-        field(libc::RTA_GATEWAY).and_then(bytes_to_ip),
-    );
+    append_field(&mut line, "gateway", field(libc::RTA_GATEWAY).and_then(bytes_to_ip));
     append_field(&mut line, "via", field(libc::RTA_VIA).map(bytes_to_hex));
     let device = field(libc::RTA_OIF).map(|index| names.get(&parse_u32(index)));
     append_field(&mut line, "dev", device.flatten());
     append_field(&mut line, "table", field(libc::RTA_TABLE).map(parse_u32));
     append_field(&mut line, "protocol", Some(protocol));
     append_field(&mut line, "scope", Some(row[6]));
-    append_field(
-        &mut line,
-        "metric",
-        field(libc::RTA_PRIORITY).map(parse_u32),
-    );
-    append_field(
-        &mut line,
-        "prefsrc",
-        field(libc::RTA_PREFSRC).and_then(bytes_to_ip),
-    );
+    append_field(&mut line, "metric", field(libc::RTA_PRIORITY).map(parse_u32));
+    append_field(&mut line, "prefsrc", field(libc::RTA_PREFSRC).and_then(bytes_to_ip));
     append_field(&mut line, "pref", field(libc::RTA_PREF).map(bytes_to_hex));
     Some(line)
 }

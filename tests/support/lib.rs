@@ -11,12 +11,7 @@
 
 // It has no tests, so `--all-targets` need not compile it a second time.
 #![cfg(not(test))]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stderr
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::new_without_default, reason = "a new host is no plain value")]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]
 

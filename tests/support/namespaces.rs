@@ -52,11 +52,7 @@ impl Namespaces {
 
     /// The network namespace in that file, as another program made it.
     pub fn open(path: &str) -> Self {
-        Self {
-            net: File::open(path).unwrap(),
-            mnt: None,
-            settings: SysctlReader::default(),
-        }
+        Self { net: File::open(path).unwrap(), mnt: None, settings: SysctlReader::default() }
     }
 
     /// The network and the mounts of a process.

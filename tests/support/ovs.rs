@@ -125,10 +125,7 @@ impl TestOvs {
     pub fn dump_database(&self, place: &Namespaces) -> Vec<String> {
         let mut lines = Vec::new();
         for (table, columns) in [
-            (
-                "Bridge",
-                "name,datapath_type,external_ids,other_config,stp_enable",
-            ),
+            ("Bridge", "name,datapath_type,external_ids,other_config,stp_enable"),
             ("Port", "name,tag,trunks,vlan_mode,external_ids"),
             ("Interface", "name,type,options,external_ids,mtu_request"),
         ] {

@@ -129,10 +129,7 @@ impl TestKvServer {
             _ => ANY_PORT_URL,
         };
         let server = Self::new(program, client).with_name_and_peer("a", ANY_PORT_URL);
-        server.with_options(format!(
-            "--initial-cluster a={}",
-            advertised_url(ANY_PORT_URL)
-        ))
+        server.with_options(format!("--initial-cluster a={}", advertised_url(ANY_PORT_URL)))
     }
 
     /// A cluster of one that serves.
@@ -142,9 +139,7 @@ impl TestKvServer {
 
     /// [`TestKvServer::start`] with more options.
     pub fn start_with_options(program: ServerProgram, options: impl IntoArgs) -> Self {
-        Self::new_single_member(program)
-            .with_options(options)
-            .spawn_and_await_serving()
+        Self::new_single_member(program).with_options(options).spawn_and_await_serving()
     }
 
     pub fn with_name_and_peer(mut self, name: &str, peer: &str) -> Self {
@@ -355,10 +350,7 @@ pub fn free_port() -> u16 {
 /// Ports of a loopback address that no other test has, so they stay free until a server takes them.
 pub fn free_loopback_addresses(count: usize) -> Vec<SocketAddr> {
     static NEXT_ADDRESS_INDEX: AtomicU32 = AtomicU32::new(0);
-    let (pid, next) = (
-        std::process::id(),
-        NEXT_ADDRESS_INDEX.fetch_add(1, Ordering::Relaxed),
-    );
+    let (pid, next) = (std::process::id(), NEXT_ADDRESS_INDEX.fetch_add(1, Ordering::Relaxed));
     let (a, b, c) = (64 + (pid >> 8 & 63), pid & 255, 1 + next % 250);
     let bind = |_| TcpListener::bind(format!("127.{a}.{b}.{c}:0")).unwrap();
     let listeners = Vec::from_iter((0..count).map(bind));

@@ -94,11 +94,7 @@ impl Snapshot {
     #[track_caller]
     pub fn assert_same(&self, now: &Self) {
         let lines = self.difference(now);
-        assert!(
-            lines.is_empty(),
-            "something is different:\n{}",
-            lines.join("\n")
-        );
+        assert!(lines.is_empty(), "something is different:\n{}", lines.join("\n"));
     }
 
     /// Claims that the namespaces are the same now, whatever became of the store.
@@ -156,8 +152,5 @@ pub fn dump_store(state_dir: &Path) -> Result<Vec<(String, String)>, String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"");
     let pairs = pairs.map_err(|error| format!("unreadable: {error}"))?;
-    Ok(pairs
-        .iter()
-        .map(|pair| (text(&pair.key), text(&pair.value)))
-        .collect())
+    Ok(pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect())
 }

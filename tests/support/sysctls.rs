@@ -37,14 +37,9 @@ impl SysctlReader {
         };
         let has_room = getrlimit(Resource::RLIMIT_NOFILE).unwrap().0 >= 1 << 14;
         if self.looks.fetch_add(1, Ordering::Relaxed) < READS_BEFORE_CACHING_FILES || !has_room {
-            return open_sysctl_files()
-                .filter_map(|(path, file)| line(path, &file))
-                .collect();
+            return open_sysctl_files().filter_map(|(path, file)| line(path, &file)).collect();
         }
-        let kept = self
-            .kept
-            .get_or_init(|| open_sysctl_files().collect())
-            .iter();
+        let kept = self.kept.get_or_init(|| open_sysctl_files().collect()).iter();
         kept.filter_map(|(path, file)| line(path, file)).collect()
     }
 }
@@ -62,7 +57,5 @@ fn list_sysctl_paths() -> Vec<String> {
     let all = ["", "/conf/all", "/conf/default"].into_iter();
     let all = all.flat_map(|of| [4, 6].map(|version| format!("/proc/sys/net/ipv{version}{of}")));
     let entries = all.flat_map(fs::read_dir).flatten().flatten();
-    entries
-        .map(|entry| entry.path().display().to_string())
-        .collect()
+    entries.map(|entry| entry.path().display().to_string()).collect()
 }

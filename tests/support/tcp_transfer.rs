@@ -48,9 +48,6 @@ pub fn measure_transfer_time(
     });
     let (time, count) = (start.elapsed(), received.len());
     let is_whole = ended.is_ok() && received == sent;
-    assert!(
-        is_whole,
-        "{count} of {length} bytes to {address}: {ended:?}"
-    );
+    assert!(is_whole, "{count} of {length} bytes to {address}: {ended:?}");
     time
 }

@@ -116,9 +116,8 @@ pub fn assert_path_mtu(from: &Container, address: &str, mtu: u32) {
     let run = ping(mtu - headers, "-c 1 -w 10");
     assert_eq!(run.code(), Some(0), "{mtu} bytes to {address}: {run:?}");
     assert!(ping(mtu - headers + 1, "-c 3 -i 0.05 -W 3").code() != Some(0));
-    let link = from.sh(&format!(
-        "ip -o link show $(ip route get {address} | sed 's/.* dev //;s/ .*//;q')"
-    ));
+    let link = from
+        .sh(&format!("ip -o link show $(ip route get {address} | sed 's/.* dev //;s/ .*//;q')"));
     assert!(link.contains(&format!("mtu {mtu} ")), "{link}");
 }
 
@@ -127,10 +126,7 @@ pub fn assert_path_mtu(from: &Container, address: &str, mtu: u32) {
 pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
     const TRANSFER_BYTES: usize = 10_000_000;
     let ip = address.parse().unwrap();
-    let listener = to
-        .namespaces()
-        .run(|| TcpListener::bind(SocketAddr::new(ip, 0)))
-        .unwrap();
+    let listener = to.namespaces().run(|| TcpListener::bind(SocketAddr::new(ip, 0))).unwrap();
     let port = listener.local_addr().unwrap().port();
     let receiver = thread::spawn(move || {
         let (mut stream, _) = listener.accept()?;
@@ -153,11 +149,7 @@ pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
         stream.write_all(&vec![0x5a; TRANSFER_BYTES])
     });
     sent.unwrap_or_else(|error| panic!("to {address}: {error}"));
-    assert_eq!(
-        receiver.join().unwrap().unwrap(),
-        (TRANSFER_BYTES, 0),
-        "to {address}"
-    );
+    assert_eq!(receiver.join().unwrap().unwrap(), (TRANSFER_BYTES, 0), "to {address}");
 }
 
 /// Claims that two containers reach each other both ways, with packets as large as their

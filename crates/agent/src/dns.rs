@@ -118,9 +118,8 @@ impl DnsLaunchConfig {
             }
         }
 
-        let has_unit = SetupPaths::under_root("/".as_ref())
-            .effective_unit_file(units::DNS_UNIT)
-            .is_file();
+        let has_unit =
+            SetupPaths::under_root("/".as_ref()).effective_unit_file(units::DNS_UNIT).is_file();
 
         Self {
             program: env::current_exe().unwrap_or_default(),
@@ -131,11 +130,7 @@ impl DnsLaunchConfig {
             inode: std::fs::metadata("/proc/self/exe").map_or(0, |metadata| metadata.ino()),
             settings: SettingsFingerprint::new(
                 options,
-                &ResolvedHostOptions {
-                    engine: None,
-                    ovs_db: None,
-                    ..settings.clone()
-                },
+                &ResolvedHostOptions { engine: None, ovs_db: None, ..settings.clone() },
             )
             .digest,
         }
@@ -176,13 +171,7 @@ fn ensure_server_running(
 
     let kv_user = options.remote.kv_user.clone();
     thread::spawn(move || {
-        supervise_server(
-            &state_dir,
-            &desired.options,
-            kv_user.as_deref(),
-            json_log,
-            &interrupt,
-        );
+        supervise_server(&state_dir, &desired.options, kv_user.as_deref(), json_log, &interrupt);
     });
 }
 
@@ -278,10 +267,7 @@ fn spawn_server(
 /// If `fd` is a pipe, a thread forwards the server's lines instead. The pipe's reader may wait for
 /// it to close when the agent exits, and the server, which lives on, would keep it open.
 fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
-    if !std::fs::metadata(format!("/proc/self/fd/{fd}"))?
-        .file_type()
-        .is_fifo()
-    {
+    if !std::fs::metadata(format!("/proc/self/fd/{fd}"))?.file_type().is_fifo() {
         return Ok(Stdio::inherit());
     }
 

@@ -13,10 +13,7 @@ use netpipe_sys::signal::Interrupt;
 /// before its database cannot resolve another project's database by mistake.
 pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent) {
     match event {
-        EngineEvent::Created {
-            compose: Some((project, service)),
-            ..
-        } => {
+        EngineEvent::Created { compose: Some((project, service)), .. } => {
             agent::connect_and_write_dns_request(
                 state_dir,
                 &DnsControlRequest::Claim(project.clone(), service.clone()),

@@ -173,9 +173,7 @@ impl WorkInbox {
     /// router's check compare all access lists.
     pub fn add(&self, key: WorkKey, delay: Duration) {
         self.request_full_router_check(&key);
-        let _ = self
-            .queue
-            .send(WorkQueueMessage::Add(key, delay, WorkPriority::Event));
+        let _ = self.queue.send(WorkQueueMessage::Add(key, delay, WorkPriority::Event));
     }
 
     pub fn add_in_background(&self, key: WorkKey) {
@@ -281,9 +279,7 @@ impl WorkInbox {
                 self.request_full_router_check(key);
             }
 
-            let _ = self
-                .queue
-                .send(WorkQueueMessage::Add(key.clone(), delay, priority));
+            let _ = self.queue.send(WorkQueueMessage::Add(key.clone(), delay, priority));
         }
     }
 }

@@ -25,10 +25,7 @@ pub fn spawn_and_supervise(
     let url = MemberEndpointUrl::from_socket_path(socket)
         .ok_or_else(|| Error::usage("--kv-proxy requires the absolute path of a socket"))?;
     if !socket.parent().is_some_and(Path::is_dir) {
-        let message = format!(
-            "there is no directory for the socket `{}`",
-            socket.display()
-        );
+        let message = format!("there is no directory for the socket `{}`", socket.display());
         return Err(
             Error::not_found(message).with_hint("create it, or pass another path to --kv-proxy")
         );

@@ -57,10 +57,8 @@ impl Backoff {
     }
 }
 
-const FAILURE_BACKOFF: Backoff = Backoff {
-    min: Duration::from_secs(1),
-    max: Duration::from_mins(1),
-};
+const FAILURE_BACKOFF: Backoff =
+    Backoff { min: Duration::from_secs(1), max: Duration::from_mins(1) };
 
 /// How long events are ignored after a failed run that may have changed links, because the run's
 /// own rollback probably caused them. A container engine's events are never ignored.
@@ -75,10 +73,8 @@ const CONTESTED_TOTAL_REPAIRS: u32 = 50;
 const REPAIR_HISTORY_EXPIRY: Duration = Duration::from_mins(2);
 
 /// The delay between repairs of a contested key.
-const CONTESTED_BACKOFF: Backoff = Backoff {
-    min: Duration::from_secs(1),
-    max: Duration::from_mins(10),
-};
+const CONTESTED_BACKOFF: Backoff =
+    Backoff { min: Duration::from_secs(1), max: Duration::from_mins(10) };
 
 /// A key is throttled after this many consecutive runs with nothing to do. Without the throttle,
 /// constant route changes would keep the agent busy. An engine event lifts the throttle, because a
@@ -145,10 +141,7 @@ pub enum NextWork<K> {
 
 impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn new() -> Self {
-        Self {
-            entries: BTreeMap::new(),
-            slow_end: None,
-        }
+        Self { entries: BTreeMap::new(), slow_end: None }
     }
 
     /// Schedules `key` to run after `delay`, unless it is already due earlier. A key that is
@@ -176,10 +169,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
 
     /// Returns the lowest rank among the keys that have just started or are about to start.
     fn lowest_active_rank(&self, now: Instant) -> Option<u8> {
-        let active = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.is_active(now));
+        let active = self.entries.iter().filter(|(_, entry)| entry.is_active(now));
         active.filter_map(|(key, _)| key.rank()).min()
     }
 
@@ -224,9 +214,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
         let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
         RunSlots {
             running: start_times.clone().count(),
-            busy: start_times
-                .filter(|at| now < *at + SLOW_RUN_THRESHOLD)
-                .count(),
+            busy: start_times.filter(|at| now < *at + SLOW_RUN_THRESHOLD).count(),
             max_running: if is_cooling_down {
                 MAX_RUNS_AFTER_SLOW_RUN
             } else {
@@ -239,9 +227,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     /// shortly.
     fn next_check_time(&self, now: Instant) -> Option<Instant> {
         let shortly = now + EVENT_COALESCE_DELAY;
-        self.waiting_keys()
-            .map(|(_, due)| if due.at > now { due.at } else { shortly })
-            .min()
+        self.waiting_keys().map(|(_, due)| if due.at > now { due.at } else { shortly }).min()
     }
 
     /// Records the outcome of a run. Returns the change in the key's health, if there is one to
@@ -253,10 +239,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
         now: Instant,
     ) -> Option<WorkHealthChange> {
         let entry = self.entries.get_mut(key)?;
-        let was_slow = entry
-            .started
-            .take()
-            .is_some_and(|at| now >= at + SLOW_RUN_THRESHOLD);
+        let was_slow = entry.started.take().is_some_and(|at| now >= at + SLOW_RUN_THRESHOLD);
         if was_slow {
             self.slow_end = Some(now);
         }
@@ -382,10 +365,7 @@ impl QueueEntry {
         self.ignore_events_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
 
         let queued_during_run = self.due.take();
-        self.schedule(
-            now + FAILURE_BACKOFF.delay(self.failures),
-            WorkPriority::Event,
-        );
+        self.schedule(now + FAILURE_BACKOFF.delay(self.failures), WorkPriority::Event);
         // An event that came during the run brings the retry forward, unless the run may have caused it.
         if let Some(due) = queued_during_run
             && (!may_cause_events || due.priority == WorkPriority::Engine)
@@ -406,10 +386,8 @@ impl QueueEntry {
     /// Counts a run that found nothing to do, and applies the throttle to a run that is already
     /// scheduled.
     fn record_idle_run(&mut self, now: Instant) {
-        self.idle_runs = Some(IdleRuns {
-            count: self.recent_idle_run_count(now) + 1,
-            last_end: now,
-        });
+        self.idle_runs =
+            Some(IdleRuns { count: self.recent_idle_run_count(now) + 1, last_end: now });
         if let Some(due) = self.due.take() {
             self.schedule(due.at, due.priority);
         }
@@ -452,9 +430,7 @@ impl QueueEntry {
 
         // Count the history's expiry from the end of the backoff. No repair runs before then, so
         // another program cannot undo one.
-        history.quiet_since = self
-            .not_before
-            .map_or(now, |backoff_end| backoff_end.max(now));
+        history.quiet_since = self.not_before.map_or(now, |backoff_end| backoff_end.max(now));
         self.repairs = Some(history);
 
         // Run again to confirm the repair, and to subscribe to the object's current dependencies.

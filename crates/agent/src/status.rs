@@ -50,12 +50,7 @@ pub struct WorkSubject {
 
 impl WorkSubject {
     pub fn new(kind: &'static str, label: impl Into<String>) -> Self {
-        Self {
-            kind,
-            label: label.into(),
-            owner: None,
-            hint: String::new(),
-        }
+        Self { kind, label: label.into(), owner: None, hint: String::new() }
     }
 
     pub fn build_event(&self, kind: AgentEventKind, detail: &str) -> AgentEvent {
@@ -146,9 +141,7 @@ impl AgentReporter {
         };
 
         let event = subject.build_event(kind, &detail);
-        lock_ignoring_poison(&self.state)
-            .problems
-            .insert(key, problem(detail));
+        lock_ignoring_poison(&self.state).problems.insert(key, problem(detail));
         self.emit_event(&event);
     }
 
@@ -198,16 +191,12 @@ impl AgentReporter {
     fn send_status_and_subscribe(&self, mut stream: UnixStream, status: &mut AgentStatus) {
         let state = lock_ignoring_poison(&self.state);
         status.connected = status.engines.clone();
-        status
-            .connected
-            .retain(|socket| state.connected.contains(socket));
+        status.connected.retain(|socket| state.connected.contains(socket));
         status.events.clone_from(&state.counts);
         status.problems = state.problems.values().cloned().collect();
         drop(state);
         // An engine may have stopped since the agent connected to it.
-        status
-            .connected
-            .retain(|socket| engine_status::is_engine_running(socket));
+        status.connected.retain(|socket| engine_status::is_engine_running(socket));
 
         let line = serde_json::to_string(status).unwrap_or_default() + "\n";
         let sent = stream
@@ -233,11 +222,7 @@ fn refresh_pauses_dns_and_warnings(status: &mut AgentStatus, state_dir: &std::pa
         stream.set_read_timeout(Some(DNS_WARNINGS_TIMEOUT)).ok()?;
         serde_json::from_reader(BufReader::new(stream)).ok()
     });
-    status.warnings = [
-        agent::list_active_warnings(),
-        dns_warnings.unwrap_or_default(),
-    ]
-    .concat();
+    status.warnings = [agent::list_active_warnings(), dns_warnings.unwrap_or_default()].concat();
 }
 
 /// Returns whether the client has disconnected. Clients never send data, so any readable state

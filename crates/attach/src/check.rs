@@ -110,11 +110,7 @@ impl<'a> DriftChecker<'a> {
     /// Creates a checker for a single attachment. It looks up only that attachment's links, and
     /// skips the firewall rules that are shared with other attachments.
     pub fn for_single_attachment(ctx: &'a Context) -> Self {
-        Self {
-            lists_bridge_ports: false,
-            dumps_all_links: false,
-            ..Self::new(ctx)
-        }
+        Self { lists_bridge_ports: false, dumps_all_links: false, ..Self::new(ctx) }
     }
 
     /// Drops the cached kernel state and records. Call this before changing the host. Unreachable
@@ -134,9 +130,8 @@ impl<'a> DriftChecker<'a> {
     ) -> Result<()> {
         // The cache needs one of this container's records as its key. Records of an earlier
         // container with the same name do not count.
-        if let Some(record) = records
-            .iter()
-            .find(|record| record.container == resolved_target.container)
+        if let Some(record) =
+            records.iter().find(|record| record.container == resolved_target.container)
         {
             self.target = Some(CachedTarget {
                 record: record.clone(),
@@ -185,10 +180,7 @@ impl<'a> DriftChecker<'a> {
         {
             return Ok(cached);
         }
-        Ok(CachedTarget {
-            record: record.clone(),
-            reading: self.resolve_and_read_target(record)?,
-        })
+        Ok(CachedTarget { record: record.clone(), reading: self.resolve_and_read_target(record)? })
     }
 
     fn compare_with_snapshot(
@@ -196,13 +188,8 @@ impl<'a> DriftChecker<'a> {
         record: &AttachmentRecord,
         snapshot: &mut TargetSnapshot,
     ) -> Result<Vec<Drift>> {
-        let TargetSnapshot {
-            netns_state,
-            dns_reject_table,
-            access_guard,
-            processes,
-            records,
-        } = snapshot;
+        let TargetSnapshot { netns_state, dns_reject_table, access_guard, processes, records } =
+            snapshot;
         let host_side = self.read_host_side(record)?;
         let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
@@ -284,9 +271,7 @@ impl<'a> DriftChecker<'a> {
 
     fn resolve_and_read_target(&mut self, record: &AttachmentRecord) -> Result<TargetReading> {
         if let Some(reason) = self.find_unreachable_engine_reason(record) {
-            return Ok(TargetReading::Unavailable(Drift::TargetUnreadable(
-                reason.clone(),
-            )));
+            return Ok(TargetReading::Unavailable(Drift::TargetUnreadable(reason.clone())));
         }
 
         let target = &record.owner.target;
@@ -309,12 +294,7 @@ impl<'a> DriftChecker<'a> {
                 .filter(|attachment| attachment.owner.target == *target)
                 .cloned()
                 .collect(),
-            None => {
-                self.ctx
-                    .registry()?
-                    .attachment_list_of_target(target)?
-                    .records
-            }
+            None => self.ctx.registry()?.attachment_list_of_target(target)?.records,
         };
         read_target_snapshot(&resolved_target, records)
     }
@@ -356,9 +336,7 @@ fn compare_with_network(
 
     let updated = inherited_settings::plan_record_matching_network(ctx, record, network)?;
     Ok(updated.map(|updated| {
-        Drift::NetworkChanged(inherited_settings::describe_inherited_changes(
-            record, &updated,
-        ))
+        Drift::NetworkChanged(inherited_settings::describe_inherited_changes(record, &updated))
     }))
 }
 
@@ -403,10 +381,7 @@ fn load_selected_records(
         peer.is_some_and(|peer| is_selected(&peer.ifname))
     };
     records.extend(
-        registry
-            .attachments_with_peer_in(&recorded_target)?
-            .into_iter()
-            .filter(has_selected_peer),
+        registry.attachments_with_peer_in(&recorded_target)?.into_iter().filter(has_selected_peer),
     );
 
     // A record that cannot be read should not hide the target's other interfaces, so it gets a
@@ -443,9 +418,8 @@ fn read_target_snapshot(
     resolved_target: &ResolvedTarget,
     records: Vec<AttachmentRecord>,
 ) -> Result<TargetReading> {
-    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
-        list_sysctl_keys_of_records(&records)
-    })?;
+    let (netns_state, _) =
+        NetnsSnapshot::read(&resolved_target.netns, |_| list_sysctl_keys_of_records(&records))?;
     // The nftables table that blocks Docker's DNS is read if one of the target's links is in a
     // tenant. Other targets are spared the lookup.
     let dns_reject_table = if records.iter().any(|record| record.tenant.is_some()) {
@@ -477,18 +451,13 @@ fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName
     let is_missing = lookup_error.is_some_and(|error| error.kind() == ErrorKind::NotFound);
     let is_network = is_unknown
         && target.to_string().parse().is_ok_and(|name| {
-            matches!(
-                ctx.registry().and_then(|registry| registry.network(&name)),
-                Ok(Some(_))
-            )
+            matches!(ctx.registry().and_then(|registry| registry.network(&name)), Ok(Some(_)))
         });
     let similar_target = spelling::find_similar_target(ctx, target);
 
     if is_network {
-        error.with_hint(format!(
-            "to show the network: {}",
-            command!("netpipe network show", target)
-        ))
+        error
+            .with_hint(format!("to show the network: {}", command!("netpipe network show", target)))
     } else if is_missing && let Some(similar) = &similar_target {
         spelling::misspelled_target_error(target, similar)
     } else if is_unknown && let Some(similar) = similar_target {
@@ -506,8 +475,7 @@ pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Resu
             let mut list = ctx.registry()?.attachment_list_of_target(&name)?;
             // Include the veth pairs that are recorded under another target, but have their peer
             // end in this one.
-            list.records
-                .extend(ctx.registry()?.attachments_with_peer_in(&name)?);
+            list.records.extend(ctx.registry()?.attachments_with_peer_in(&name)?);
             // A target without any record may simply have nothing attached, but the user may also
             // have mistyped its name.
             if list.records.is_empty() && list.unreadable.is_empty() {
@@ -564,19 +532,10 @@ fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord)
         return Ok(());
     };
 
-    let records = ctx
-        .registry()?
-        .attachment_list_of_target(&record.owner.target)?
-        .records;
+    let records = ctx.registry()?.attachment_list_of_target(&record.owner.target)?.records;
     let mut open_target = OpenTarget::open_for_record(ctx, &resolved_target, &record)?;
-    repair::repair_attachment(
-        ctx,
-        &mut open_target,
-        &record,
-        &records,
-        NetAdminRepairMode::Skip,
-    )
-    .map(drop)
+    repair::repair_attachment(ctx, &mut open_target, &record, &records, NetAdminRepairMode::Skip)
+        .map(drop)
 }
 
 /// Finishes or undoes an interrupted command, and returns the record that remains. Returns `None` if

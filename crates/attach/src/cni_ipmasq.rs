@@ -57,21 +57,12 @@ fn register_network(
         let message = format!("network `{name}` would get its gateway on every host of the store");
         return Err(Error::conflict(message).with_hint(format!(
             "if that is intended: {}",
-            command!(
-                "netpipe network add",
-                name,
-                "--bridge",
-                bridge,
-                "--nat --subnet SUBNET"
-            )
+            command!("netpipe network add", name, "--bridge", bridge, "--nat --subnet SUBNET")
         )));
     }
 
-    let mut spec = NetworkSpec {
-        bridge: Some(bridge.clone()),
-        nat: true,
-        ..NetworkSpec::default()
-    };
+    let mut spec =
+        NetworkSpec { bridge: Some(bridge.clone()), nat: true, ..NetworkSpec::default() };
     add_missing_subnets(&mut spec, gateways);
     network::add_on_behalf_of_engine(ctx, name, spec, &[NetworkRecord::CNI_USER]).map(drop)
 }
@@ -96,10 +87,7 @@ fn extend_network(
         )));
     }
 
-    let updated = NetworkRecord {
-        spec: spec.validated()?,
-        ..existing.clone()
-    };
+    let updated = NetworkRecord { spec: spec.validated()?, ..existing.clone() };
     let no_moving_members = &[];
     let leave_members_unchanged = |_: &Context| Ok(());
     network_update::replace_network_and_update_members(
@@ -114,11 +102,7 @@ fn extend_network(
 
 fn add_missing_subnets(spec: &mut NetworkSpec, gateways: &[IpNetwork]) {
     for gateway in gateways {
-        if spec
-            .subnets
-            .iter()
-            .any(|subnet| subnet.contains(gateway.ip()))
-        {
+        if spec.subnets.iter().any(|subnet| subnet.contains(gateway.ip())) {
             continue;
         }
         if let Ok(subnet) = IpNetwork::new(gateway.network(), gateway.prefix()) {
@@ -139,9 +123,7 @@ pub fn unregister_unused_networks(ctx: &Context) -> Result<()> {
 
     let mut ipmasq_networks = registry.network_record_results()?;
     ipmasq_networks.retain(|(_, record)| {
-        record
-            .as_ref()
-            .is_ok_and(|record| record.users == [NetworkRecord::CNI_USER])
+        record.as_ref().is_ok_and(|record| record.users == [NetworkRecord::CNI_USER])
     });
     if ipmasq_networks.is_empty() {
         return Ok(());

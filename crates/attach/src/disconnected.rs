@@ -116,11 +116,7 @@ fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
 
     // The hook serves both Docker and Podman. The path of the engine's socket tells them apart.
     let engine_socket = record.engine.as_deref().unwrap_or_default();
-    Some(if engine_socket.contains("podman") {
-        "podman"
-    } else {
-        "docker"
-    })
+    Some(if engine_socket.contains("podman") { "podman" } else { "docker" })
 }
 
 fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
@@ -150,9 +146,8 @@ pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetw
     for (_, marker) in read_eviction_markers(ctx) {
         let in_netns = AttachmentFilter::Netns(ctx.boot_id()?, marker.netns_cookie);
         let attachments = ctx.registry()?.find_attachments(&[in_netns])?;
-        let is_connected = attachments
-            .iter()
-            .any(|record| record.network.as_ref() == Some(&marker.network));
+        let is_connected =
+            attachments.iter().any(|record| record.network.as_ref() == Some(&marker.network));
         if !is_connected && other_netns::find_path_by_cookie(marker.netns_cookie, since).is_some() {
             disconnected.push(marker);
         }
@@ -178,10 +173,8 @@ pub(crate) fn list_dismissed_markers(
     // removed the last record that connects the two, so the target itself is looked up.
     let lookup = ctx.resolve_target(target, None);
     let canonical_name = lookup.as_ref().map_or(target, |resolved| &resolved.target);
-    let left_networks: Vec<_> = removed
-        .iter()
-        .filter_map(|record| record.network.as_ref())
-        .collect();
+    let left_networks: Vec<_> =
+        removed.iter().filter_map(|record| record.network.as_ref()).collect();
 
     let mut dismissed = Vec::new();
     for (path, marker) in markers {

@@ -19,9 +19,7 @@ use netpipe_tenants::ipam::network;
 pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
     let error_message = || "cannot read the host's default route".to_owned();
     let mut netlink = ctx.open_host_netlink()?;
-    let routes = route::list_main_table(&mut netlink)
-        .or_fail_with(error_message)?
-        .into_iter();
+    let routes = route::list_main_table(&mut netlink).or_fail_with(error_message)?.into_iter();
     // The link index is 0 if the link is not known, as for a route with several next hops.
     let defaults = routes.filter(|route| route.is_default() && route.link != 0);
     let ipv4_first_then_metric = |route: &route::Route| (route.destination.is_ipv6(), route.metric);
@@ -73,13 +71,9 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
     other_spaces.retain(|space| space != name);
 
     let used = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
-    let pool = AddressPool {
-        sibling_spaces: &other_spaces,
-        ..AddressPool::new(name, spec, used)
-    };
+    let pool = AddressPool { sibling_spaces: &other_spaces, ..AddressPool::new(name, spec, used) };
     let earlier_attempts = 0;
-    pool.find_free_addresses(&registry, earlier_attempts)
-        .map(drop)
+    pool.find_free_addresses(&registry, earlier_attempts).map(drop)
 }
 
 /// Fails with a conflict if a subnet has no free address, unless a new attachment could reclaim an
@@ -100,12 +94,7 @@ pub fn require_free_or_reclaimable_ip(
         record.network.as_ref() == Some(name)
             && target_state::may_plugin_reuse_gone_targets_ips(ctx, record).unwrap_or(false)
     };
-    let has_reclaimable = ctx
-        .registry()?
-        .attachments()?
-        .records
-        .iter()
-        .any(is_reclaimable);
+    let has_reclaimable = ctx.registry()?.attachments()?.records.iter().any(is_reclaimable);
     if has_reclaimable || netpipe_tenants::services::allocate::has_unused_services(ctx, name)? {
         Ok(())
     } else {

@@ -83,10 +83,7 @@ pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -
     // the outage journal, the host's local copy of the store may lack a record written just before
     // the outage. So fail if the link exists.
     let has_link = |netns_state: NetnsSnapshot| {
-        netns_state
-            .links
-            .iter()
-            .any(|link| link.name == ifname.as_str())
+        netns_state.links.iter().any(|link| link.name == ifname.as_str())
     };
     match ctx.records.outage_error() {
         Some(outage) if read_container_netns_snapshot(ctx, target).is_ok_and(has_link) => {
@@ -101,17 +98,11 @@ pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -
 /// such a record, and the call must be repeatable.
 fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let _lock = ctx.lock_target(target)?;
-    let Some(record) = ctx
-        .registry()?
-        .attachment(&ctx.attachment_id(target, ifname))?
-    else {
+    let Some(record) = ctx.registry()?.attachment(&ctx.attachment_id(target, ifname))? else {
         return Ok(());
     };
 
-    if record.is_unfinished()
-        && read_container_netns_snapshot(ctx, target)?
-            .link(ifname)
-            .is_none()
+    if record.is_unfinished() && read_container_netns_snapshot(ctx, target)?.link(ifname).is_none()
     {
         return Ok(());
     }
@@ -120,9 +111,7 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
     // obstacle to connecting again.
     let cookie = ctx.resolve_target(target, None)?.netns.cookie()?;
     if record.is_in_netns(ctx.boot_id()?, cookie) {
-        Err(Error::conflict(format!(
-            "`{target}` has `{ifname}` already"
-        )))
+        Err(Error::conflict(format!("`{target}` has `{ifname}` already")))
     } else {
         Ok(())
     }
@@ -194,10 +183,8 @@ fn find_attachment_by_container_id(
     id: &str,
     ifname: &IfName,
 ) -> Result<Option<AttachmentRecord>> {
-    let mut records = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::EngineId(id)])?
-        .into_iter();
+    let mut records =
+        ctx.registry()?.find_attachments(&[AttachmentFilter::EngineId(id)])?.into_iter();
     Ok(records.find(|record| record.owner.ifname == *ifname))
 }
 
@@ -338,9 +325,7 @@ fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Tar
 }
 
 pub fn name_taken_by_container_error(AttachmentId { ifname, target, .. }: &AttachmentId) -> Error {
-    Error::conflict(format!(
-        "`{ifname}` of `{target}` belongs to another container"
-    ))
+    Error::conflict(format!("`{ifname}` of `{target}` belongs to another container"))
 }
 
 /// Stores a record under another container name or id, and returns the new record. The link's owner
@@ -366,9 +351,7 @@ pub fn rekey_record_and_update_link_mark(
     let renamed = change_record_key(ctx, record, target)?;
     let mut open_target =
         OpenTarget::open(ctx, resolved_target, |_| inspect::list_sysctl_keys(record))?;
-    open_target
-        .executor(ctx)
-        .run_steps(&[owner_mark_step_after_rename(record, &renamed)])
+    open_target.executor(ctx).run_steps(&[owner_mark_step_after_rename(record, &renamed)])
 }
 
 pub fn owner_mark_step_after_rename(
@@ -437,14 +420,8 @@ fn rejoins_same_network(
     request: &AttachRequest,
     previous: &AttachmentRecord,
 ) -> bool {
-    let requested_network = ctx
-        .origin
-        .engine_network()
-        .map(|membership| &membership.name);
-    let previous_network = previous
-        .engine_network
-        .as_ref()
-        .map(|membership| &membership.name);
+    let requested_network = ctx.origin.engine_network().map(|membership| &membership.name);
+    let previous_network = previous.engine_network.as_ref().map(|membership| &membership.name);
     previous.link == request.link.name && previous_network == requested_network
 }
 
@@ -465,12 +442,8 @@ fn pin_previous_addresses(
     }
 
     let mut pinned_request = request.clone();
-    pinned_request.addresses = previous
-        .addresses
-        .iter()
-        .copied()
-        .map(ip_to_static_address_spec)
-        .collect();
+    pinned_request.addresses =
+        previous.addresses.iter().copied().map(ip_to_static_address_spec).collect();
     Some(pinned_request)
 }
 
@@ -531,9 +504,7 @@ pub fn check_link_matches_record(
     prev_result: Option<&CniPrevResult>,
 ) -> Result<()> {
     let attachments = check::list_attachments_with_drift(ctx, target, Some(ifname))?.into_iter();
-    let mut drift: Vec<_> = attachments
-        .flat_map(|attachment| attachment.drift)
-        .collect();
+    let mut drift: Vec<_> = attachments.flat_map(|attachment| attachment.drift).collect();
     if let Some(prev_result) = prev_result {
         drift.retain(|item| match item {
             Drift::NoRoute(destination, _) => prev_result.routes.contains(destination),
@@ -548,11 +519,7 @@ pub fn check_link_matches_record(
     }
 
     let descriptions: Vec<_> = drift.iter().map(ToString::to_string).collect();
-    if descriptions.is_empty() {
-        Ok(())
-    } else {
-        Err(Error::failed(descriptions.join("; ")))
-    }
+    if descriptions.is_empty() { Ok(()) } else { Err(Error::failed(descriptions.join("; "))) }
 }
 
 /// Disconnects a network's containers that the engine no longer knows, which are those that
@@ -587,9 +554,5 @@ pub fn detach_containers_gone_from_engine(
         }
     }
 
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(first_error_with_rest_as_hints(errors))
-    }
+    if errors.is_empty() { Ok(()) } else { Err(first_error_with_rest_as_hints(errors)) }
 }

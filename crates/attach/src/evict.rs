@@ -96,15 +96,10 @@ fn find_eviction_reason(ctx: &Context, record: &AttachmentRecord) -> Result<Opti
     // An address that another host keeps only for a stopped container does not count.
     for address in &record.addresses {
         if let Some(address_record) = registry.address_record(name, address.ip())?
-            && address_record
-                .owner_host()
-                .is_some_and(|host| host != ctx.host)
+            && address_record.owner_host().is_some_and(|host| host != ctx.host)
             && !address_record.is_for_stopped_container()
         {
-            return Ok(Some(format!(
-                "it belongs to {}",
-                address_record.describe_owner()
-            )));
+            return Ok(Some(format!("it belongs to {}", address_record.describe_owner())));
         }
     }
     Ok(None)

@@ -99,10 +99,8 @@ fn check_new_ports_in_fabric(
 ) -> Result<()> {
     // An ordinary port can clash with another host only through a fabric port, and `claims` lists
     // all of those.
-    let possible_conflicts: Vec<_> = new_ports
-        .iter()
-        .filter(|mapping| mapping.fabric || claims.overlaps(mapping))
-        .collect();
+    let possible_conflicts: Vec<_> =
+        new_ports.iter().filter(|mapping| mapping.fabric || claims.overlaps(mapping)).collect();
     let Some(first_port) = possible_conflicts.first() else {
         return Ok(());
     };
@@ -163,12 +161,7 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
         return Ok(());
     }
 
-    for NetpipePort {
-        protocol,
-        port,
-        user,
-    } in list_ports_used_by_netpipe(ctx)?
-    {
+    for NetpipePort { protocol, port, user } in list_ports_used_by_netpipe(ctx)? {
         let covers_port = |mapping: &PortMapping| {
             mapping.fabric && mapping.protocol == protocol && mapping.host_ports().contains(&port)
         };
@@ -190,29 +183,17 @@ struct NetpipePort {
 fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
     let mut ports = Vec::new();
     let mut add = |protocol, port, user| {
-        ports.push(NetpipePort {
-            protocol,
-            port,
-            user,
-        });
+        ports.push(NetpipePort { protocol, port, user });
     };
     for protocol in PortProtocol::ALL {
-        add(
-            protocol,
-            port_redirect::NETPIPE_DNS_PORT,
-            "netpipe's DNS server",
-        );
+        add(protocol, port_redirect::NETPIPE_DNS_PORT, "netpipe's DNS server");
     }
     let Some(membership) = &ctx.membership else {
         return Ok(ports);
     };
 
     let fabric = &membership.fabric;
-    add(
-        PortProtocol::Tcp,
-        fabric.control_port,
-        "the fabric's managers",
-    );
+    add(PortProtocol::Tcp, fabric.control_port, "the fabric's managers");
     let uses_external_etcd = membership.etcd.is_some();
     if !uses_external_etcd {
         for port in [fabric.client_port(), fabric.peer_port()] {
@@ -222,9 +203,8 @@ fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
 
     // Each host may have a tunnel port of its own, besides the fabric's.
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
-    let host_tunnel_ports = hosts
-        .into_values()
-        .filter_map(|(_, tunnel_endpoint)| tunnel_endpoint.port);
+    let host_tunnel_ports =
+        hosts.into_values().filter_map(|(_, tunnel_endpoint)| tunnel_endpoint.port);
     for port in host_tunnel_ports.chain(fabric.port) {
         add(PortProtocol::Udp, port, "the fabric's tunnels");
     }

@@ -44,12 +44,7 @@ pub(crate) fn plan_record_matching_network(
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    apply_network_settings(
-        ctx,
-        record,
-        network,
-        &list_subnets_needing_address(record, network),
-    )
+    apply_network_settings(ctx, record, network, &list_subnets_needing_address(record, network))
 }
 
 pub(crate) fn list_subnets_needing_address(
@@ -152,10 +147,7 @@ fn avoid_default_route_clashes(
         // backup metric ranks the new route below that one. The search includes this attachment's
         // own stored record, so its own `default_route` counts too.
         let target_records = read_target_records()?;
-        if target_records
-            .iter()
-            .any(|other| other.default_route || !other.gateways.is_empty())
-        {
+        if target_records.iter().any(|other| other.default_route || !other.gateways.is_empty()) {
             updated.metric.get_or_insert(backup_metric);
         }
     } else if !added_addresses.is_empty() {
@@ -176,10 +168,7 @@ fn gateway_displaces_default_route(
     others: &[AttachmentRecord],
 ) -> bool {
     let has_gateway_of_family = |attachment: &AttachmentRecord| {
-        attachment
-            .gateways
-            .iter()
-            .any(|ip| ip.is_ipv4() == gateway.is_ipv4())
+        attachment.gateways.iter().any(|ip| ip.is_ipv4() == gateway.is_ipv4())
     };
     !has_gateway_of_family(record)
         && others.iter().any(|other| {
@@ -313,9 +302,7 @@ fn allocate_and_probe_ips(
     // A routed network lies behind its tenant's router, so the host's own addresses are not
     // excluded there.
     if record.kind != LinkKind::Routed {
-        used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
-            ctx, &mut host,
-        )?);
+        used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut host)?);
     }
 
     let pool = AddressPool {

@@ -24,10 +24,7 @@ const CHANGING_WORDS: [&str; 11] = [
 /// lock.
 pub fn may_change_settings(command: &[OsString]) -> bool {
     let is_changing = |word: &str| CHANGING_WORDS.iter().any(|full| full.starts_with(word));
-    command
-        .iter()
-        .filter_map(|word| word.to_str())
-        .any(is_changing)
+    command.iter().filter_map(|word| word.to_str()).any(is_changing)
 }
 
 /// Runs `command` under the locks of the namespace's attachments, so that no repair sees its changes
@@ -109,12 +106,9 @@ pub(crate) fn drop_edits_of_requested_routes(request: &AttachRequest, edits: &mu
             routes.any(|route| (route.table, route.destination) == (edit.table, edit.destination));
         !(is_named || is_default && names_default)
     });
-    edits.deleted_rules.retain(|rule| {
-        request
-            .routes
-            .iter()
-            .all(|route| route.table != Some(rule.table))
-    });
+    edits
+        .deleted_rules
+        .retain(|rule| request.routes.iter().all(|route| route.table != Some(rule.table)));
 }
 
 /// Drops the edits of the routes and the shaping that `record` sets otherwise than `previous`.
@@ -131,9 +125,7 @@ pub(crate) fn drop_edits_of_changed_settings(
     edits.deleted_rules.retain(|rule| {
         let [old, new] = records.map(|record| {
             let routes = record.routes.iter();
-            routes
-                .filter(|route| route.table == Some(rule.table))
-                .collect::<Vec<_>>()
+            routes.filter(|route| route.table == Some(rule.table)).collect::<Vec<_>>()
         });
         old == new
     });
@@ -151,18 +143,13 @@ struct RouteSettings {
 }
 
 fn describe_route_settings(record: &AttachmentRecord, edit: &RouteEdit) -> RouteSettings {
-    let RouteEdit {
-        destination, table, ..
-    } = *edit;
+    let RouteEdit { destination, table, .. } = *edit;
     let is_default = destination.prefix() == 0;
     let mut routes = record.routes.clone();
     routes.retain(|route| (route.table, route.destination) == (table, destination));
     let mut gateways = record.gateways.clone();
     gateways.retain(|gateway| is_default && gateway.is_ipv4() == destination.is_ipv4());
-    let mut subnets = record
-        .addresses
-        .iter()
-        .map(|ip| (ip.network(), ip.prefix()));
+    let mut subnets = record.addresses.iter().map(|ip| (ip.network(), ip.prefix()));
     RouteSettings {
         routes,
         gateways,

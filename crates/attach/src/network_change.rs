@@ -86,13 +86,9 @@ pub fn describe_member_updates(
         let AttachmentId { target, ifname, .. } = &member.owner;
         if let Some(updated) = plan_record_matching_network(ctx, &member, network)? {
             let changes = describe_inherited_changes(&member, &updated);
-            lines.push(format!(
-                "`{ifname}` of `{target}` follows, and gets {changes}"
-            ));
+            lines.push(format!("`{ifname}` of `{target}` follows, and gets {changes}"));
         } else if has_unfinished_update(&member) {
-            lines.push(format!(
-                "the change of `{ifname}` of `{target}` is unfinished"
-            ));
+            lines.push(format!("the change of `{ifname}` of `{target}` is unfinished"));
         }
     }
     Ok(lines)
@@ -113,8 +109,7 @@ pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> R
 }
 
 fn list_local_members(ctx: &Context, name: &NetworkName) -> Result<Vec<AttachmentRecord>> {
-    ctx.registry()?
-        .find_attachments(&[AttachmentFilter::Network(name)])
+    ctx.registry()?.find_attachments(&[AttachmentFilter::Network(name)])
 }
 
 fn add_member_prefix(error: Error, member: &AttachmentId) -> Error {
@@ -286,12 +281,7 @@ fn reject_subnets_routed_in_container(
     };
 
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
-    if is_self_managed(
-        ctx,
-        resolved_target.container_processes().as_ref(),
-        member,
-        &netns_state,
-    )? {
+    if is_self_managed(ctx, resolved_target.container_processes().as_ref(), member, &netns_state)? {
         return Ok(());
     }
 
@@ -321,21 +311,11 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
 
     if inherited_settings::is_on_old_bridge_or_vlan(ctx, member, &network)? {
         let AttachmentId { target, ifname, .. } = &member.owner;
-        return Err(
-            Error::failed(format!("network `{name}` has left `{}`", member.link)).with_hint(
-                format!(
-                    "apply the topology again, or run: {}",
-                    command!(
-                        "netpipe attach",
-                        target,
-                        format!("net:{name}"),
-                        "-i",
-                        ifname,
-                        "--exact"
-                    )
-                ),
-            ),
-        );
+        return Err(Error::failed(format!("network `{name}` has left `{}`", member.link))
+            .with_hint(format!(
+                "apply the topology again, or run: {}",
+                command!("netpipe attach", target, format!("net:{name}"), "-i", ifname, "--exact")
+            )));
     }
     update_one_member(ctx, member, &network, None)
 }
@@ -389,9 +369,7 @@ fn find_outdated_members(
         // A member that still differs from the network has yet to be updated by its own host.
         let updated = plan_record_matching_network(ctx, &member, network)?;
         if updated.is_some() {
-            outdated
-                .hosts
-                .insert(escape_and_truncate(&member.owner.host));
+            outdated.hosts.insert(escape_and_truncate(&member.owner.host));
         }
 
         // Compare the new subnets with the addresses that the member has once it is updated.
@@ -428,10 +406,7 @@ fn try_warn_of_outdated_members(
 
     let warn_of = |names: BTreeSet<String>, message: &str| {
         if !names.is_empty() {
-            ctx.warn(format!(
-                "members of `{name}` {message} {}",
-                join_with_commas(names)
-            ));
+            ctx.warn(format!("members of `{name}` {message} {}", join_with_commas(names)));
         }
     };
     warn_of(

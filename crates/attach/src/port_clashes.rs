@@ -36,11 +36,7 @@ pub(crate) fn find_port_clash<'r>(
                     )
             });
             if let Some(conflict) = clash {
-                return Some(PortClash {
-                    record,
-                    port: conflict.port,
-                    protocol: other.protocol,
-                });
+                return Some(PortClash { record, port: conflict.port, protocol: other.protocol });
             }
         }
     }
@@ -57,10 +53,7 @@ pub(crate) fn drop_ports_of_attachment(ports: &mut Vec<PortMapping>, record: &At
 /// publishes nothing there. A mapping without a host address matches every attachment.
 fn has_family_of_port(record: &AttachmentRecord, mapping: &PortMapping) -> bool {
     mapping.address.is_none()
-        || record
-            .addresses
-            .iter()
-            .any(|address| mapping.covers_ip_family(address.is_ipv6()))
+        || record.addresses.iter().any(|address| mapping.covers_ip_family(address.is_ipv6()))
 }
 
 /// Rejects ports that one of `others` publishes, unless that attachment may share them as a backend
@@ -118,11 +111,7 @@ impl<'r> PublishedPorts<'r> {
                 let others = self.records.iter().filter(is_other);
                 return reject_ports_of_other_attachments(ctx, ports, service, others);
             }
-            let clash = PortClash {
-                record,
-                port: conflict.port,
-                protocol: mapping.protocol,
-            };
+            let clash = PortClash { record, port: conflict.port, protocol: mapping.protocol };
             return Err(port_clash_error(ctx, ports, service, &clash));
         }
         Ok(())
@@ -130,10 +119,8 @@ impl<'r> PublishedPorts<'r> {
 }
 
 pub(crate) fn port_in_use_error(port: u16, protocol: PortProtocol, user: &str) -> Error {
-    Error::conflict(format!(
-        "port {port}/{protocol} is already in use by {user}"
-    ))
-    .with_hint("publish another port of the host")
+    Error::conflict(format!("port {port}/{protocol} is already in use by {user}"))
+        .with_hint("publish another port of the host")
 }
 
 fn port_clash_error(
@@ -142,11 +129,7 @@ fn port_clash_error(
     service: Option<&ServiceId>,
     clash: &PortClash<'_>,
 ) -> Error {
-    let PortClash {
-        record,
-        port,
-        protocol,
-    } = *clash;
+    let PortClash { record, port, protocol } = *clash;
 
     let is_fabric_wide = record.has_fabric_ports() || ports.iter().any(|mapping| mapping.fabric);
     let mut error = if is_fabric_wide && ctx.fabric_overlay().is_some() {
@@ -167,9 +150,8 @@ fn port_clash_error(
     // for those.
     match record.engine_network {
         Some(_) => error,
-        None => error.with_hint(format!(
-            "or free it: {}",
-            command!("netpipe detach", target, ifname)
-        )),
+        None => {
+            error.with_hint(format!("or free it: {}", command!("netpipe detach", target, ifname)))
+        }
     }
 }

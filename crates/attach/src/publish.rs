@@ -63,13 +63,7 @@ pub(super) fn lock_and_check_ports(
         }
         _ => &[],
     };
-    check_new_ports_free(
-        ctx,
-        &record.owner,
-        service.as_ref(),
-        &record.publish,
-        existing_ports,
-    )?;
+    check_new_ports_free(ctx, &record.owner, service.as_ref(), &record.publish, existing_ports)?;
 
     if let Some(name) = &record.network {
         firewall_check::warn_of_blocking_rules(ctx, |collector| {
@@ -107,11 +101,10 @@ pub fn check_network_can_publish_ports(
     match network {
         Some(spec) if spec.has_outbound_nat() => {}
         Some(spec) if spec.internal => {
-            return Err(
-                Error::usage("ports cannot be published: the network is internal").with_hint(
+            return Err(Error::usage("ports cannot be published: the network is internal")
+                .with_hint(
                     "publish them on a network of the tenant that has outbound access (NAT)",
-                ),
-            );
+                ));
         }
         _ => {
             return Err(Error::usage(
@@ -126,9 +119,7 @@ pub fn check_network_can_publish_ports(
     // A port on an IPv6 address of the host can only be forwarded to an IPv6 address in the
     // container, and likewise for IPv4.
     let lacks_family = |port: &&PortMapping| {
-        !addresses
-            .iter()
-            .any(|address| port.covers_ip_family(address.is_ipv6()))
+        !addresses.iter().any(|address| port.covers_ip_family(address.is_ipv6()))
     };
     if let Some(port) = ports.iter().find(lacks_family) {
         return Err(Error::usage(format!(
@@ -146,14 +137,10 @@ fn drop_ports_of_missing_family(
     subnets: &[IpNetwork],
 ) {
     let lacks_family = |port: &mut PortMapping| {
-        !subnets
-            .iter()
-            .any(|subnet| port.covers_ip_family(subnet.is_ipv6()))
+        !subnets.iter().any(|subnet| port.covers_ip_family(subnet.is_ipv6()))
     };
     for port in ports.extract_if(.., lacks_family) {
-        ctx.warn(format!(
-            "port {port} is not published: the network has no subnet of that family"
-        ));
+        ctx.warn(format!("port {port} is not published: the network has no subnet of that family"));
     }
 }
 
@@ -171,15 +158,10 @@ pub fn select_ports_for_network(
     }
 
     // `container` is the engine's id of the container, or `None` if no engine is calling.
-    let container = ctx
-        .origin
-        .engine_network()
-        .map(|network| &network.container);
+    let container = ctx.origin.engine_network().map(|network| &network.container);
     for record in ctx.registry()?.attachments_of_target(target)? {
-        let record_container = record
-            .engine_network
-            .as_ref()
-            .map(|membership| &membership.container);
+        let record_container =
+            record.engine_network.as_ref().map(|membership| &membership.container);
         // Another interface of the same container may have got the port already. The engine's
         // container ids are compared, because an earlier container may have had the same name.
         if record_container == container && record.owner.ifname != *ifname {
@@ -229,11 +211,8 @@ fn check_new_ports_free(
     existing_ports: &[PortMapping],
 ) -> Result<()> {
     let existing_ports: HashSet<&PortMapping> = existing_ports.iter().collect();
-    let new_ports: Vec<_> = ports
-        .iter()
-        .filter(|mapping| !existing_ports.contains(mapping))
-        .copied()
-        .collect();
+    let new_ports: Vec<_> =
+        ports.iter().filter(|mapping| !existing_ports.contains(mapping)).copied().collect();
     if new_ports.is_empty() {
         return Ok(());
     }
@@ -241,9 +220,8 @@ fn check_new_ports_free(
     let publishers = ctx.registry()?.attachments_publishing_ports()?;
     // An attachment does not conflict with its own earlier record, nor with one that is in the
     // middle of being detached.
-    let other_publishers = publishers
-        .iter()
-        .filter(|record| record.owner != *owner && !record.detaching);
+    let other_publishers =
+        publishers.iter().filter(|record| record.owner != *owner && !record.detaching);
     reject_ports_of_other_attachments(ctx, &new_ports, service, other_publishers)?;
 
     // A fabric-wide port that the store already assigns to this service needs no check on this
@@ -263,10 +241,7 @@ fn allows_nonlocal_bind(ip: IpAddr) -> bool {
 /// Rejects ports that a socket on the host already uses, and host addresses that the host does not
 /// have. If the calling engine binds the ports itself, sockets are checked only for fabric ports.
 pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
-    let engine_binds_ports = ctx
-        .origin
-        .driver_call()
-        .is_some_and(|call| call.binds_ports);
+    let engine_binds_ports = ctx.origin.driver_call().is_some_and(|call| call.binds_ports);
     let mut host = ctx.open_host_netlink()?;
     let mut checked_ips = HashSet::new();
     let mut bound_ports = BTreeMap::new();
@@ -301,12 +276,7 @@ fn list_bound_ports_among(ports: &[PortMapping], sample: &PortMapping) -> BTreeS
     let requested: PortIndex = ports.iter().collect();
     let transport = netpipe_tenants::ports::desired::to_l4_protocol(sample.protocol);
     listeners::list_bound_ports_matching(transport, &|host_port| {
-        requested.conflicts_with(&PortMapping {
-            address: None,
-            host_port,
-            count: 1,
-            ..*sample
-        })
+        requested.conflicts_with(&PortMapping { address: None, host_port, count: 1, ..*sample })
     })
 }
 
@@ -328,10 +298,7 @@ fn check_can_publish_on_ip(
     }
 
     let host_attachments = host_member::compare::list_host_attachments(ctx)?;
-    if host_attachments
-        .iter()
-        .any(|record| record.has_address(record.network.as_ref(), ip))
-    {
+    if host_attachments.iter().any(|record| record.has_address(record.network.as_ref(), ip)) {
         return Err(Error::usage(format!(
             "port {mapping} cannot be published: {ip} is the host's address in a tenant's network"
         ))
@@ -373,19 +340,14 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     // A real run would update the target's attachment in this network, if it has one, and may keep
     // its service.
     let target_records = registry.attachments_of_target(&target)?;
-    let existing = target_records
-        .iter()
-        .find(|record| record.network == request.network);
+    let existing = target_records.iter().find(|record| record.network == request.network);
     let service = choose_service_owning_ports(request, tenant, existing);
     fabric_port::validate_fabric_ports(&ports, service.as_ref())?;
 
     let requested: PortIndex = ports.iter().collect();
     for record in registry.attachments_publishing_ports()? {
         // Test for an overlap first, so that the target is looked up just for a record that matters.
-        let overlaps = record
-            .publish
-            .iter()
-            .any(|port| requested.conflicts_with(port));
+        let overlaps = record.publish.iter().any(|port| requested.conflicts_with(port));
         if overlaps
             && (record.owner.target == target
                 || netpipe_host::address::is_owner_gone(ctx, &record.owner)?)
@@ -398,13 +360,7 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     // name.
     let placeholder_id = ctx.attachment_id(&target, &netpipe_plan::router::names::lo_ifname());
     let no_existing_ports = &[];
-    check_new_ports_free(
-        ctx,
-        &placeholder_id,
-        service.as_ref(),
-        &ports,
-        no_existing_ports,
-    )
+    check_new_ports_free(ctx, &placeholder_id, service.as_ref(), &ports, no_existing_ports)
 }
 
 /// Returns the service that a request's ports will belong to: its first service.
@@ -443,10 +399,7 @@ impl HostPortAllocator {
         let start = choose_random_port_position();
         let publishers = ctx.registry()?.attachments_publishing_ports()?;
         Ok(Self {
-            published: publishers
-                .iter()
-                .flat_map(|record| &record.publish)
-                .collect(),
+            published: publishers.iter().flat_map(|record| &record.publish).collect(),
             fabric_claims: port_claims::read_fabric_port_claims(ctx)?,
             sockets: BTreeMap::new(),
             next: start,
@@ -465,16 +418,10 @@ impl HostPortAllocator {
             .or_insert_with(|| listeners::list_bound_ports(transport));
 
         // Try each port once, starting after the previous choice and wrapping around.
-        let candidates = AUTO_PORT_RANGE
-            .cycle()
-            .skip(self.next)
-            .take(AUTO_PORT_RANGE.len());
+        let candidates = AUTO_PORT_RANGE.cycle().skip(self.next).take(AUTO_PORT_RANGE.len());
         for host_port in candidates {
             self.next = (self.next + 1) % AUTO_PORT_RANGE.len();
-            let mapping = PortMapping {
-                host_port,
-                ..requested
-            };
+            let mapping = PortMapping { host_port, ..requested };
             if !already_chosen.conflicts_with(&mapping) && !self.is_in_use(&mapping) {
                 return Ok(mapping);
             }
@@ -558,10 +505,7 @@ fn apply_port_change_to_host(
     let gains_hairpin = after.bridge_flags.len() > before.bridge_flags.len();
     let mut steps = Vec::new();
     if gains_hairpin && let Some(port) = &after.host_ifname {
-        steps.push(Step::new_enable_bridge_flag(
-            port,
-            BridgeOrPortFlag::Hairpin,
-        ));
+        steps.push(Step::new_enable_bridge_flag(port, BridgeOrPortFlag::Hairpin));
     }
     run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
 }
@@ -572,15 +516,8 @@ pub(super) fn withdraw_ports_and_access_lists(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<()> {
-    if records
-        .iter()
-        .copied()
-        .any(netpipe_tenants::ports::desired::has_tenant_or_published_ports)
-    {
-        netpipe_tenants::converge(
-            &ctx.to_uninterruptible(),
-            ConvergeScope::Attachments(records),
-        )?;
+    if records.iter().copied().any(netpipe_tenants::ports::desired::has_tenant_or_published_ports) {
+        netpipe_tenants::converge(&ctx.to_uninterruptible(), ConvergeScope::Attachments(records))?;
     }
     Ok(())
 }

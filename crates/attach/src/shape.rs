@@ -41,11 +41,7 @@ impl AttachmentEnd {
     /// Returns a copy of the record. For the peer end of a veth pair, the copy has the two ends
     /// swapped.
     fn to_record(&self) -> Result<AttachmentRecord> {
-        let view = if self.is_peer {
-            self.record.peer_view()
-        } else {
-            Some(self.record.clone())
-        };
+        let view = if self.is_peer { self.record.peer_view() } else { Some(self.record.clone()) };
         view.ok_or_else(|| Error::failed("its record has no veth peer"))
     }
 
@@ -103,21 +99,15 @@ fn lock_and_shape(
 ) -> Result<ShapingOutcome> {
     // Find the record first, to know what to lock.
     let unlocked_end = find_attachment_or_veth_peer(ctx, target, ifname)?;
-    let Some(LockedAttachment {
-        record,
-        locks: _locks,
-        target_state,
-    }) = target_state::query_and_lock_attachment(ctx, &unlocked_end.record)?
+    let Some(LockedAttachment { record, locks: _locks, target_state }) =
+        target_state::query_and_lock_attachment(ctx, &unlocked_end.record)?
     else {
         return Err(Error::not_found("it was detached in the meantime"));
     };
     let resolved_target = target_state.into_resolved_or_error(&record.owner.target)?;
 
     // Use the record that was read under the locks, but keep the end that was found before.
-    let end = AttachmentEnd {
-        record,
-        is_peer: unlocked_end.is_peer,
-    };
+    let end = AttachmentEnd { record, is_peer: unlocked_end.is_peer };
     let end = recover_interrupted_attach_or_detach(ctx, &resolved_target, end)?;
     let mut open_target = open_both_ends(ctx, &resolved_target, &end.record)?;
     let change = plan_qdisc_change(ctx, &open_target, end, shape)?;
@@ -144,10 +134,7 @@ pub fn dry_run_shaping(
         let change = plan_qdisc_change(ctx, &open_target, end, shape)?;
         drop(open_target);
 
-        Ok(steps_to_shell_commands(
-            &change.steps,
-            &resolved_target.nsenter_prefix(),
-        ))
+        Ok(steps_to_shell_commands(&change.steps, &resolved_target.nsenter_prefix()))
     })
 }
 
@@ -159,10 +146,7 @@ fn find_attachment_or_veth_peer(
     let registry = ctx.registry()?;
     let recorded_target = ctx.recorded_target_name(target)?;
     if let Some(record) = registry.attachment(&ctx.attachment_id(&recorded_target, ifname))? {
-        return Ok(AttachmentEnd {
-            record,
-            is_peer: false,
-        });
+        return Ok(AttachmentEnd { record, is_peer: false });
     }
 
     let has_peer_ifname = |record: &AttachmentRecord| {
@@ -171,10 +155,7 @@ fn find_attachment_or_veth_peer(
     };
     let veths = registry.attachments_with_peer_in(&recorded_target)?;
     if let Some(record) = veths.into_iter().find(has_peer_ifname) {
-        return Ok(AttachmentEnd {
-            record,
-            is_peer: true,
-        });
+        return Ok(AttachmentEnd { record, is_peer: true });
     }
 
     let message = format!("`{target}` has no netpipe attachment `{ifname}`");
@@ -203,10 +184,8 @@ fn recover_interrupted_attach_or_detach(
 }
 
 fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Error {
-    Error::failed(format!("`{ifname}` is missing in the target")).with_hint(format!(
-        "repair it: {}",
-        command!("netpipe check", target, "--repair")
-    ))
+    Error::failed(format!("`{ifname}` is missing in the target"))
+        .with_hint(format!("repair it: {}", command!("netpipe check", target, "--repair")))
 }
 
 fn open_both_ends<'p>(
@@ -245,11 +224,7 @@ fn plan_qdisc_change(
     let desired = desired_qdiscs(&end_record)?;
 
     // `peer` is set only if the end that is being shaped is in the peer target.
-    let peer = if before.is_peer {
-        open_target.peer.as_ref()
-    } else {
-        None
-    };
+    let peer = if before.is_peer { open_target.peer.as_ref() } else { None };
     let netns_state = peer.map_or(&open_target.netns_state, |peer| &peer.netns_state);
     let link = require_link_of_end(ctx, &end_record, netns_state)?;
     let ifname = &end_record.owner.ifname;
@@ -269,11 +244,7 @@ fn plan_qdisc_change(
             None => step,
         });
     }
-    Ok(PlannedChange {
-        before,
-        after,
-        steps,
-    })
+    Ok(PlannedChange { before, after, steps })
 }
 
 /// Writes the record, then runs the steps. After a crash in between, the qdiscs differ from the
@@ -283,11 +254,7 @@ fn write_record_and_set_qdiscs(
     open_target: &mut OpenTarget<'_>,
     change: PlannedChange,
 ) -> Result<ShapingOutcome> {
-    let PlannedChange {
-        before,
-        after,
-        steps,
-    } = change;
+    let PlannedChange { before, after, steps } = change;
     let registry = ctx.registry()?;
     let record_changed = after.record != before.record;
     if record_changed {
@@ -362,9 +329,7 @@ pub fn list_shaped_interfaces(
     target: Option<&Target>,
 ) -> Result<Vec<AttachmentRecord>> {
     let list = check::load_attachments_to_check(ctx, target)?;
-    let recorded_target = target
-        .map(|target| ctx.recorded_target_name(target))
-        .transpose()?;
+    let recorded_target = target.map(|target| ctx.recorded_target_name(target)).transpose()?;
     for unreadable_record in &list.unreadable {
         ctx.warn(unreadable_record.to_string());
     }
@@ -408,10 +373,7 @@ fn describe_shaping_drift(ctx: &Context, end_record: &AttachmentRecord) -> Resul
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
     let ifname = &end_record.owner.ifname;
     let Some(link) = netns_state.link(ifname) else {
-        return Ok(Some(format!(
-            "`{}` is missing in the target",
-            end_record.owner.ifname
-        )));
+        return Ok(Some(format!("`{}` is missing in the target", end_record.owner.ifname)));
     };
     let mismatch = find_qdisc_mismatch(end_record, link, &netns_state);
     Ok(mismatch.map(|mismatch| Drift::Shape(ifname.clone(), mismatch).to_string()))

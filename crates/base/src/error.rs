@@ -42,21 +42,13 @@ pub struct Error {
 
 impl Error {
     fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-            cause: None,
-            hints: Vec::new(),
-        }
+        Self { kind, message: message.into(), cause: None, hints: Vec::new() }
     }
 
     /// Returns an error that reads the same, for a failure that several operations share.
     #[must_use]
     pub fn duplicate(&self) -> Self {
-        Self {
-            hints: self.hints.clone(),
-            ..Self::new(self.kind, self.to_string())
-        }
+        Self { hints: self.hints.clone(), ..Self::new(self.kind, self.to_string()) }
     }
 
     pub fn failed(message: impl Into<String>) -> Self {
@@ -158,9 +150,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.cause
-            .as_ref()
-            .map(|cause| &**cause as &(dyn std::error::Error + 'static))
+        self.cause.as_ref().map(|cause| &**cause as &(dyn std::error::Error + 'static))
     }
 }
 

@@ -59,10 +59,7 @@ impl Drop for TempFileGuard {
 
 /// Removes a temporary file whose writer was killed.
 fn remove_abandoned_temp_file(path: &Path) {
-    if !path
-        .symlink_metadata()
-        .is_ok_and(|metadata| metadata.is_file())
-    {
+    if !path.symlink_metadata().is_ok_and(|metadata| metadata.is_file()) {
         return;
     }
     let Ok(file) = File::open(path) else {
@@ -126,11 +123,7 @@ impl AtomicFile {
         if let FileMode::Exact(mode) = mode {
             file.set_permissions(Permissions::from_mode(mode))?;
         }
-        Ok(Self {
-            file,
-            temporary,
-            path: path.to_owned(),
-        })
+        Ok(Self { file, temporary, path: path.to_owned() })
     }
 
     pub fn commit(mut self, durability: Durability) -> io::Result<()> {
@@ -162,10 +155,7 @@ pub fn write_atomically(
     durability: Durability,
 ) -> Result<()> {
     let mut atomic_file = AtomicFile::create(path, mode).or_file_error("write", path)?;
-    atomic_file
-        .file
-        .write_all(bytes)
-        .or_file_error("write", path)?;
+    atomic_file.file.write_all(bytes).or_file_error("write", path)?;
     atomic_file.commit(durability).or_file_error("write", path)
 }
 
@@ -257,10 +247,7 @@ mod tests {
         assert_eq!(path.metadata().unwrap().permissions().mode(), 0o100666);
 
         let mut uncommitted = AtomicFile::create(&path, FileMode::Private).unwrap();
-        assert_eq!(
-            uncommitted.file.metadata().unwrap().permissions().mode(),
-            0o100600
-        );
+        assert_eq!(uncommitted.file.metadata().unwrap().permissions().mode(), 0o100600);
         uncommitted.file.write_all(b"new").unwrap();
         drop(uncommitted);
         assert_eq!(fs::read(&path).unwrap(), b"old");

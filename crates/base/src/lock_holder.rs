@@ -14,10 +14,7 @@ pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
     // between hides another lock (`locks_start` in fs/locks.c).
     (0..MAX_READS).find_map(|_| {
         let locks = BufReader::new(File::open("/proc/locks").ok()?);
-        locks
-            .lines()
-            .map_while(io::Result::ok)
-            .find_map(|line| parse_holder(&line, inode))
+        locks.lines().map_while(io::Result::ok).find_map(|line| parse_holder(&line, inode))
     })
 }
 

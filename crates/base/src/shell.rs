@@ -121,21 +121,15 @@ pub struct NsenterPrefix {
 
 impl NsenterPrefix {
     /// The prefix of a command that enters no namespace.
-    pub const NONE: &Self = &Self {
-        path: ShellCommand(String::new()),
-    };
+    pub const NONE: &Self = &Self { path: ShellCommand(String::new()) };
 
     pub fn for_path(path: &str) -> Self {
-        Self {
-            path: command!(path),
-        }
+        Self { path: command!(path) }
     }
 
     /// Names the shell's PID, because `/proc/self` may be inside a router's namespace.
     pub fn for_shell() -> Self {
-        Self {
-            path: command!("/proc/$$/ns/net"),
-        }
+        Self { path: command!("/proc/$$/ns/net") }
     }
 
     pub fn is_none(&self) -> bool {
@@ -163,8 +157,7 @@ pub trait ShellWords {
 
 impl<I: IntoIterator<Item: Display>> ShellWords for I {
     fn append_to(self, command: ShellCommand) -> ShellCommand {
-        self.into_iter()
-            .fold(command, |command, word| command.word(&word))
+        self.into_iter().fold(command, |command, word| command.word(&word))
     }
 }
 
@@ -195,11 +188,7 @@ pub fn split_words(value: &(impl Display + ?Sized)) -> Vec<String> {
 /// Returns a path as a word for [`command!`] that no program takes for an option.
 pub fn path_word(path: &Path) -> String {
     let text = path.display().to_string();
-    if text.starts_with('-') {
-        format!("./{text}")
-    } else {
-        text
-    }
+    if text.starts_with('-') { format!("./{text}") } else { text }
 }
 
 /// Quotes one word of a script. Commas and similar characters stay unquoted, as users type them.
@@ -254,24 +243,15 @@ mod tests {
             command!("ssh", "h1", inner, "; true").to_string(),
             r"ssh h1 'ip link del '\''a;b'\'''; true"
         );
-        assert_eq!(
-            command!("true").and_then(&inner).to_string(),
-            "true && ip link del 'a;b'"
-        );
+        assert_eq!(command!("true").and_then(&inner).to_string(), "true && ip link del 'a;b'");
     }
 
     #[test]
     fn parts_are_quoted_once() {
-        let options = command!("--mtu", 1400)
-            .option("--dev", Some("a b"))
-            .option("--vlan", None::<u16>);
-        let command = command!("x", ..options)
-            .joined("--net=", "/a b")
-            .quoted("none");
-        assert_eq!(
-            command.to_string(),
-            "x --mtu 1400 --dev 'a b' --net='/a b' 'none'"
-        );
+        let options =
+            command!("--mtu", 1400).option("--dev", Some("a b")).option("--vlan", None::<u16>);
+        let command = command!("x", ..options).joined("--net=", "/a b").quoted("none");
+        assert_eq!(command.to_string(), "x --mtu 1400 --dev 'a b' --net='/a b' 'none'");
     }
 
     #[test]
@@ -279,18 +259,9 @@ mod tests {
         for (command, expected) in [
             (command!("rm").operand("a"), "rm a"),
             (command!("rm").operand("-a b"), "rm -- '-a b'"),
-            (
-                command!("rm").operand_with_options("a", &command!("-f")),
-                "rm a -f",
-            ),
-            (
-                command!("rm").operand_with_options("-a", &command!("-f")),
-                "rm -f -- -a",
-            ),
-            (
-                command!("x").option("--name", Some("-a b")),
-                "x --name='-a b'",
-            ),
+            (command!("rm").operand_with_options("a", &command!("-f")), "rm a -f"),
+            (command!("rm").operand_with_options("-a", &command!("-f")), "rm -f -- -a"),
+            (command!("x").option("--name", Some("-a b")), "x --name='-a b'"),
             (command!("rm", path_word("-a".as_ref())), "rm ./-a"),
             (command!("rm", path_word("/-a".as_ref())), "rm /-a"),
         ] {
@@ -302,10 +273,7 @@ mod tests {
     fn a_namespace_is_entered_by_its_quoted_path() {
         let command = command!("true");
         let enter = NsenterPrefix::for_path("/a=b c");
-        assert_eq!(
-            enter.prepend_to(&command).to_string(),
-            "nsenter --net='/a=b c' true"
-        );
+        assert_eq!(enter.prepend_to(&command).to_string(), "nsenter --net='/a=b c' true");
         assert_eq!(enter.netns_path().to_string(), "'/a=b c'");
         assert_eq!(NsenterPrefix::NONE.prepend_to(&command), command);
     }
@@ -313,9 +281,8 @@ mod tests {
     #[test]
     fn a_shell_reads_every_word_back() {
         let characters = ('\u{1}'..='\u{a0}').chain(['é', '…']);
-        let mut words: Vec<String> = characters
-            .flat_map(|c| [format!("{c}"), format!("{c}a{c}'\\{c}7")])
-            .collect();
+        let mut words: Vec<String> =
+            characters.flat_map(|c| [format!("{c}"), format!("{c}a{c}'\\{c}7")]).collect();
         words.extend(["", "$(echo)", "{a,b}", "a\n'; echo '"].map(String::from));
 
         let script = command!(r"printf '%s\0'", ..&words).to_string();

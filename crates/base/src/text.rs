@@ -4,11 +4,7 @@
 /// characters, quotes and backslashes, and appends `…` if it was cut.
 pub fn escape_and_truncate(text: &str) -> String {
     const MAX_SHOWN_CHARS: usize = 64;
-    let mut out: String = text
-        .chars()
-        .take(MAX_SHOWN_CHARS)
-        .flat_map(char::escape_debug)
-        .collect();
+    let mut out: String = text.chars().take(MAX_SHOWN_CHARS).flat_map(char::escape_debug).collect();
     if text.chars().nth(MAX_SHOWN_CHARS).is_some() {
         out.push('…');
     }

@@ -42,9 +42,7 @@ where
         };
         let mut text = format!("{colour}{level:>5}{colour:#} {dim}{target}:{dim:#} ");
         let message_format = format().without_time().with_level(false).with_target(false);
-        message_format
-            .with_ansi(has_colours)
-            .format_event(ctx, Writer::new(&mut text), event)?;
+        message_format.with_ansi(has_colours).format_event(ctx, Writer::new(&mut text), event)?;
 
         let level = level.as_str().to_ascii_lowercase();
         line.write_str(&prefix_journal_priority(std::io::stderr(), &level, text))

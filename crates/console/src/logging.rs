@@ -47,9 +47,7 @@ fn init_stderr_log(filter: &str) {
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .event_format(LogLineFormatter);
-    let subscriber = tracing_subscriber::registry()
-        .with(build_target_filter(filter))
-        .with(lines);
+    let subscriber = tracing_subscriber::registry().with(build_target_filter(filter)).with(lines);
     // This fails only if a subscriber is already set, in which case that subscriber stays in use.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }

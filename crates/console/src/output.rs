@@ -73,12 +73,7 @@ impl ConsolePrinter {
         let no_colour = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
         let colour = !no_colour && !is_dumb_terminal && !json && Self::is_terminal();
-        Self {
-            json,
-            colour,
-            write_error: RefCell::new(None),
-            exit_status: Cell::new(0),
-        }
+        Self { json, colour, write_error: RefCell::new(None), exit_status: Cell::new(0) }
     }
 
     pub fn is_terminal() -> bool {
@@ -288,9 +283,7 @@ impl ConsolePrinter {
 
         // Escaping makes a cell longer, so escape the cells before the layout measures them.
         let escape_row = |row: Vec<String>| {
-            let cells = row
-                .iter()
-                .map(|cell| escape_control_chars(cell, self.colour));
+            let cells = row.iter().map(|cell| escape_control_chars(cell, self.colour));
             cells.map(Cow::into_owned).collect()
         };
         let mut layout = HeaderAndRowCells::new(header, rows.into_iter().map(escape_row));
@@ -304,9 +297,7 @@ impl ConsolePrinter {
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Table {
         let mut table = build_escaped_table(header, rows, self.colour);
-        table
-            .with(Style::empty())
-            .with(Padding::new(0, COLUMN_GAP, 0, 0));
+        table.with(Style::empty()).with(Padding::new(0, COLUMN_GAP, 0, 0));
         table
     }
 
@@ -523,10 +514,7 @@ pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: Stri
         _ => "",
     };
     let text = escape_as_plain_text(&text);
-    String::from_iter(
-        text.split_inclusive('\n')
-            .flat_map(|line| [prefix(line), line]),
-    )
+    String::from_iter(text.split_inclusive('\n').flat_map(|line| [prefix(line), line]))
 }
 
 /// Returns the length in bytes of the coloured word at the start of `text`, including its escape
@@ -588,8 +576,7 @@ fn build_escaped_table(
     builder.push_record(header.iter().copied());
     for row in rows {
         builder.push_record(
-            row.iter()
-                .map(|cell| escape_control_chars(cell, keep_colours).into_owned()),
+            row.iter().map(|cell| escape_control_chars(cell, keep_colours).into_owned()),
         );
     }
     builder.build()
@@ -620,10 +607,7 @@ mod tests {
         for colour in StatusColour::ALL {
             let word = out.colourize(colour, "word");
             let text = format!("a {word}\u{7} {word}");
-            assert_eq!(
-                escape_control_chars(&text, true),
-                format!("a {word}\\u{{7}} {word}")
-            );
+            assert_eq!(escape_control_chars(&text, true), format!("a {word}\\u{{7}} {word}"));
             assert!(!escape_control_chars(&text, false).contains(char::is_control));
         }
     }

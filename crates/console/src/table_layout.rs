@@ -63,35 +63,24 @@ impl HeaderAndRowCells {
     /// is wider than its column, the row continues on the next line, as in df(1).
     pub fn render_lines(&self, max_width: usize) -> Vec<String> {
         let mut widths = self.measure_columns(get_line_width);
-        let longest_word = |cell: &str| {
-            split_words(cell)
-                .map(|word| get_line_width(word.trim_end()))
-                .max()
-        };
+        let longest_word =
+            |cell: &str| split_words(cell).map(|word| get_line_width(word.trim_end())).max();
 
         // Shrink the columns to a readable width first, and then, if necessary, to their headers.
         let readable_widths =
             self.measure_columns(|cell| longest_word(cell).unwrap_or(0).max(MIN_READABLE_WIDTH));
         shrink_column_widths(&mut widths, &readable_widths, max_width);
-        let header_widths: Vec<_> = self
-            .header()
-            .iter()
-            .map(|name| get_line_width(name))
-            .collect();
+        let header_widths: Vec<_> = self.header().iter().map(|name| get_line_width(name)).collect();
         shrink_column_widths(&mut widths, &header_widths, max_width);
 
         let rows = self.rows.iter();
-        rows.flat_map(|row| render_row_lines(row, &widths, max_width))
-            .collect()
+        rows.flat_map(|row| render_row_lines(row, &widths, max_width)).collect()
     }
 
     /// Returns the maximum of `measure` for each column, applied to the first line of each cell.
     fn measure_columns(&self, measure: impl Fn(&str) -> usize) -> Vec<usize> {
         let measure_column = |column: usize| {
-            let first_lines = self
-                .rows
-                .iter()
-                .filter_map(|row| row[column].lines().next());
+            let first_lines = self.rows.iter().filter_map(|row| row[column].lines().next());
             first_lines.map(&measure).max().unwrap_or(0)
         };
         (0..self.header().len()).map(measure_column).collect()

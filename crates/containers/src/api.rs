@@ -34,10 +34,7 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::Notify;
 
 /// The newest Docker API version whose responses netpipe is known to parse correctly.
-const MAX_API_VERSION: ClientVersion = ClientVersion {
-    major_version: 1,
-    minor_version: 52,
-};
+const MAX_API_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_version: 52 };
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -70,10 +67,7 @@ impl EngineApiError {
 impl From<Error> for EngineApiError {
     fn from(error: Error) -> Self {
         match error {
-            Error::DockerResponseServerError {
-                status_code: status,
-                message,
-            } => {
+            Error::DockerResponseServerError { status_code: status, message } => {
                 let message = message.trim().to_owned();
                 Self::Refused { status, message }
             }
@@ -98,10 +92,7 @@ pub(super) struct ContainerListEntry {
 impl ContainerListEntry {
     fn from_summary(summary: ContainerSummary) -> Self {
         let state = summary.state.map(|state| state.to_string());
-        Self {
-            summary,
-            state: state.unwrap_or_default(),
-        }
+        Self { summary, state: state.unwrap_or_default() }
     }
 
     /// Parses one entry of a list that bollard's model has rejected, dropping any invalid fields.
@@ -130,11 +121,7 @@ pub(super) struct EngineApiClient {
 
 impl EngineApiClient {
     pub(super) fn new(socket: &Path) -> Self {
-        Self {
-            socket: socket.to_owned(),
-            version: None,
-            negotiated: None,
-        }
+        Self { socket: socket.to_owned(), version: None, negotiated: None }
     }
 
     /// Returns the engine's version information, which is requested only once.
@@ -218,10 +205,9 @@ impl EngineApiClient {
         let client = self.bollard_client().await?;
         let list = async {
             match client.list_containers(Some(options)).await {
-                Ok(summaries) => Ok(summaries
-                    .into_iter()
-                    .map(ContainerListEntry::from_summary)
-                    .collect()),
+                Ok(summaries) => {
+                    Ok(summaries.into_iter().map(ContainerListEntry::from_summary).collect())
+                }
                 // One entry with an unknown value makes bollard reject the whole list. Parse the
                 // list again, one entry at a time.
                 Err(error) => reparse_rejected_json::<Vec<_>>(error)?
@@ -339,9 +325,7 @@ impl EngineApiClient {
         }
 
         Ok(NegotiatedApi {
-            version: transport
-                .response_header("api-version")
-                .and_then(newest_common_api_version),
+            version: transport.response_header("api-version").and_then(newest_common_api_version),
             is_podman: transport.response_header("libpod-api-version").is_some(),
         })
     }
@@ -349,15 +333,9 @@ impl EngineApiClient {
 
 fn newest_common_api_version(engine_version: &str) -> Option<ClientVersion> {
     let (major, minor) = engine_version.split_once('.')?;
-    let version = ClientVersion {
-        major_version: major.parse().ok()?,
-        minor_version: minor.parse().ok()?,
-    };
-    Some(if version < MAX_API_VERSION {
-        version
-    } else {
-        MAX_API_VERSION
-    })
+    let version =
+        ClientVersion { major_version: major.parse().ok()?, minor_version: minor.parse().ok()? };
+    Some(if version < MAX_API_VERSION { version } else { MAX_API_VERSION })
 }
 
 pub(super) fn build_query_filter_map(
@@ -391,9 +369,7 @@ pub(super) async fn with_timeout<T>(
 async fn request_with_lenient_parsing<T: DeserializeOwned>(
     request: impl Future<Output = Result<T, Error>>,
 ) -> EngineApiResult<T> {
-    request
-        .await
-        .or_else(|error| parse_skipping_invalid_fields(reparse_rejected_json(error)?))
+    request.await.or_else(|error| parse_skipping_invalid_fields(reparse_rejected_json(error)?))
 }
 
 /// If `error` means that bollard's model rejected a response, parses that response as `T`. Passes
@@ -512,10 +488,7 @@ impl HttpTransport {
             stream => stream?.into_split(),
         };
 
-        let reader = SizeLimitedReader {
-            socket: reader,
-            transport: Arc::clone(&self),
-        };
+        let reader = SizeLimitedReader { socket: reader, transport: Arc::clone(&self) };
 
         // Speak HTTP on the socket. The spawned task does the connection's reading and writing.
         let stream = tokio::io::join(reader, writer);
@@ -552,8 +525,7 @@ impl AsyncRead for SizeLimitedReader {
         let filled_before = buffer.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
         let bytes_read = buffer.filled().len() - filled_before;
-        self.transport
-            .set_read_limit(allowance.saturating_sub(bytes_read));
+        self.transport.set_read_limit(allowance.saturating_sub(bytes_read));
         Poll::Ready(Ok(()))
     }
 }

@@ -102,9 +102,7 @@ impl HookCoverage {
         if !pairs.all(|(hook, command)| hook.matches_command(command)) {
             Self::Unknown
         } else if commands.len() < declared.len() {
-            Self::Partial {
-                declared: declared.len(),
-            }
+            Self::Partial { declared: declared.len() }
         } else {
             Self::All
         }
@@ -317,11 +315,7 @@ async fn wait_for_hook_execs(
         filters: build_query_filter_map(&[("type", &["container"]), ("container", &[&sidecar.id])]),
     };
     let mut messages = api.stream_events(options).await?;
-    let mut hooks = HookTracker {
-        declared,
-        commands: Vec::new(),
-        running: BTreeMap::new(),
-    };
+    let mut hooks = HookTracker { declared, commands: Vec::new(), running: BTreeMap::new() };
     let mut deadline = hooks.choose_deadline(quiet_period);
 
     loop {
@@ -366,12 +360,7 @@ impl HookTracker<'_> {
     fn choose_deadline(&self, quiet_period: Duration) -> Instant {
         let has_finished = self.running.is_empty()
             && HookCoverage::compare(&self.commands, self.declared) == HookCoverage::All;
-        Instant::now()
-            + if has_finished {
-                LAST_HOOK_DELAY
-            } else {
-                quiet_period
-            }
+        Instant::now() + if has_finished { LAST_HOOK_DELAY } else { quiet_period }
     }
 
     async fn handle_event(
@@ -382,17 +371,12 @@ impl HookTracker<'_> {
         on_hook: &dyn Fn(),
     ) -> EngineApiResult<HookProgress> {
         let action = message.action.unwrap_or_default();
-        let mut attributes = message
-            .actor
-            .and_then(|actor| actor.attributes)
-            .unwrap_or_default();
+        let mut attributes = message.actor.and_then(|actor| actor.attributes).unwrap_or_default();
         let exec_id = attributes.remove("execID").unwrap_or_default();
 
         if let Some(command) = action.strip_prefix("exec_create: ").map(str::trim_end) {
             // A hook may have the same command as the health check.
-            let next_hook = self
-                .declared
-                .and_then(|hooks| hooks.get(self.commands.len()));
+            let next_hook = self.declared.and_then(|hooks| hooks.get(self.commands.len()));
             let is_next_hook = next_hook.is_some_and(|hook| hook.to_line() == command);
             if !is_next_hook && !is_hook_exec(api, sidecar, &exec_id, command).await? {
                 return Ok(HookProgress::Unrelated);
@@ -453,10 +437,8 @@ async fn is_hook_exec(
 ) -> EngineApiResult<bool> {
     // Compare just the end of the command, because the engine puts a shell such as `/bin/sh -c` in
     // front of a `CMD-SHELL` check.
-    let is_health_check = sidecar
-        .health_check
-        .as_ref()
-        .is_some_and(|check| command.ends_with(check.trim_end()));
+    let is_health_check =
+        sidecar.health_check.as_ref().is_some_and(|check| command.ends_with(check.trim_end()));
     if is_health_check {
         return Ok(false);
     }
@@ -468,10 +450,7 @@ async fn is_hook_exec(
 
 /// Inspects an exec. Returns an empty response if the engine no longer knows the exec.
 async fn inspect_exec(api: &mut EngineApiClient, id: &str) -> EngineApiResult<ExecInspectResponse> {
-    match api
-        .request_object(async |client| client.inspect_exec(id).await)
-        .await
-    {
+    match api.request_object(async |client| client.inspect_exec(id).await).await {
         Err(error) if error.is_not_found() => Ok(ExecInspectResponse::default()),
         result => result,
     }
@@ -487,11 +466,7 @@ pub fn read_mac_from_compose_files(labels: &BTreeMap<String, String>) -> Option<
 
     // The paths come from a container's label, so limit how much is read. Skip any path that is not
     // an absolute path to a regular file.
-    let paths = labels
-        .get(CONFIG_FILES_LABEL)?
-        .split(',')
-        .take(MAX_COMPOSE_FILES)
-        .map(Path::new);
+    let paths = labels.get(CONFIG_FILES_LABEL)?.split(',').take(MAX_COMPOSE_FILES).map(Path::new);
     let files = paths.filter(|path| path.is_absolute() && path.is_file());
     let read_file = |path| {
         String::from_utf8(netpipe_base::file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?)
@@ -507,10 +482,7 @@ mod tests {
 
     #[test]
     fn a_replacement_has_the_name_that_it_will_get() {
-        assert_eq!(
-            strip_old_id_name_prefix("0123456789ab_shop-web-1"),
-            "shop-web-1"
-        );
+        assert_eq!(strip_old_id_name_prefix("0123456789ab_shop-web-1"), "shop-web-1");
         assert_eq!(strip_old_id_name_prefix("beef_web_1"), "beef_web_1");
     }
 }

@@ -21,10 +21,8 @@ const COMPOSE_PROGRAMS: [(&str, &[&str]); 2] = [("docker", &["compose"]), ("dock
 
 /// Compose runs as root here, on files that another user may have written since `up`. A remote
 /// `include` would make it run Git with root's keys, or unpack a download (pkg/remote).
-const NO_DOWNLOADS: [(&str, &str); 2] = [
-    ("COMPOSE_EXPERIMENTAL_GIT_REMOTE", "false"),
-    ("COMPOSE_EXPERIMENTAL_OCI_REMOTE", "false"),
-];
+const NO_DOWNLOADS: [(&str, &str); 2] =
+    [("COMPOSE_EXPERIMENTAL_GIT_REMOTE", "false"), ("COMPOSE_EXPERIMENTAL_OCI_REMOTE", "false")];
 
 const COMPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -165,10 +163,7 @@ mod tests {
         let command = "netpipe attach web net:a --in 80 from any";
         for (declared, is_match) in [
             (json!("netpipe  attach web net:a --in '80 from any'"), true),
-            (
-                json!(["netpipe", "attach web net:a --in", "80 from any"]),
-                true,
-            ),
+            (json!(["netpipe", "attach web net:a --in", "80 from any"]), true),
             (json!("netpipe attach web net:${TENANT} --in x"), true),
             (json!("netpipe attach db net:${TENANT}"), false),
             (json!("netpipe attach web net:a"), false),

@@ -36,9 +36,7 @@ impl EngineClient {
     ) -> Result<bool> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let options = EventsOptions {
-            since: Some(format_unix_timestamp(
-                now.saturating_sub(MAX_COMPOSE_DOWN_DURATION),
-            )),
+            since: Some(format_unix_timestamp(now.saturating_sub(MAX_COMPOSE_DOWN_DURATION))),
             until: Some(format_unix_timestamp(now)),
             filters: build_query_filter_map(&[
                 ("type", &["container"]),
@@ -47,17 +45,11 @@ impl EngineClient {
         };
 
         let messages: Vec<_> = self.run_request(sidecar, interrupt, async |api| {
-            with_timeout(
-                REQUEST_TIMEOUT,
-                api.stream_events(options).await?.try_collect(),
-            )
-            .await
+            with_timeout(REQUEST_TIMEOUT, api.stream_events(options).await?.try_collect()).await
         })?;
 
         let events = Vec::from_iter(
-            messages
-                .into_iter()
-                .filter_map(|message| ProjectEvent::parse(message, project)),
+            messages.into_iter().filter_map(|message| ProjectEvent::parse(message, project)),
         );
         let current_ids = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
         Ok(events_indicate_compose_down(&events, sidecar, &current_ids))
@@ -75,9 +67,8 @@ impl ProjectEvent {
     fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
         let actor = message.actor.unwrap_or_default();
         let attributes = actor.attributes.unwrap_or_default();
-        let is_in_project = attributes
-            .get(COMPOSE_PROJECT_LABEL)
-            .is_some_and(|name| name == project.as_str());
+        let is_in_project =
+            attributes.get(COMPOSE_PROJECT_LABEL).is_some_and(|name| name == project.as_str());
         match message.action?.as_str() {
             "prune" => Some(Self::Pruned),
             "create" if is_in_project => actor.id.map(Self::Created),

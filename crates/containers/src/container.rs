@@ -57,39 +57,26 @@ pub(super) fn strip_leading_slash(name: &str) -> String {
 
 /// Returns whether `path` is where Docker or Podman generates the resolv.conf of container `id`.
 fn is_generated_resolv_conf(path: &Path, id: &str) -> bool {
-    ["", "/userdata"]
-        .iter()
-        .any(|subdir| path.ends_with(format!("{id}{subdir}/resolv.conf")))
+    ["", "/userdata"].iter().any(|subdir| path.ends_with(format!("{id}{subdir}/resolv.conf")))
 }
 
 impl Container {
     /// Creates a container from an engine's fields. A `pid` of 0 means that it is not running.
     pub(super) fn new(id: String, name: &str, pid: i64) -> Self {
         let pid = u32::try_from(pid).ok().filter(|pid| *pid > 0);
-        Self {
-            id,
-            name: strip_leading_slash(name),
-            pid,
-            ..Self::default()
-        }
+        Self { id, name: strip_leading_slash(name), pid, ..Self::default() }
     }
 
     /// Returns a placeholder for a container that is missing from the engine's files. Its labels
     /// count as unknown only if `id` is a full container id. Other ids belong to `podman build`
     /// steps, which have no labels.
     pub fn placeholder_for_unreadable(id: &str) -> Self {
-        Self {
-            labels_unknown: is_full_container_id(id),
-            ..Self::default()
-        }
+        Self { labels_unknown: is_full_container_id(id), ..Self::default() }
     }
 
     #[must_use]
     pub fn with_labels(&self, labels: EngineLabels) -> Self {
-        Self {
-            labels,
-            ..self.clone()
-        }
+        Self { labels, ..self.clone() }
     }
 
     /// Returns the Compose project and service that the container's labels name, if any. Returns
@@ -115,17 +102,11 @@ impl From<ContainerInspectResponse> for Container {
         // A container that is waiting to be restarted is reported as running too, but has no
         // process that netpipe could use.
         let is_running = state.running == Some(true) && state.restarting != Some(true);
-        let pid = if is_running {
-            state.pid.unwrap_or_default()
-        } else {
-            0
-        };
+        let pid = if is_running { state.pid.unwrap_or_default() } else { 0 };
         let config = inspected.config.unwrap_or_default();
         let host_config = inspected.host_config.unwrap_or_default();
         let (endpoints, addresses) = network_settings::parse_endpoints_and_addresses(
-            inspected
-                .network_settings
-                .and_then(|settings| settings.networks),
+            inspected.network_settings.and_then(|settings| settings.networks),
         );
 
         let resolv_conf = inspected

@@ -21,26 +21,18 @@ pub(super) fn inspect_to_discovery_description(
     inspected: &ContainerInspectResponse,
 ) -> ContainerDescription {
     let config = inspected.config.as_ref();
-    let started_at = inspected
-        .state
-        .as_ref()
-        .and_then(|state| state.started_at.as_deref());
+    let started_at = inspected.state.as_ref().and_then(|state| state.started_at.as_deref());
 
     let description = ContainerDescription {
         id: inspected.id.clone().unwrap_or_default(),
         name: strip_leading_slash(inspected.name.as_deref().unwrap_or_default()),
-        image: config
-            .and_then(|config| config.image.clone())
-            .unwrap_or_default(),
+        image: config.and_then(|config| config.image.clone()).unwrap_or_default(),
         image_id: inspected.image.clone().unwrap_or_default(),
         created: parse_unix_seconds(inspected.created.as_deref()),
         started: parse_unix_seconds(started_at),
         has_check: healthcheck_status(inspected).is_some(),
         labels: shown_labels(config).into_iter().collect(),
-        ports: port_texts(inspected)
-            .into_iter()
-            .filter_map(parse_port)
-            .collect(),
+        ports: port_texts(inspected).into_iter().filter_map(parse_port).collect(),
         is_too_large: false,
     };
     description.stripped_if_too_large()
@@ -100,11 +92,7 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<Vec<(String, String)>> {
         let ids = [id_prefix];
-        let filters: &[(&str, &[&str])] = if id_prefix.is_empty() {
-            &[]
-        } else {
-            &[("id", &ids)]
-        };
+        let filters: &[(&str, &[&str])] = if id_prefix.is_empty() { &[] } else { &[("id", &ids)] };
         let include_stopped = false;
         let no_container = "";
         self.run_request(no_container, interrupt, async |api| {
@@ -119,9 +107,8 @@ impl EngineClient {
                     let host_config = entry.summary.host_config;
                     host_config.and_then(|host_config| host_config.network_mode)
                 };
-                if let Some(other_id) = mode
-                    .as_deref()
-                    .and_then(|mode| mode.strip_prefix("container:"))
+                if let Some(other_id) =
+                    mode.as_deref().and_then(|mode| mode.strip_prefix("container:"))
                 {
                     sharing.push((id, other_id.to_owned()));
                 }

@@ -41,11 +41,7 @@ impl EngineClient {
     /// Creates a client for the socket at `url`. With `None`, the socket is found as Docker's own
     /// tools would find it.
     pub fn from_url(url: Option<&str>) -> Result<Self> {
-        Ok(Self {
-            socket: engine_socket::find(url)?,
-            client: None,
-            starting: None,
-        })
+        Ok(Self { socket: engine_socket::find(url)?, client: None, starting: None })
     }
 
     pub fn for_starting_container(
@@ -53,18 +49,12 @@ impl EngineClient {
         url: Option<&str>,
     ) -> Result<Self> {
         let starting = Some(Rc::clone(starting));
-        Ok(Self {
-            starting,
-            ..Self::from_url(url)?
-        })
+        Ok(Self { starting, ..Self::from_url(url)? })
     }
 
     pub fn is_listening(&self, interrupt: &Interrupt) -> bool {
-        let connection = connect_with_deadline(
-            &self.socket,
-            Instant::now() + SHORT_REQUEST_TIMEOUT,
-            interrupt,
-        );
+        let connection =
+            connect_with_deadline(&self.socket, Instant::now() + SHORT_REQUEST_TIMEOUT, interrupt);
         // The outer `Result` is about the wait for a connection, and the inner one about `connect`
         // itself.
         connection.is_ok_and(|stream| stream.is_ok())
@@ -79,19 +69,13 @@ impl EngineClient {
 
     pub fn canonical_socket_path(&self) -> String {
         let canonical = self.socket.canonicalize();
-        canonical
-            .as_ref()
-            .unwrap_or(&self.socket)
-            .display()
-            .to_string()
+        canonical.as_ref().unwrap_or(&self.socket).display().to_string()
     }
 
     /// Returns the host's path for the engine's socket, which is how netpipe's stored records refer
     /// to it.
     pub fn socket_path_on_host(&self) -> String {
-        engine_socket::socket_path_on_host(&self.socket)
-            .display()
-            .to_string()
+        engine_socket::socket_path_on_host(&self.socket).display().to_string()
     }
 
     pub fn is_at_socket(&self, socket: &str) -> bool {
@@ -160,9 +144,7 @@ impl EngineClient {
         // Check first whether the name is an id prefix that several containers share. Podman
         // reports that case with the same status as a missing container.
         if is_ambiguous_id_error(&error) {
-            let candidates = self
-                .get_or_init_client()?
-                .describe_id_prefix_matches(name, interrupt);
+            let candidates = self.get_or_init_client()?.describe_id_prefix_matches(name, interrupt);
             return Ok(ambiguous_id_error(name, &candidates));
         }
         if !error.is_not_found() {
@@ -171,22 +153,16 @@ impl EngineClient {
 
         let names = self.list_container_names(interrupt);
         let not_found = self.explain_api_error(name, error);
-        Ok(
-            match find_similar_name(name, names.iter().map(String::as_str)) {
-                Some(similar_name) => not_found.replace_hints(format!(
-                    "did you mean `{}`?",
-                    escape_and_truncate(similar_name)
-                )),
-                None => not_found,
-            },
-        )
+        Ok(match find_similar_name(name, names.iter().map(String::as_str)) {
+            Some(similar_name) => not_found
+                .replace_hints(format!("did you mean `{}`?", escape_and_truncate(similar_name))),
+            None => not_found,
+        })
     }
 
     /// Lists all containers. Returns `None` if the engine does not respond promptly.
     pub fn try_list_containers(&mut self, interrupt: &Interrupt) -> Option<Vec<ListedContainer>> {
-        self.get_or_init_client()
-            .ok()?
-            .list_containers(&[], SHORT_REQUEST_TIMEOUT, interrupt)
+        self.get_or_init_client().ok()?.list_containers(&[], SHORT_REQUEST_TIMEOUT, interrupt)
     }
 
     /// Lists the containers whose `key`, either `id` or `name`, matches one of `values`. The engine
@@ -216,10 +192,7 @@ impl EngineClient {
         let containers = self
             .get_or_init_client()
             .map_or_default(|client| client.list_all_containers(interrupt));
-        containers
-            .into_iter()
-            .map(|container| container.name)
-            .collect()
+        containers.into_iter().map(|container| container.name).collect()
     }
 
     /// Returns the engine's name and version, for display. Fails if the engine runs in a virtual
@@ -236,9 +209,7 @@ impl EngineClient {
     /// containers can request links from netpipe.
     pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
         self.run_request(NO_CONTAINER, interrupt, async |api| {
-            let info = api
-                .request_object(async |client| client.info().await)
-                .await?;
+            let info = api.request_object(async |client| client.info().await).await?;
             let is_podman = api.is_podman().await?;
             Ok(EngineInfo { info, is_podman })
         })
@@ -259,9 +230,8 @@ impl EngineClient {
     /// Returns whether the engine creates a container's process before connecting its networks, as
     /// Docker does since version 28. Returns `true` if the version is unknown.
     pub fn creates_process_before_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
-        let major = self.run_request(NO_CONTAINER, interrupt, async |api| {
-            api.major_version().await
-        })?;
+        let major =
+            self.run_request(NO_CONTAINER, interrupt, async |api| api.major_version().await)?;
         Ok(major.is_none_or(|major| major >= 28))
     }
 
@@ -270,8 +240,7 @@ impl EngineClient {
     pub fn is_container_running(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
         let include_stopped = false;
         let running = self.run_request(container, interrupt, async |api| {
-            api.list_containers(include_stopped, &[("id", &[container])])
-                .await
+            api.list_containers(include_stopped, &[("id", &[container])]).await
         })?;
         Ok(!running.is_empty())
     }
@@ -283,17 +252,13 @@ impl EngineClient {
         interrupt: &Interrupt,
         request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<T>,
     ) -> Result<T> {
-        let result = self
-            .get_or_init_client()?
-            .block_on_request(interrupt, request);
+        let result = self.get_or_init_client()?.block_on_request(interrupt, request);
         interrupt.fail_if_interrupted()?;
         result.map_err(|error| self.explain_api_error(container_name, error))
     }
 
     fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
-        self.run_request(NO_CONTAINER, interrupt, async |api| {
-            api.version().await.cloned()
-        })
+        self.run_request(NO_CONTAINER, interrupt, async |api| api.version().await.cloned())
     }
 
     /// Fails if the engine reports that it runs in a virtual machine. Its containers' PIDs would
@@ -312,10 +277,7 @@ impl EngineClient {
     }
 
     fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
-        let platform_name = version
-            .platform
-            .as_ref()
-            .map_or("", |platform| &platform.name);
+        let platform_name = version.platform.as_ref().map_or("", |platform| &platform.name);
         let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
             "" => !platform_name.contains("Docker Desktop"),
             // If the engine reports a kernel release, compare that instead of looking for the name
@@ -420,8 +382,7 @@ impl BlockingApiClient {
 
     /// Lists all containers. Returns an empty list if the request fails.
     fn list_all_containers(&mut self, interrupt: &Interrupt) -> Vec<ListedContainer> {
-        self.list_containers(&[], REQUEST_TIMEOUT, interrupt)
-            .unwrap_or_default()
+        self.list_containers(&[], REQUEST_TIMEOUT, interrupt).unwrap_or_default()
     }
 
     /// Lists the containers that match `filters`, running or not. Returns `None` if the request
@@ -437,12 +398,7 @@ impl BlockingApiClient {
                 with_timeout(timeout, api.list_all_containers(filters)).await
             })
             .ok()?;
-        Some(
-            entries
-                .into_iter()
-                .filter_map(ListedContainer::from_list_entry)
-                .collect(),
-        )
+        Some(entries.into_iter().filter_map(ListedContainer::from_list_entry).collect())
     }
 
     /// Describes each container whose id starts with `prefix`, by name and short id. Lists all
@@ -454,11 +410,7 @@ impl BlockingApiClient {
             .filter(|container| container.id.starts_with(prefix))
             .map(|ListedContainer { id, name, .. }| {
                 let short_id: String = id.chars().take(12).collect();
-                format!(
-                    "`{}` ({})",
-                    escape_and_truncate(&name),
-                    escape_and_truncate(&short_id)
-                )
+                format!("`{}` ({})", escape_and_truncate(&name), escape_and_truncate(&short_id))
             })
             .collect();
 
@@ -489,19 +441,15 @@ fn ambiguous_id_error(prefix: &str, candidates: &[String]) -> Error {
     }
 
     let separator = if shown.is_empty() { "" } else { ": " };
-    Error::usage(format!(
-        "`{prefix}` matches the ids of several containers{separator}{shown}"
-    ))
-    .with_hint("specify a longer prefix, or a name")
+    Error::usage(format!("`{prefix}` matches the ids of several containers{separator}{shown}"))
+        .with_hint("specify a longer prefix, or a name")
 }
 
 /// Completes when a signal such as Ctrl-C arrives, or never if signals cannot be watched.
 async fn wait_for_interrupt(interrupt: &Interrupt) {
     // The cloned socket is non-blocking like the original, as Tokio requires.
     if let Some(socket) = interrupt.wakeup_socket()
-        && let Ok(stream) = socket
-            .try_clone()
-            .and_then(tokio::net::UnixStream::from_std)
+        && let Ok(stream) = socket.try_clone().and_then(tokio::net::UnixStream::from_std)
         && stream.readable().await.is_ok()
     {
         return;
@@ -510,11 +458,8 @@ async fn wait_for_interrupt(interrupt: &Interrupt) {
 }
 
 pub(super) fn engine_timeout_error(socket: &Path) -> Error {
-    Error::unreachable(format!(
-        "the engine at {} did not respond",
-        socket.display()
-    ))
-    .with_hint("is Docker running? Try `docker version`")
+    Error::unreachable(format!("the engine at {} did not respond", socket.display()))
+        .with_hint("is Docker running? Try `docker version`")
 }
 
 /// Returns whether an engine that reports this kernel release may be running on this host's kernel.
@@ -535,14 +480,8 @@ fn kernel_release_to_docker_format(release: &str) -> String {
     let rest = after_major.trim_start_matches(is_digit);
     let major_and_minor = &release[..release.len() - rest.len()];
 
-    let has_third_number = rest
-        .strip_prefix('.')
-        .is_some_and(|third| third.starts_with(is_digit));
-    if has_third_number {
-        release.to_owned()
-    } else {
-        format!("{major_and_minor}.0{rest}")
-    }
+    let has_third_number = rest.strip_prefix('.').is_some_and(|third| third.starts_with(is_digit));
+    if has_third_number { release.to_owned() } else { format!("{major_and_minor}.0{rest}") }
 }
 
 #[cfg(test)]

@@ -41,8 +41,7 @@ impl EngineInfo {
 
     /// Returns whether Docker was installed as a snap, which shows in the location of its data.
     pub fn is_snap(&self) -> bool {
-        self.data_root()
-            .is_some_and(|root| root.starts_with("/var/snap"))
+        self.data_root().is_some_and(|root| root.starts_with("/var/snap"))
     }
 
     pub fn id(&self) -> &str {
@@ -57,10 +56,7 @@ impl EngineInfo {
             .iter()
             .flatten()
             .filter_map(|pool| {
-                Some((
-                    pool.base.as_ref()?.parse().ok()?,
-                    pool.size?.try_into().ok()?,
-                ))
+                Some((pool.base.as_ref()?.parse().ok()?, pool.size?.try_into().ok()?))
             })
             .collect()
     }
@@ -76,19 +72,10 @@ impl EngineInfo {
     }
 
     pub fn cdi_support(&self) -> CdiSupport {
-        let spec_dirs: Vec<_> = self
-            .info
-            .cdi_spec_dirs
-            .iter()
-            .flatten()
-            .map(PathBuf::from)
-            .collect();
-        let major: u32 = self
-            .version()
-            .split('.')
-            .next()
-            .and_then(|text| text.parse().ok())
-            .unwrap_or_default();
+        let spec_dirs: Vec<_> =
+            self.info.cdi_spec_dirs.iter().flatten().map(PathBuf::from).collect();
+        let major: u32 =
+            self.version().split('.').next().and_then(|text| text.parse().ok()).unwrap_or_default();
 
         if self.is_podman() {
             CdiSupport::EnabledIn(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec())
@@ -118,11 +105,7 @@ mod tests {
         let etc = || CdiSupport::EnabledIn(vec!["/etc/cdi".into()]);
         let podman = || CdiSupport::EnabledIn(vec!["/etc/cdi".into(), "/var/run/cdi".into()]);
         for (text, name, cdi_support) in [
-            (
-                r#"{"ServerVersion": "28.5.1", "CDISpecDirs": ["/etc/cdi"]}"#,
-                "Docker 28.5.1",
-                etc(),
-            ),
+            (r#"{"ServerVersion": "28.5.1", "CDISpecDirs": ["/etc/cdi"]}"#, "Docker 28.5.1", etc()),
             (
                 r#"{"ServerVersion": "26.1.5+dfsg1", "CDISpecDirs": []}"#,
                 "Docker 26.1.5+dfsg1",
@@ -139,10 +122,7 @@ mod tests {
             let is_podman = name.starts_with("Podman");
             let engine_info = EngineInfo { info, is_podman };
             assert_eq!(
-                (
-                    engine_info.name_with_version().as_str(),
-                    engine_info.cdi_support()
-                ),
+                (engine_info.name_with_version().as_str(), engine_info.cdi_support()),
                 (name, cdi_support)
             );
         }
@@ -151,10 +131,8 @@ mod tests {
     #[test]
     fn a_runtime_is_found_by_its_name() {
         let text = r#"{"Runtimes": {"runc": {"path": "runc"}, "io.containerd.runc.v2": {}}}"#;
-        let engine_info = EngineInfo {
-            info: serde_json::from_str(text).unwrap(),
-            is_podman: false,
-        };
+        let engine_info =
+            EngineInfo { info: serde_json::from_str(text).unwrap(), is_podman: false };
         assert_eq!(engine_info.runtime_path("runc"), Some("runc".as_ref()));
         assert_eq!(engine_info.runtime_path("netpipe"), None);
     }

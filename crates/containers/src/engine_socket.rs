@@ -22,9 +22,7 @@ const DEFAULT_SOCKETS: [&str; 2] = [DOCKER_SOCKET, PODMAN_SOCKET];
 /// sockets.
 pub fn find_custom_socket_in_docker_config() -> Option<PathBuf> {
     let socket = find(None).ok()?;
-    let is_default = DEFAULT_SOCKETS
-        .iter()
-        .any(|default| socket == Path::new(default));
+    let is_default = DEFAULT_SOCKETS.iter().any(|default| socket == Path::new(default));
     (!is_default).then_some(socket)
 }
 
@@ -105,18 +103,14 @@ fn first_default_socket() -> Result<PathBuf> {
         return Ok(PODMAN_SOCKET.into());
     }
 
-    DEFAULT_SOCKETS
-        .iter()
-        .find(|path| is_socket(path))
-        .map(PathBuf::from)
-        .ok_or_else(|| {
-            Error::unreachable(format!(
-                "no container engine: there is no socket at {}",
-                DEFAULT_SOCKETS.join(" or ")
-            ))
-            .with_hint("start Docker or Podman, or pass its socket with --engine unix:///PATH")
-            .with_hint("a namespace needs no engine: use `pid:N`, `netns:NAME` or a path as TARGET")
-        })
+    DEFAULT_SOCKETS.iter().find(|path| is_socket(path)).map(PathBuf::from).ok_or_else(|| {
+        Error::unreachable(format!(
+            "no container engine: there is no socket at {}",
+            DEFAULT_SOCKETS.join(" or ")
+        ))
+        .with_hint("start Docker or Podman, or pass its socket with --engine unix:///PATH")
+        .with_hint("a namespace needs no engine: use `pid:N`, `netns:NAME` or a path as TARGET")
+    })
 }
 
 /// Extracts the path from `unix:///path`. Remote engines are rejected, because netpipe cannot enter
@@ -150,10 +144,7 @@ fn docker_config_dir() -> Option<PathBuf> {
 }
 
 fn active_docker_context_name(config_dir: &Path) -> Option<String> {
-    if let Some(name) = env::var("DOCKER_CONTEXT")
-        .ok()
-        .filter(|name| !name.is_empty())
-    {
+    if let Some(name) = env::var("DOCKER_CONTEXT").ok().filter(|name| !name.is_empty()) {
         return Some(name);
     }
     let config = read_json_file(&config_dir.join("config.json"))?;
@@ -194,15 +185,9 @@ mod tests {
 
     #[test]
     fn only_unix_sockets_will_do() {
-        assert_eq!(
-            find(Some("unix:///x/y.sock")).unwrap().to_str(),
-            Some("/x/y.sock")
-        );
+        assert_eq!(find(Some("unix:///x/y.sock")).unwrap().to_str(), Some("/x/y.sock"));
         for invalid_url in ["tcp://10.0.0.1:2375", "ssh://host", "unix://", "x", ""] {
-            assert!(
-                find(Some(invalid_url)).is_err(),
-                "{invalid_url:?} was accepted"
-            );
+            assert!(find(Some(invalid_url)).is_err(), "{invalid_url:?} was accepted");
         }
     }
 
@@ -215,10 +200,7 @@ mod tests {
             r#"{"Name":"lab","Metadata":{},"Endpoints":{"docker":{"Host":"unix:///lab.sock"}}}"#;
         std::fs::write(meta.join("meta.json"), text).unwrap();
 
-        assert_eq!(
-            read_docker_context_url(dir.path(), "lab").as_deref(),
-            Some("unix:///lab.sock")
-        );
+        assert_eq!(read_docker_context_url(dir.path(), "lab").as_deref(), Some("unix:///lab.sock"));
         assert_eq!(read_docker_context_url(dir.path(), "other"), None);
     }
 }

@@ -72,9 +72,7 @@ impl EngineClient {
     /// Returns whether Docker still has the bookmarked event, and has logged only exec and health
     /// check events since.
     pub fn is_unchanged_since(&mut self, bookmark: EventBookmark, interrupt: &Interrupt) -> bool {
-        let events = self
-            .query_events_since(bookmark, interrupt)
-            .unwrap_or_default();
+        let events = self.query_events_since(bookmark, interrupt).unwrap_or_default();
         events.split_first().is_some_and(|(first, later)| {
             first.time == bookmark && later.iter().all(PastEvent::is_exec_or_health_event)
         })

@@ -198,11 +198,7 @@ fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> 
     };
 
     tracing::debug!(fault = ?error, "no events");
-    Ok(if was_connected {
-        StreamEnd::ConnectionLost
-    } else {
-        StreamEnd::NeverConnected
-    })
+    Ok(if was_connected { StreamEnd::ConnectionLost } else { StreamEnd::NeverConnected })
 }
 
 fn nearest_existing_parent_dir(socket: &Path) -> PathBuf {
@@ -305,9 +301,7 @@ async fn inspect_if_running(
 /// Returns false only if the event is certainly about a different container than `name`.
 fn may_concern_container(message: EventMessage, name: &str) -> bool {
     let actor = message.actor.unwrap_or_default();
-    let event_name = actor
-        .attributes
-        .and_then(|mut attributes| attributes.remove("name"));
+    let event_name = actor.attributes.and_then(|mut attributes| attributes.remove("name"));
     // `name` may be an id prefix or a container's name. An event that has no name could be about
     // any container.
     actor.id.is_some_and(|id| id.starts_with(name))
@@ -359,19 +353,14 @@ impl EngineEvent {
         attributes: HashMap<String, String>,
     ) -> Option<Self> {
         let name = strip_leading_slash(attributes.get("name").map_or("", String::as_str));
-        let project = attributes
-            .get(COMPOSE_PROJECT_LABEL)
-            .and_then(|label| label.parse().ok());
+        let project = attributes.get(COMPOSE_PROJECT_LABEL).and_then(|label| label.parse().ok());
 
         // Docker appends a detail to some actions, as in `health_status: healthy`.
         let (action, detail) = action.split_once(": ").unwrap_or((action, ""));
         match action {
-            "start" | "unpause" => Some(Self::Started {
-                id,
-                name,
-                was_paused: action == "unpause",
-                project,
-            }),
+            "start" | "unpause" => {
+                Some(Self::Started { id, name, was_paused: action == "unpause", project })
+            }
             "create" => Self::from_creation(attributes),
             "die" | "died" => Some(Self::Stopped { id, project }),
             "destroy" | "remove" => Some(Self::Removed { id, project }),
@@ -391,10 +380,7 @@ impl EngineEvent {
         let gets_dns_alias = compose_dns_alias(&labels).is_some();
         // A Compose service matters here only if its container gets a DNS alias.
         let compose = compose_project_and_service(&labels).filter(|_| gets_dns_alias);
-        (wants_discovery || compose.is_some()).then_some(Self::Created {
-            wants_discovery,
-            compose,
-        })
+        (wants_discovery || compose.is_some()).then_some(Self::Created { wants_discovery, compose })
     }
 }
 

@@ -37,10 +37,7 @@ impl SentSignals {
     /// Returns a history in which it is certain that no signal was sent. By contrast, `default()`
     /// means that nothing is known.
     pub fn empty_since_start() -> Self {
-        Self {
-            sent: Vec::new(),
-            is_complete: true,
-        }
+        Self { sent: Vec::new(), is_complete: true }
     }
 
     pub fn add(&mut self, signal: i32) {
@@ -115,13 +112,8 @@ impl EngineClient {
         id: &str,
         interrupt: &Interrupt,
     ) -> Result<ContainerHealthAndSignals> {
-        let EngineReport {
-            inspected,
-            signals,
-            is_podman,
-        } = self.run_request(id, interrupt, async |api| {
-            query_engine_report(api, id).await
-        })?;
+        let EngineReport { inspected, signals, is_podman } =
+            self.run_request(id, interrupt, async |api| query_engine_report(api, id).await)?;
         let mut status =
             ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
 
@@ -178,11 +170,7 @@ async fn query_engine_report(api: &mut EngineApiClient, id: &str) -> EngineApiRe
         let result = with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await;
         result.unwrap_or_default()
     };
-    Ok(EngineReport {
-        inspected,
-        signals,
-        is_podman,
-    })
+    Ok(EngineReport { inspected, signals, is_podman })
 }
 
 /// Finds the signals sent to a container among the last 256 events, which is all that Docker keeps
@@ -236,9 +224,7 @@ fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
 fn looks_like_java(inspected: &ContainerInspectResponse) -> bool {
     let suggests_java = |text: &String| text.starts_with("JAVA_HOME=") || text.ends_with("java");
     let config = inspected.config.as_ref();
-    let env_vars = config
-        .and_then(|config| config.env.as_deref())
-        .unwrap_or_default();
+    let env_vars = config.and_then(|config| config.env.as_deref()).unwrap_or_default();
     env_vars.iter().any(suggests_java) || inspected.path.as_ref().is_some_and(suggests_java)
 }
 
@@ -275,15 +261,7 @@ pub(super) fn parse_health_status(status: &str) -> Option<BackendHealth> {
 /// Returns the result of the container's health check, or `None` if it has no check.
 pub(super) fn healthcheck_status(inspected: &ContainerInspectResponse) -> Option<BackendHealth> {
     let reported_status = || inspected.state.as_ref()?.health.as_ref()?.status.as_ref();
-    let configured_test = || {
-        inspected
-            .config
-            .as_ref()?
-            .healthcheck
-            .as_ref()?
-            .test
-            .as_deref()
-    };
+    let configured_test = || inspected.config.as_ref()?.healthcheck.as_ref()?.test.as_deref();
     let result =
         reported_status().and_then(|reported_status| parse_health_status(reported_status.as_ref()));
     // A container whose check has no result yet counts as starting.
@@ -308,9 +286,7 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
     }
 
     let signal = format!("SIG{name}").parse::<Signal>().ok();
-    signal
-        .map(|signal| signal as i32)
-        .or_else(|| name.parse().ok())
+    signal.map(|signal| signal as i32).or_else(|| name.parse().ok())
 }
 
 #[cfg(test)]
@@ -319,13 +295,9 @@ mod tests {
 
     #[test]
     fn a_signal_is_read_as_docker_takes_it() {
-        for (text, number) in [
-            ("SIGQUIT", 3),
-            ("quit", 3),
-            ("3", 3),
-            ("SIGRTMIN+3", 37),
-            ("RTMAX-1", 63),
-        ] {
+        for (text, number) in
+            [("SIGQUIT", 3), ("quit", 3), ("3", 3), ("SIGRTMIN+3", 37), ("RTMAX-1", 63)]
+        {
             assert_eq!(signal_name_to_number(text), Some(number), "{text}");
         }
         assert_eq!(signal_name_to_number(""), None);

@@ -66,9 +66,7 @@ fn read_inspect_response(
     loop {
         wait_for_data(socket, &stream, deadline, interrupt)?;
 
-        let read_result = (&mut stream)
-            .take(MAX_RESPONSE_BYTES)
-            .read_to_end(&mut response);
+        let read_result = (&mut stream).take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
         let is_finished = match read_result {
             Ok(_) => true,
             // A proxy may keep the connection open after the response is complete.
@@ -115,9 +113,7 @@ fn send_inspect_request(mut stream: UnixStream, name: &str) -> io::Result<UnixSt
 }
 
 fn split_http_head_and_body(response: &[u8]) -> Option<(&str, &[u8])> {
-    let end = response
-        .windows(4)
-        .position(|window| window == b"\r\n\r\n")?;
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n")?;
     let head = std::str::from_utf8(response.get(..end)?).ok()?;
     Some((head, response.get(end + 4..)?))
 }
@@ -167,24 +163,15 @@ mod tests {
         assert_eq!((container.name.as_str(), container.pid), ("web", Some(42)));
 
         let stopped = response.replace("true", "false");
-        assert_eq!(
-            parse_inspect_response(stopped.as_bytes()).unwrap().pid,
-            None
-        );
+        assert_eq!(parse_inspect_response(stopped.as_bytes()).unwrap().pid, None);
     }
 
     #[test]
     fn an_answer_is_whole_when_its_length_is_there() {
-        let head = format!(
-            "HTTP/1.0 200 OK\r\nContent-length: {}\r\n\r\n",
-            SAMPLE_RESPONSE_BODY.len()
-        );
-        assert!(is_response_complete(
-            format!("{head}{SAMPLE_RESPONSE_BODY}").as_bytes()
-        ));
-        assert!(!is_response_complete(
-            format!("{head}{}", &SAMPLE_RESPONSE_BODY[1..]).as_bytes()
-        ));
+        let head =
+            format!("HTTP/1.0 200 OK\r\nContent-length: {}\r\n\r\n", SAMPLE_RESPONSE_BODY.len());
+        assert!(is_response_complete(format!("{head}{SAMPLE_RESPONSE_BODY}").as_bytes()));
+        assert!(!is_response_complete(format!("{head}{}", &SAMPLE_RESPONSE_BODY[1..]).as_bytes()));
         assert!(!is_response_complete(head.trim_end().as_bytes()));
         assert!(!is_response_complete(
             format!("HTTP/1.0 200 OK\r\n\r\n{SAMPLE_RESPONSE_BODY}").as_bytes()
@@ -200,10 +187,7 @@ mod tests {
             format!("HTTP/1.1 200 OK\r\n\r\n{}", &SAMPLE_RESPONSE_BODY[..40]),
             format!("HTTP/1.1 200 OK\r\n{SAMPLE_RESPONSE_BODY}"),
         ] {
-            assert!(
-                parse_inspect_response(response.as_bytes()).is_none(),
-                "{response}"
-            );
+            assert!(parse_inspect_response(response.as_bytes()).is_none(), "{response}");
         }
     }
 }

@@ -56,10 +56,7 @@ impl EngineLabels {
         let [labels, annotations] =
             [labels, annotations].map(|map| map.into_iter().flatten().collect());
         let image = image.filter(|id| !id.is_empty());
-        Self {
-            image,
-            ..Self::from_container_labels(labels, annotations)
-        }
+        Self { image, ..Self::from_container_labels(labels, annotations) }
     }
 
     /// Builds the label set from labels that no longer include the image's labels.
@@ -72,11 +69,7 @@ impl EngineLabels {
         annotations.retain(|name, _| is_netpipe_label(name));
         let annotation_names = annotations.keys().cloned().collect();
         labels.append(&mut annotations);
-        Self {
-            all: labels,
-            annotations: annotation_names,
-            image: None,
-        }
+        Self { all: labels, annotations: annotation_names, image: None }
     }
 
     pub fn is_annotation(&self, name: &str) -> bool {
@@ -90,11 +83,7 @@ impl EngineLabels {
     pub fn image_needing_label_check(&self) -> Option<&str> {
         let is_distrusted_label =
             |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
-        if self.keys().any(is_distrusted_label) {
-            self.image.as_deref()
-        } else {
-            None
-        }
+        if self.keys().any(is_distrusted_label) { self.image.as_deref() } else { None }
     }
 
     /// Removes the distrusted labels that may be inherited from the image: those that have the same
@@ -104,9 +93,8 @@ impl EngineLabels {
     /// may have set the same list.
     pub(super) fn separate_image_labels(&mut self, image_labels: &BTreeMap<String, String>) {
         strip_image_labels(&mut self.all, |name, value| {
-            let is_in_image = image_labels
-                .get(name)
-                .is_some_and(|image_value| image_value == value);
+            let is_in_image =
+                image_labels.get(name).is_some_and(|image_value| image_value == value);
             let is_annotation = self.annotations.iter().any(|annotation| annotation == name);
             is_in_image && !is_annotation
         });
@@ -137,9 +125,8 @@ impl EngineLabels {
         // There is no trace of a service's container. If Compose has labelled this container as a
         // hook, fail, because it would escape the access lists. Otherwise treat it as an ordinary
         // container.
-        let is_labelled_as_hook = self
-            .get(COMPOSE_HOOK_LABEL)
-            .is_some_and(|hook| hook == "pre_start");
+        let is_labelled_as_hook =
+            self.get(COMPOSE_HOOK_LABEL).is_some_and(|hook| hook == "pre_start");
         if is_labelled_as_hook {
             let message =
                 "cannot find the service of this `pre_start` hook, so its access lists are unknown";
@@ -166,10 +153,7 @@ impl EngineLabels {
         // A Compose `pre_start` hook never has access list labels of its own, apart from those of
         // its image. A container that has some was started with `docker run --volumes-from`
         // instead, so it inherits nothing.
-        if self
-            .keys()
-            .any(|name| is_access_list_label(name) && !is_marked_as_image_label(name))
-        {
+        if self.keys().any(|name| is_access_list_label(name) && !is_marked_as_image_label(name)) {
             return;
         }
 
@@ -266,27 +250,15 @@ mod tests {
     fn a_hook_without_a_known_service_is_refused() {
         let id = ["a".repeat(64)];
         assert!(
-            parse_labels(SAMPLE_HOOK_LABELS)
-                .find_hook_service_container(&id)
-                .unwrap()
-                .is_some()
+            parse_labels(SAMPLE_HOOK_LABELS).find_hook_service_container(&id).unwrap().is_some()
         );
         assert!(
-            parse_labels(SAMPLE_HOOK_LABELS)
-                .find_hook_service_container(&[])
-                .unwrap()
-                .is_none()
+            parse_labels(SAMPLE_HOOK_LABELS).find_hook_service_container(&[]).unwrap().is_none()
         );
-        assert!(
-            parse_labels("a=b")
-                .find_hook_service_container(&id)
-                .unwrap()
-                .is_none()
-        );
+        assert!(parse_labels("a=b").find_hook_service_container(&id).unwrap().is_none());
 
-        let marked = parse_labels(&format!(
-            "{SAMPLE_HOOK_LABELS} com.docker.compose.hook=pre_start"
-        ));
+        let marked =
+            parse_labels(&format!("{SAMPLE_HOOK_LABELS} com.docker.compose.hook=pre_start"));
         assert!(marked.find_hook_service_container(&[]).is_err());
     }
 }

@@ -77,15 +77,10 @@ impl ListedContainer {
         let summary = entry.summary;
         let host_config = summary.host_config.unwrap_or_default();
         let (endpoints, addresses) = parse_endpoints_and_addresses(
-            summary
-                .network_settings
-                .and_then(|settings| settings.networks),
+            summary.network_settings.and_then(|settings| settings.networks),
         );
         // Docker adds an extra name such as `/app/db` for each `--link` to the container.
-        let names = summary
-            .names?
-            .into_iter()
-            .map(|name| strip_leading_slash(&name));
+        let names = summary.names?.into_iter().map(|name| strip_leading_slash(&name));
 
         Some(Self {
             id: summary.id?,
@@ -97,12 +92,7 @@ impl ListedContainer {
             created: summary.created.unwrap_or_default(),
             state: entry.state,
             status: summary.status.unwrap_or_default(),
-            ports: summary
-                .ports
-                .into_iter()
-                .flatten()
-                .map(format_port_mapping)
-                .collect(),
+            ports: summary.ports.into_iter().flatten().map(format_port_mapping).collect(),
             labels: EngineLabels::from_api(
                 summary.labels,
                 host_config.annotations,
@@ -136,21 +126,14 @@ impl EngineClient {
         filters: &[(&str, &[&str])],
         interrupt: &Interrupt,
     ) -> Result<Vec<ListedContainer>> {
-        let entries = self.run_request("", interrupt, async |api| {
-            api.list_all_containers(filters).await
-        })?;
-        Ok(entries
-            .into_iter()
-            .filter_map(ListedContainer::from_list_entry)
-            .collect())
+        let entries =
+            self.run_request("", interrupt, async |api| api.list_all_containers(filters).await)?;
+        Ok(entries.into_iter().filter_map(ListedContainer::from_list_entry).collect())
     }
 
     pub fn list_images(&mut self, interrupt: &Interrupt) -> Result<Vec<ListedImage>> {
         let summaries = self.run_request("", interrupt, async |api| api.list_images().await)?;
-        Ok(summaries
-            .into_iter()
-            .map(ListedImage::from_summary)
-            .collect())
+        Ok(summaries.into_iter().map(ListedImage::from_summary).collect())
     }
 
     /// Reduces `labels` to the labels that take effect. The image's netpipe labels are removed,
@@ -211,25 +194,20 @@ impl EngineClient {
 
         let image = self.run_request("", interrupt, async |api| {
             let options = None::<InspectImageOptions>;
-            api.request_object(async |client| client.inspect_image(id, options).await)
-                .await
+            api.request_object(async |client| client.inspect_image(id, options).await).await
         });
         let labels = match image {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             image => image?.config.and_then(|config| config.labels),
         };
-        let labels = labels
-            .into_iter()
-            .flatten()
-            .filter(|(name, _)| is_distrusted_from_image(name));
+        let labels =
+            labels.into_iter().flatten().filter(|(name, _)| is_distrusted_from_image(name));
 
         let mut cache = lock_ignoring_poison(&IMAGE_LABEL_CACHE);
         if cache.len() >= MAX_CACHED_IMAGES {
             cache.pop_first();
         }
-        Ok(Some(
-            cache.entry(id.into()).or_insert(labels.collect()).clone(),
-        ))
+        Ok(Some(cache.entry(id.into()).or_insert(labels.collect()).clone()))
     }
 }
 

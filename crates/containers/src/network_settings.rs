@@ -82,11 +82,7 @@ pub(super) fn user_specified_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
 /// Parses the values of `--dns`, ignoring any IPv6 zone suffix.
 pub(super) fn parse_dns_server_addresses(servers: Option<Vec<String>>) -> Vec<IpAddr> {
     let parse_without_zone = |text: String| text.split('%').next()?.parse().ok();
-    servers
-        .into_iter()
-        .flatten()
-        .filter_map(parse_without_zone)
-        .collect()
+    servers.into_iter().flatten().filter_map(parse_without_zone).collect()
 }
 
 /// Returns a container's endpoints and IP addresses, sorted by network name.

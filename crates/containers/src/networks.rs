@@ -83,11 +83,7 @@ impl ListedNetwork {
         // With the `tenant` option, the registered network has the Docker network's own name. A
         // `network` option takes precedence below.
         let tenant_network = options.contains_key(TENANT_OPTION).then(|| name.clone());
-        let pools = network
-            .ipam
-            .and_then(|ipam| ipam.config)
-            .into_iter()
-            .flatten();
+        let pools = network.ipam.and_then(|ipam| ipam.config).into_iter().flatten();
 
         Some(Self {
             id: network.id?,
@@ -108,23 +104,14 @@ impl EngineClient {
         plugin: &str,
         interrupt: &Interrupt,
     ) -> Option<Vec<String>> {
-        let result = self.run_request(NO_SUBJECT, interrupt, async |api| {
-            list_networks(api, &[]).await
-        });
+        let result =
+            self.run_request(NO_SUBJECT, interrupt, async |api| list_networks(api, &[]).await);
         let mut networks = result.ok()?;
         networks.retain(|network| {
-            let ipam_driver = network
-                .ipam
-                .as_ref()
-                .and_then(|ipam| ipam.driver.as_deref());
+            let ipam_driver = network.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
             [network.driver.as_deref(), ipam_driver].contains(&Some(plugin))
         });
-        Some(
-            networks
-                .into_iter()
-                .filter_map(|network| network.name)
-                .collect(),
-        )
+        Some(networks.into_iter().filter_map(|network| network.name).collect())
     }
 
     /// Returns the gateways of the network with this id, or `None` if there is no such network, it
@@ -140,9 +127,7 @@ impl EngineClient {
         });
 
         let (networks, major) = result.ok()?;
-        let network = networks
-            .into_iter()
-            .find(|network| network.id.as_deref() == Some(id))?;
+        let network = networks.into_iter().find(|network| network.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
             listed: user_specified_gateways(&network.ipam?.config?),
             // If Docker's release is unknown, assume version 29 or later.
@@ -181,11 +166,7 @@ impl EngineClient {
         });
         let address_texts =
             ipam_configs.flat_map(|config| [config.ipv4_address, config.ipv6_address]);
-        Some(
-            address_texts
-                .filter_map(|text| text?.parse().ok())
-                .collect(),
-        )
+        Some(address_texts.filter_map(|text| text?.parse().ok()).collect())
     }
 
     /// Lists Docker's networks, optionally only those with this `name`. Returns `None` if the
@@ -204,12 +185,7 @@ impl EngineClient {
                 return Ok(None);
             }
             let networks = list_networks(api, &[("name", &[name_pattern.as_str()])]).await?;
-            Ok(Some(
-                networks
-                    .into_iter()
-                    .filter_map(ListedNetwork::from_api)
-                    .collect(),
-            ))
+            Ok(Some(networks.into_iter().filter_map(ListedNetwork::from_api).collect()))
         })
     }
 
@@ -242,8 +218,7 @@ impl EngineClient {
         interrupt: &Interrupt,
         request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<ChangeOutcome>,
     ) -> Result<()> {
-        self.run_request(NO_SUBJECT, interrupt, request)?
-            .into_result()
+        self.run_request(NO_SUBJECT, interrupt, request)?.into_result()
     }
 
     /// Lists the names of the containers in a network, including stopped containers.
@@ -252,9 +227,8 @@ impl EngineClient {
         network: &str,
         interrupt: &Interrupt,
     ) -> Result<Vec<String>> {
-        let entries = self.run_request("containers", interrupt, async |api| {
-            api.list_all_containers(&[]).await
-        })?;
+        let entries = self
+            .run_request("containers", interrupt, async |api| api.list_all_containers(&[]).await)?;
 
         Ok(entries
             .into_iter()
@@ -268,10 +242,7 @@ impl EngineClient {
         container: &str,
         interrupt: &Interrupt,
     ) -> Result<()> {
-        let request = NetworkDisconnectRequest {
-            container: container.into(),
-            force: Some(true),
-        };
+        let request = NetworkDisconnectRequest { container: container.into(), force: Some(true) };
         self.run_change(interrupt, async |api| {
             let response = api
                 .request_object(async |client| client.disconnect_network(network, request).await);
@@ -287,16 +258,9 @@ impl EngineClient {
             build_query_filter_map(&[("until", &["never"]), ("label", &["no such label"])]);
         let options = Some(PruneNetworksOptions { filters });
         self.run_request(NO_SUBJECT, interrupt, async |api| {
-            let result = api
-                .request_object(async |client| client.prune_networks(options).await)
-                .await;
-            Ok(matches!(
-                result,
-                Err(EngineApiError::Refused {
-                    status: HTTP_CONFLICT,
-                    ..
-                })
-            ))
+            let result =
+                api.request_object(async |client| client.prune_networks(options).await).await;
+            Ok(matches!(result, Err(EngineApiError::Refused { status: HTTP_CONFLICT, .. })))
         })
     }
 
@@ -389,9 +353,7 @@ impl ChangeOutcome {
             return Ok(());
         };
         let printable = message.chars().filter(|c| !c.is_control());
-        Err(Error::failed(
-            printable.take(MAX_MESSAGE_CHARS).collect::<String>(),
-        ))
+        Err(Error::failed(printable.take(MAX_MESSAGE_CHARS).collect::<String>()))
     }
 }
 
@@ -399,11 +361,8 @@ async fn list_networks(
     api: &mut EngineApiClient,
     filters: &[(&str, &[&str])],
 ) -> EngineApiResult<Vec<Network>> {
-    let options = ListNetworksOptions {
-        filters: build_query_filter_map(filters),
-    };
-    api.request_object(async |client| client.list_networks(Some(options)).await)
-        .await
+    let options = ListNetworksOptions { filters: build_query_filter_map(filters) };
+    api.request_object(async |client| client.list_networks(Some(options)).await).await
 }
 
 fn name_if_in_network(container: ContainerSummary, network: &str) -> Option<String> {
@@ -414,9 +373,7 @@ fn name_if_in_network(container: ContainerSummary, network: &str) -> Option<Stri
     // Skip the extra names that legacy links add, which contain a second slash.
     let names = container.names?;
     let mut bare_names = names.iter().filter_map(|name| name.strip_prefix('/'));
-    bare_names
-        .find(|name| !name.contains('/'))
-        .map(str::to_owned)
+    bare_names.find(|name| !name.contains('/')).map(str::to_owned)
 }
 
 fn build_create_network_request(
@@ -488,10 +445,7 @@ async fn is_container_in_any_network(
     // text in place of the network's name until the container is connected.
     let is_named = |network: &Network, name: &str| {
         network.name.as_deref() == Some(name)
-            || network
-                .id
-                .as_ref()
-                .is_some_and(|network_id| network_id.starts_with(name))
+            || network.id.as_ref().is_some_and(|network_id| network_id.starts_with(name))
     };
     let entries = api.list_all_containers(&[("id", &[container_id])]).await?;
     let mut joined_networks = entries
@@ -516,10 +470,7 @@ async fn reconnect_container(
     endpoint.network_id = None;
     endpoint.mac_address = mac;
 
-    let request = NetworkConnectRequest {
-        container,
-        endpoint_config: Some(endpoint),
-    };
+    let request = NetworkConnectRequest { container, endpoint_config: Some(endpoint) };
     let response = api.request_object(async |client| client.connect_network(name, request).await);
     ChangeOutcome::from_response(response.await)
 }

@@ -26,14 +26,8 @@ impl DockerPortBinding {
     /// Converts a binding from the API, where the container's port is a string such as `80/tcp`.
     /// Returns `None` for a protocol other than TCP and UDP, or an invalid port.
     fn parse(container_port: &str, binding: &PortBinding) -> Option<Self> {
-        let (port, protocol) = container_port
-            .split_once('/')
-            .unwrap_or((container_port, "tcp"));
-        let host = binding
-            .host_port
-            .as_deref()
-            .filter(|text| !text.is_empty())
-            .unwrap_or("0");
+        let (port, protocol) = container_port.split_once('/').unwrap_or((container_port, "tcp"));
+        let host = binding.host_port.as_deref().filter(|text| !text.is_empty()).unwrap_or("0");
         let (first, last) = host.split_once('-').unwrap_or((host, host));
 
         Some(Self {
@@ -82,9 +76,5 @@ fn explicit_bindings<'a>(
     host_config: &'a HostConfig,
     container_port: &str,
 ) -> Option<&'a [PortBinding]> {
-    host_config
-        .port_bindings
-        .as_ref()?
-        .get(container_port)?
-        .as_deref()
+    host_config.port_bindings.as_ref()?.get(container_port)?.as_deref()
 }

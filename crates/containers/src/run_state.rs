@@ -60,11 +60,7 @@ impl EngineClient {
         let inspected =
             self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?;
         let manually_stopped = read_manually_stopped(&inspected, id);
-        Ok(classify_run_state(
-            &inspected,
-            manually_stopped,
-            OffsetDateTime::now_utc(),
-        ))
+        Ok(classify_run_state(&inspected, manually_stopped, OffsetDateTime::now_utc()))
     }
 }
 
@@ -72,9 +68,7 @@ impl EngineClient {
 /// `None` if that file cannot be read or does not say.
 fn read_manually_stopped(inspected: &ContainerInspectResponse, id: &str) -> Option<bool> {
     // The hostname file is `CONTAINERS_DIR/ID/hostname`.
-    let containers_dir = Path::new(inspected.hostname_path.as_ref()?)
-        .parent()?
-        .parent()?;
+    let containers_dir = Path::new(inspected.hostname_path.as_ref()?).parent()?.parent()?;
     let file = std::fs::read(containers_dir.join(id).join("config.v2.json")).ok()?;
     let config: serde_json::Value = serde_json::from_slice(&file).ok()?;
     config["HasBeenManuallyStopped"].as_bool()
@@ -180,11 +174,7 @@ impl StoppedContainer {
             return ContainerRunState::Exited(self.exit_code);
         }
 
-        if self.exit_code == 0 {
-            ContainerRunState::Transient
-        } else {
-            ContainerRunState::Stopped
-        }
+        if self.exit_code == 0 { ContainerRunState::Transient } else { ContainerRunState::Stopped }
     }
 }
 
@@ -258,11 +248,7 @@ mod tests {
             let inspected = json!({"State": state, "RestartCount": restarts, "HostConfig": {"RestartPolicy": {"Name": policy}}});
             let now = OffsetDateTime::from_unix_timestamp(uptime_secs).unwrap();
             let parsed = serde_json::from_value(inspected.clone()).unwrap();
-            assert_eq!(
-                classify_run_state(&parsed, is_stopped, now),
-                expected,
-                "{inspected}"
-            );
+            assert_eq!(classify_run_state(&parsed, is_stopped, now), expected, "{inspected}");
         }
     }
 }

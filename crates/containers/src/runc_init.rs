@@ -85,10 +85,7 @@ fn list_processes() -> BTreeSet<ProcessId> {
         return BTreeSet::new();
     };
     let to_process = |entry: fs::DirEntry| {
-        Some(ProcessId {
-            pid: entry.file_name().to_str()?.parse().ok()?,
-            inode: entry.ino(),
-        })
+        Some(ProcessId { pid: entry.file_name().to_str()?.parse().ok()?, inode: entry.ino() })
     };
     entries.flatten().filter_map(to_process).collect()
 }

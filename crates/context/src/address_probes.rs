@@ -134,9 +134,7 @@ impl ProbeResultsAndQueue {
         }
 
         let segment = segment.clone();
-        self.requested
-            .borrow_mut()
-            .push(QueuedAddressProbe { ip, segment });
+        self.requested.borrow_mut().push(QueuedAddressProbe { ip, segment });
         None
     }
 

@@ -129,12 +129,7 @@ const MAX_LISTED_WARNINGS: usize = 100;
 
 pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
     let active = lock_ignoring_poison(&ACTIVE_WARNINGS);
-    active
-        .values()
-        .flatten()
-        .take(MAX_LISTED_WARNINGS)
-        .cloned()
-        .collect()
+    active.values().flatten().take(MAX_LISTED_WARNINGS).cloned().collect()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -255,9 +250,7 @@ fn connect_and_read_lines(
             .with_hint(format!("start it: {command}"))
     })?;
 
-    stream
-        .set_read_timeout(timeout)
-        .or_fail_with(|| "cannot connect to the agent".into())?;
+    stream.set_read_timeout(timeout).or_fail_with(|| "cannot connect to the agent".into())?;
     Ok(BufReader::new(stream).lines())
 }
 
@@ -286,10 +279,7 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
 /// Returns the PID of the running agent. Reads the lock file instead of querying the agent, so it
 /// never waits.
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
-    lock::read_pid_lock_holder(state_dir, AGENT_LOCK, AGENT_LOCK)?
-        .trim()
-        .parse()
-        .ok()
+    lock::read_pid_lock_holder(state_dir, AGENT_LOCK, AGENT_LOCK)?.trim().parse().ok()
 }
 
 /// A request to the DNS server. The server reloads recently written records before it handles the
@@ -303,11 +293,7 @@ pub enum DnsControlRequest {
     Ended,
     /// Makes the DNS server allow the addresses that it has already resolved for `clients`, before
     /// they get the outbound access list `list`.
-    Prepare {
-        tenant: TenantName,
-        clients: Vec<IpNetwork>,
-        list: OutboundList,
-    },
+    Prepare { tenant: TenantName, clients: Vec<IpNetwork>, list: OutboundList },
     /// Makes the server reload the container with this namespace cookie. The reply says whether the
     /// server listens there.
     Follow(u64),
@@ -333,10 +319,7 @@ pub enum DnsControlRequest {
 pub const DNS_LOCK: &str = "dns";
 
 pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
-    lock::read_pid_lock_holder(state_dir, DNS_LOCK, "")?
-        .trim()
-        .parse()
-        .ok()
+    lock::read_pid_lock_holder(state_dir, DNS_LOCK, "")?.trim().parse().ok()
 }
 
 /// Returns the path of a directory in /run for state that lasts until a reboot and needs no disk

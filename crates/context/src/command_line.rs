@@ -16,9 +16,7 @@ pub struct OriginalAttachArgv {
 impl OriginalAttachArgv {
     /// Returns a positional argument: 0 is the target, 1 the link, and the addresses follow.
     pub fn positional_arg(&self, position: usize) -> Option<&str> {
-        self.positional_indices
-            .get(position)
-            .map(|index| self.arguments[*index].as_str())
+        self.positional_indices.get(position).map(|index| self.arguments[*index].as_str())
     }
 
     /// Formats the command with some positional arguments replaced. An empty replacement removes

@@ -146,20 +146,14 @@ impl Context {
 
     #[must_use]
     pub fn for_origin(&self, origin: RequestOrigin) -> Self {
-        Self {
-            origin,
-            ..self.clone()
-        }
+        Self { origin, ..self.clone() }
     }
 
     /// Returns a context for finishing what has begun, which shares this context's records, locks
     /// and warnings.
     #[must_use]
     pub fn ignoring_signals(&self) -> Self {
-        Self {
-            interrupt: Interrupt::default(),
-            ..self.clone()
-        }
+        Self { interrupt: Interrupt::default(), ..self.clone() }
     }
 
     /// Returns a context with the same settings that shares no state with this context, not even
@@ -176,10 +170,7 @@ impl Context {
             membership: self.membership.clone(),
             ..ResolvedHostOptions::clone(&self.settings)
         };
-        Self {
-            origin: self.origin.clone(),
-            ..Self::new(&settings, records, interrupt)
-        }
+        Self { origin: self.origin.clone(), ..Self::new(&settings, records, interrupt) }
     }
 
     /// Returns an independent context, like [`Context::with_record_store`], with a new connection
@@ -248,9 +239,7 @@ impl Context {
             if !attempt_ctx.may_have_failed_from_outage(&outcome) {
                 break;
             }
-            let is_store_back = self
-                .records
-                .wait_for_store(STORE_RESTART_TIMEOUT, &self.interrupt);
+            let is_store_back = self.records.wait_for_store(STORE_RESTART_TIMEOUT, &self.interrupt);
             if !is_store_back {
                 break;
             }
@@ -258,10 +247,8 @@ impl Context {
             // Retry on a new connection, because the previous one may have fallen back to the local
             // copy. Give the store, which has just returned, time to elect a leader.
             let access_mode = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
-            attempt_ctx.records = Rc::new(RecordStore::open(
-                self.records.config().clone(),
-                access_mode,
-            ));
+            attempt_ctx.records =
+                Rc::new(RecordStore::open(self.records.config().clone(), access_mode));
             outcome = work(&attempt_ctx);
             attempt_ctx.records.refresh_local_copy(&outcome);
         }
@@ -321,18 +308,14 @@ impl Context {
     /// container's namespace from a later one at the same path, and every link would look lost.
     pub fn require_supported_kernel(&self) -> Result<()> {
         if self.host_cookie == 0 {
-            return Err(
-                Error::failed("the kernel is too old: it does not have SO_NETNS_COOKIE")
-                    .with_hint("use Linux 5.14 or later"),
-            );
+            return Err(Error::failed("the kernel is too old: it does not have SO_NETNS_COOKIE")
+                .with_hint("use Linux 5.14 or later"));
         }
         Ok(())
     }
 
     pub fn fabric_overlay(&self) -> Option<LocalOverlayConfig> {
-        self.membership
-            .as_deref()
-            .map(FabricMembership::overlay_config)
+        self.membership.as_deref().map(FabricMembership::overlay_config)
     }
 
     /// Returns what is needed to connect to Open vSwitch's database later, without connecting.

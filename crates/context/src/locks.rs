@@ -64,10 +64,7 @@ impl Context {
         let mut sorted_targets: Vec<&Target> = targets.into_iter().collect();
         sorted_targets
             .sort_by_cached_key(|target| lock::hash_name_to_lock_bucket(&target.to_string()));
-        sorted_targets
-            .into_iter()
-            .map(|target| self.lock_target(target))
-            .collect()
+        sorted_targets.into_iter().map(|target| self.lock_target(target)).collect()
     }
 
     pub fn lock_target_and_peer(&self, record: &AttachmentRecord) -> Result<Vec<TargetLock>> {
@@ -78,9 +75,7 @@ impl Context {
     /// Returns whether this context or a clone holds the target's lock. Several targets may share
     /// one lock file.
     pub fn holds_target_lock(&self, target: &Target) -> bool {
-        self.target_locks
-            .get(lock::hash_name_to_lock_bucket(&target.to_string()))
-            .is_some()
+        self.target_locks.get(lock::hash_name_to_lock_bucket(&target.to_string())).is_some()
     }
 
     /// Locks a target without waiting. Returns `None` if another process or context holds its lock.
@@ -166,12 +161,7 @@ impl Context {
             // bucket once.
             let mut locks = Vec::new();
             for base in expected_bases.values() {
-                locks.push(lock::acquire_exclusive(
-                    &self.state_dir,
-                    "bridge",
-                    base,
-                    interrupt,
-                )?);
+                locks.push(lock::acquire_exclusive(&self.state_dir, "bridge", base, interrupt)?);
             }
 
             // Verify the guess: a VLAN link may have any name, and may have been created or deleted
@@ -204,12 +194,7 @@ impl Context {
     /// releases the object's own lock while it updates attachments. All bridges and tunnels share
     /// this lock, because a bridge and its tunnels limit the same MTUs.
     pub fn lock_link_changes(&self) -> Result<FileLock> {
-        lock::acquire_exclusive(
-            &self.state_dir,
-            "change",
-            "bridges and tunnels",
-            &self.interrupt,
-        )
+        lock::acquire_exclusive(&self.state_dir, "change", "bridges and tunnels", &self.interrupt)
     }
 
     /// Takes the lock that commands share while they put off updating the tunnels' table, the
@@ -340,9 +325,6 @@ impl HeldTargetLocks {
     /// Returns whether a lock is already held in `bucket` or a later one. Waiting for `bucket`
     /// could then deadlock.
     pub fn would_break_lock_order(&self, bucket: u8) -> bool {
-        self.0
-            .borrow()
-            .range(bucket..)
-            .any(|(_, lock)| lock.strong_count() > 0)
+        self.0.borrow().range(bucket..).any(|(_, lock)| lock.strong_count() > 0)
     }
 }

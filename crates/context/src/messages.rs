@@ -9,30 +9,23 @@ pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T
 }
 
 pub fn steps_to_shell_commands(steps: &[Step], enter: &NsenterPrefix) -> Vec<String> {
-    with_pin_steps(steps)
-        .iter()
-        .map(|step| step.to_shell_command_in_plan(steps, enter))
-        .collect()
+    with_pin_steps(steps).iter().map(|step| step.to_shell_command_in_plan(steps, enter)).collect()
 }
 
 pub fn plan_to_shell_commands(
     error_prefix: &str,
     plan: impl FnOnce() -> Result<Vec<Step>>,
 ) -> Result<Vec<String>> {
-    with_error_context(error_prefix, || {
-        Ok(steps_to_shell_commands(&plan()?, NsenterPrefix::NONE))
-    })
+    with_error_context(error_prefix, || Ok(steps_to_shell_commands(&plan()?, NsenterPrefix::NONE)))
 }
 
 /// Describes the difference between the kernel and a record that a repair step would fix.
 pub fn describe_drift_fixed_by_step(step: &Step) -> String {
     match step {
         Step::AddBridge { name, .. } => format!("bridge `{name}` is missing"),
-        Step::SetMaster {
-            name,
-            master: Some(master),
-            ..
-        } => format!("`{name}` is not a port of `{master}`"),
+        Step::SetMaster { name, master: Some(master), .. } => {
+            format!("`{name}` is not a port of `{master}`")
+        }
         Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
         Step::SetUp { name, .. } => format!("`{name}` is down"),
         Step::AddAddress { ip, .. } => format!("address {ip} is missing"),
@@ -44,12 +37,7 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
             format!("bridge `{bridge}` has VLAN filtering off")
         }
-        Step::Vlan(VlanStep::SetPortVlans {
-            port,
-            desired,
-            before,
-            ..
-        }) => match desired.pvid {
+        Step::Vlan(VlanStep::SetPortVlans { port, desired, before, .. }) => match desired.pvid {
             Some(id) if desired.all_vlans() == [id].into_iter().collect() => {
                 format!("port `{port}` is not in VLAN {id} alone")
             }
@@ -62,17 +50,11 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         Step::Tunnel(TunnelStep::Mark { name, .. }) => {
             format!("`{name}` has lost its netpipe alias")
         }
-        Step::Tunnel(TunnelStep::BridgeMtu {
-            bridge,
-            mtu,
-            before,
-            ..
-        }) => format!("the MTU of bridge `{bridge}` is {before}, the tunnel's {mtu}"),
+        Step::Tunnel(TunnelStep::BridgeMtu { bridge, mtu, before, .. }) => {
+            format!("the MTU of bridge `{bridge}` is {before}, the tunnel's {mtu}")
+        }
         Step::Tunnel(TunnelStep::AddRoute { to, .. }) => format!("the route to {to} is missing"),
         Step::Tunnel(TunnelStep::AddPeer { host, .. }) => format!("peer {host} is missing"),
-        other => format!(
-            "`{}` was not done",
-            other.to_shell_command(NsenterPrefix::NONE)
-        ),
+        other => format!("`{}` was not done", other.to_shell_command(NsenterPrefix::NONE)),
     }
 }

@@ -134,9 +134,7 @@ fn parse_host_name(text: &str) -> Result<String> {
     if is_valid_name(text, MAX_HOST_NAME_LEN, PUNCTUATION, PUNCTUATION) {
         Ok(text.to_owned())
     } else {
-        Err(Error::usage(
-            "a host name has letters, digits, '.', '-' and '_'",
-        ))
+        Err(Error::usage("a host name has letters, digits, '.', '-' and '_'"))
     }
 }
 
@@ -149,15 +147,11 @@ fn parse_timeout_seconds(text: &str) -> Result<u64> {
 
 impl HostGlobalOptions {
     pub fn state_dir_or_default(&self) -> PathBuf {
-        self.state_dir
-            .clone()
-            .unwrap_or_else(|| DEFAULT_STATE_DIR.into())
+        self.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into())
     }
 
     pub fn custom_state_dir(&self) -> Option<&Path> {
-        self.state_dir
-            .as_deref()
-            .filter(|dir| *dir != Path::new(DEFAULT_STATE_DIR))
+        self.state_dir.as_deref().filter(|dir| *dir != Path::new(DEFAULT_STATE_DIR))
     }
 
     /// Returns these options, with unset options taken from `defaults`. There are two exceptions:
@@ -166,11 +160,8 @@ impl HostGlobalOptions {
     ///   does.
     /// - The store options of `defaults` are ignored if `self` names another store.
     pub fn with_defaults_from(&self, defaults: &Self) -> Self {
-        let default_engine = if engine_socket::is_set_in_environment() {
-            None
-        } else {
-            defaults.engine.clone()
-        };
+        let default_engine =
+            if engine_socket::is_set_in_environment() { None } else { defaults.engine.clone() };
         Self {
             state_dir: first_some_cloned(&self.state_dir, &defaults.state_dir),
             engine: first_some_cloned(&self.engine, &default_engine),
@@ -193,9 +184,8 @@ impl HostGlobalOptions {
         ];
 
         for path in paths.into_iter().flatten() {
-            let absolute = std::path::absolute(&path)
-                .ok()
-                .filter(|absolute| absolute.to_str().is_some());
+            let absolute =
+                std::path::absolute(&path).ok().filter(|absolute| absolute.to_str().is_some());
             let not_utf8_error =
                 || Error::usage(format!("`{}` is not a valid UTF-8 path", path.display()));
             *path = absolute.ok_or_else(not_utf8_error)?;
@@ -215,24 +205,15 @@ impl HostGlobalOptions {
         let kv: Vec<_> = remote.kv.iter().map(format_store).collect();
         let kv_list = (!kv.is_empty()).then(|| Value::from(kv));
         // `--kv-user` may be `<NAME>:<PASSWORD>`. Keep just the name.
-        let user_name = remote
-            .kv_user
-            .as_ref()
-            .and_then(|user| user.split(':').next());
-        let prefix = remote
-            .kv_prefix
-            .as_deref()
-            .filter(|prefix| !prefix.is_empty());
+        let user_name = remote.kv_user.as_ref().and_then(|user| user.split(':').next());
+        let prefix = remote.kv_prefix.as_deref().filter(|prefix| !prefix.is_empty());
 
         let text = |text: Option<&str>| text.map(Value::from);
         let path = |path: Option<&Path>| path.map(|path| Value::from(path.to_string_lossy()));
         vec![
             ("state-dir", path(self.state_dir.as_deref())),
             ("engine", text(self.engine.as_deref())),
-            (
-                "ovs-db",
-                self.ovs_db.as_ref().map(|db| db.to_string().into()),
-            ),
+            ("ovs-db", self.ovs_db.as_ref().map(|db| db.to_string().into())),
             ("host-name", text(self.host_name.as_deref())),
             ("kv", kv_list),
             ("kv-cacert", path(remote.kv_cacert.as_deref())),
@@ -301,9 +282,9 @@ impl SharedStoreOptions {
     pub(super) fn member_urls(&self) -> Result<Vec<MemberEndpointUrl>> {
         let to_member_url = |store: &KvOptionValue| match store {
             KvOptionValue::Member(url) => Ok(url.clone()),
-            KvOptionValue::Embedded => Err(Error::usage(
-                "`embedded` cannot be combined with the URLs of members",
-            )),
+            KvOptionValue::Embedded => {
+                Err(Error::usage("`embedded` cannot be combined with the URLs of members"))
+            }
         };
         if self.is_embedded() {
             Ok(Vec::new())
@@ -350,16 +331,12 @@ impl SharedStoreOptions {
         // Connecting is part of a request, so its timeout must not exceed the request's.
         if let Some(seconds) = self.kv_timeout {
             client_config.request_timeout = Duration::from_secs(seconds);
-            client_config.dial_timeout = client_config
-                .dial_timeout
-                .min(client_config.request_timeout);
+            client_config.dial_timeout =
+                client_config.dial_timeout.min(client_config.request_timeout);
         }
 
         let prefix = self.kv_prefix.clone().unwrap_or_default();
-        Ok(Some(SharedStoreConfig {
-            access: client_config,
-            prefix,
-        }))
+        Ok(Some(SharedStoreConfig { access: client_config, prefix }))
     }
 
     /// Fails if a `--kv-…` option is set without `--kv`, where it would be silently ignored.
@@ -451,10 +428,8 @@ mod tests {
     fn every_option_is_a_setting() {
         use clap::Args as _;
         let command = super::HostGlobalOptions::augment_args(clap::Command::new("netpipe"));
-        let options: Vec<_> = command
-            .get_arguments()
-            .filter_map(|argument| argument.get_long())
-            .collect();
+        let options: Vec<_> =
+            command.get_arguments().filter_map(|argument| argument.get_long()).collect();
         let entries = super::HostGlobalOptions::default().name_value_pairs();
         assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
     }

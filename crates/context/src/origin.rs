@@ -109,8 +109,7 @@ impl RequestOrigin {
     /// Returns whether the container's new link is only created, and left on the host for the
     /// engine to move.
     pub fn leaves_link_on_host(&self) -> bool {
-        self.driver_call()
-            .is_some_and(|call| call.sandbox.is_none())
+        self.driver_call().is_some_and(|call| call.sandbox.is_none())
     }
 
     pub fn reject_engine_managed_link(&self, record: &AttachmentRecord) -> Result<()> {
@@ -128,10 +127,9 @@ impl RequestOrigin {
             escape_and_truncate(&network.name.to_string())
         ))
         .with_hint(match network.engine_and_name() {
-            Some((engine, name)) => format!(
-                "{engine} network disconnect {} {target}",
-                escape_and_truncate(name)
-            ),
+            Some((engine, name)) => {
+                format!("{engine} network disconnect {} {target}", escape_and_truncate(name))
+            }
             None => "disconnect the container with its engine".into(),
         }))
     }

@@ -49,20 +49,13 @@ impl HostGlobalOptions {
             self.custom_state_dir(),
         ))?;
 
-        let resolve = |path: &Path| {
-            path.canonicalize()
-                .or_else(|_| std::path::absolute(path))
-                .ok()
-        };
+        let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
         let file_state_dir = file.options.state_dir_or_default();
         let is_other_state_dir = self.state_dir.as_ref().is_some_and(|state_dir| {
             *state_dir != file_state_dir && resolve(state_dir) != resolve(&file_state_dir)
         });
         if is_other_state_dir {
-            return Ok(SettingsFile {
-                path: file.path,
-                ..SettingsFile::default()
-            });
+            return Ok(SettingsFile { path: file.path, ..SettingsFile::default() });
         }
         Ok(file)
     }
@@ -73,8 +66,7 @@ impl HostGlobalOptions {
 
     /// Resolves these options together with the settings file and the host's fabric membership.
     pub fn load_settings(&self) -> Result<ResolvedHostOptions> {
-        self.with_settings_file_defaults()?
-            .to_settings_with_fabric()
+        self.with_settings_file_defaults()?.to_settings_with_fabric()
     }
 
     pub fn build_context(&self, purpose: StoreAccessMode, interrupt: Interrupt) -> Result<Context> {
@@ -178,10 +170,7 @@ impl ResolvedHostOptions {
 
         let location = match &self.remote {
             Some(remote) => remote.to_store_location(marker_key),
-            None => StoreLocation::Host {
-                state_dir,
-                marker_key,
-            },
+            None => StoreLocation::Host { state_dir, marker_key },
         };
         let cache = RecordCache::start(location, &host)?;
         Ok(self.cache.insert(cache).clone())
@@ -214,10 +203,7 @@ impl ResolvedHostOptions {
                 .wakeup_socket()
                 .map_or_else(netns::current_netns_cookie, netns::socket_netns_cookie),
             remote: self.remote.clone().or_else(local_member),
-            fabric: self
-                .membership
-                .as_ref()
-                .map(|membership| membership.fabric.id),
+            fabric: self.membership.as_ref().map(|membership| membership.fabric.id),
             is_embedded: self.is_embedded,
             saves_host_name,
             cache: self.cache.clone(),

@@ -86,9 +86,7 @@ pub fn parse_hook_command_in_cdi_spec(spec_text: &str) -> Option<(PathBuf, Vec<S
 }
 
 pub fn is_path_option(key: &str) -> bool {
-    let has_path_suffix = ["-dir", "-file", "-cacert"]
-        .iter()
-        .any(|suffix| key.ends_with(suffix));
+    let has_path_suffix = ["-dir", "-file", "-cacert"].iter().any(|suffix| key.ends_with(suffix));
     has_path_suffix || key.ends_with("kv-cert") || key.ends_with("kv-key")
 }
 
@@ -106,10 +104,7 @@ impl SettingsFile {
     /// Takes the options from the hook's arguments in the CDI spec, skipping invalid ones. `path`
     /// is where the missing settings file would be.
     fn from_cdi_spec(path: PathBuf, cdi_spec_path: &Path) -> Self {
-        let mut file = Self {
-            path,
-            ..Self::default()
-        };
+        let mut file = Self { path, ..Self::default() };
         let spec_text = fs::read_to_string(cdi_spec_path).unwrap_or_default();
         let hook_args =
             parse_hook_command_in_cdi_spec(&spec_text).map_or_default(|(_, hook_args)| hook_args);
@@ -139,14 +134,8 @@ impl SettingsFile {
 
     /// Parses the text of the settings file at `path`. An error names the file and the line.
     pub fn parse(path: PathBuf, text: String) -> Result<Self> {
-        let mut file = Self {
-            path,
-            ..Self::default()
-        };
-        let source = SourceText {
-            shown_path: file.path.display().to_string(),
-            text: &text,
-        };
+        let mut file = Self { path, ..Self::default() };
+        let source = SourceText { shown_path: file.path.display().to_string(), text: &text };
         // The TOML parser's message may have several lines. Join them, so that the error fits on
         // one.
         let document = Document::parse(text.as_str()).map_err(|error| {
@@ -201,8 +190,7 @@ impl SettingsFile {
         let locate = |error: Error| source.locate_error(&error, line);
         let value = self.toml_item_to_json(key, item).map_err(locate)?;
         self.set_option(key, &value).map_err(locate)?;
-        self.option_sources
-            .insert(key.into(), format!("{}:{line}", source.shown_path));
+        self.option_sources.insert(key.into(), format!("{}:{line}", source.shown_path));
         Ok(())
     }
 
@@ -244,8 +232,7 @@ impl SettingsFile {
             return Err(unknown_setting_error(key, known_keys));
         };
 
-        self.options
-            .set_option(arg, &mut JsonOptionValue { arg, key, value })?;
+        self.options.set_option(arg, &mut JsonOptionValue { arg, key, value })?;
         self.validate_option(key, value)
     }
 
@@ -334,11 +321,7 @@ pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, 
     let value_to_text =
         |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
     let text = match value {
-        Value::Array(items) => items
-            .iter()
-            .map(value_to_text)
-            .collect::<Vec<_>>()
-            .join(","),
+        Value::Array(items) => items.iter().map(value_to_text).collect::<Vec<_>>().join(","),
         value => value_to_text(value),
     };
 
@@ -456,54 +439,24 @@ mod tests {
         for (text, expected) in [
             ("\nkv = https://a:1", "line 2: "),
             ("kv = 'a:1'\n\nkv = 'b:1'", "line 3: duplicate key"),
-            (
-                "#\nkv_cert = 'a'",
-                "line 2: unknown setting `kv_cert`; did you mean `kv-cert`?",
-            ),
+            ("#\nkv_cert = 'a'", "line 2: unknown setting `kv_cert`; did you mean `kv-cert`?"),
             ("kv = 'ftp://a'", "line 1: option `kv`: "),
-            (
-                "kv = ['embedded', 'a:1']",
-                "line 1: `embedded` cannot be combined",
-            ),
-            (
-                "kv = 'a:1'\nkv-timeout = 0",
-                "line 2: option `kv-timeout`: 0 is not in",
-            ),
-            (
-                "kv = 'a:1'\nkv-timeout = 1.5",
-                "line 2: `kv-timeout` is not a string",
-            ),
+            ("kv = ['embedded', 'a:1']", "line 1: `embedded` cannot be combined"),
+            ("kv = 'a:1'\nkv-timeout = 0", "line 2: option `kv-timeout`: 0 is not in"),
+            ("kv = 'a:1'\nkv-timeout = 1.5", "line 2: `kv-timeout` is not a string"),
             (
                 "kv = 'a:1'\nkv-user = 'a:b'",
                 "line 2: a password cannot be stored in this world-readable file",
             ),
-            (
-                "kv = 'a:1'\nkv-cert = 'c'",
-                "line 2: `kv-cert` needs `kv-key`",
-            ),
+            ("kv = 'a:1'\nkv-cert = 'c'", "line 2: `kv-cert` needs `kv-key`"),
             ("\nkv-prefix = '/a'", "line 2: `kv-prefix` needs `kv`"),
-            (
-                "engine = 'tcp://a:1'",
-                "line 1: engine `tcp://a:1` is not a unix socket",
-            ),
-            (
-                "state-dir = ''",
-                "line 1: the option `state-dir` must be a string",
-            ),
-            (
-                "host-name = true",
-                "line 1: the option `host-name` must be a string",
-            ),
-            (
-                "\n[store]\nkv = 'a:1'",
-                "line 2: `store` is not a string, a number or a list",
-            ),
+            ("engine = 'tcp://a:1'", "line 1: engine `tcp://a:1` is not a unix socket"),
+            ("state-dir = ''", "line 1: the option `state-dir` must be a string"),
+            ("host-name = true", "line 1: the option `host-name` must be a string"),
+            ("\n[store]\nkv = 'a:1'", "line 2: `store` is not a string, a number or a list"),
         ] {
             let error = parse(text).unwrap_err();
-            assert!(
-                error.starts_with(&format!("`/etc/n/n.toml`, {expected}")),
-                "{error}"
-            );
+            assert!(error.starts_with(&format!("`/etc/n/n.toml`, {expected}")), "{error}");
         }
     }
 
@@ -511,25 +464,13 @@ mod tests {
     fn a_member_has_the_options_of_kv_serve() {
         let text = "[member]\nlisten-client-urls = ['a', 'b']\ninsecure = true\nkey-file = 'k'";
         let member = parse(text).unwrap().member.unwrap();
-        let pairs: Vec<_> = member
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        assert_eq!(
-            pairs,
-            ["insecure=true", "key-file=/etc/n/k", "listen-client=a,b"]
-        );
+        let pairs: Vec<_> = member.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        assert_eq!(pairs, ["insecure=true", "key-file=/etc/n/k", "listen-client=a,b"]);
 
         for (text, expected) in [
             ("[member]\n\nnmae = 'a'", "line 3: unknown setting `nmae`"),
-            (
-                "[member]\ninsecure = 'yes'",
-                "line 2: `insecure` must be true or false",
-            ),
-            (
-                "[member]\nforce-new-cluster = true",
-                "line 2: `force-new-cluster` would",
-            ),
+            ("[member]\ninsecure = 'yes'", "line 2: `insecure` must be true or false"),
+            ("[member]\nforce-new-cluster = true", "line 2: `force-new-cluster` would"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -5,10 +5,8 @@ use std::path::Path;
 use crate::settings_file;
 
 /// The agent's unit as `netpipe setup` and a package install it, relative to the root directory.
-const AGENT_UNIT_FILES: [&str; 2] = [
-    "etc/systemd/system/netpipe-agent.service",
-    "usr/lib/systemd/system/netpipe-agent.service",
-];
+const AGENT_UNIT_FILES: [&str; 2] =
+    ["etc/systemd/system/netpipe-agent.service", "usr/lib/systemd/system/netpipe-agent.service"];
 
 fn has_agent_unit(root: &Path) -> bool {
     AGENT_UNIT_FILES.iter().any(|file| root.join(file).exists())

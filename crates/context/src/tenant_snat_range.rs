@@ -18,11 +18,7 @@ pub fn state_file_path(ctx: &Context) -> PathBuf {
 }
 
 pub fn read_saved(ctx: &Context) -> Option<TenantSnatRange> {
-    std::fs::read_link(state_file_path(ctx))
-        .ok()?
-        .to_str()?
-        .parse()
-        .ok()
+    std::fs::read_link(state_file_path(ctx)).ok()?.to_str()?.parse().ok()
 }
 
 pub fn read_or_default(ctx: &Context) -> TenantSnatRange {
@@ -33,16 +29,9 @@ pub fn save(ctx: &Context, range: TenantSnatRange) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
-    file::replace_symlink(
-        &state_file_path(ctx),
-        range.subnet(IpFamily::V4).to_string(),
-    )
+    file::replace_symlink(&state_file_path(ctx), range.subnet(IpFamily::V4).to_string())
 }
 
 pub fn delete_saved(ctx: &Context) -> Result<()> {
-    if dry_run::is_enabled() {
-        Ok(())
-    } else {
-        file::remove_if_exists(&state_file_path(ctx))
-    }
+    if dry_run::is_enabled() { Ok(()) } else { file::remove_if_exists(&state_file_path(ctx)) }
 }

@@ -33,11 +33,7 @@ pub fn keep_or_roll_back_steps(
     if let Err(error) = outcome {
         let failed_undo_steps = executor.roll_back();
         let record_result = restore_record();
-        return Err(add_failed_undo_hints(
-            error,
-            failed_undo_steps,
-            record_result,
-        ));
+        return Err(add_failed_undo_hints(error, failed_undo_steps, record_result));
     }
 
     executor.commit();
@@ -59,18 +55,15 @@ pub fn add_failed_undo_hints(
 
     match record_result {
         Ok(()) => error,
-        Err(cause) => error.with_hint(format!(
-            "the reservation remains ({cause}); `netpipe gc` removes it"
-        )),
+        Err(cause) => {
+            error.with_hint(format!("the reservation remains ({cause}); `netpipe gc` removes it"))
+        }
     }
 }
 
 /// Returns whether the rollback after `error` has left a step in the kernel.
 pub fn has_failed_undo_step(error: &Error) -> bool {
-    error
-        .hints()
-        .iter()
-        .any(|hint| hint.starts_with(NOT_UNDONE_PREFIX))
+    error.hints().iter().any(|hint| hint.starts_with(NOT_UNDONE_PREFIX))
 }
 
 /// Combines errors into one: the first is the message, and the rest become hints.

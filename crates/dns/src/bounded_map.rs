@@ -12,10 +12,7 @@ pub struct BoundedMap<K, V> {
 
 impl<K, V> Default for BoundedMap<K, V> {
     fn default() -> Self {
-        Self {
-            entries: BTreeMap::new(),
-            by_age: BTreeMap::new(),
-        }
+        Self { entries: BTreeMap::new(), by_age: BTreeMap::new() }
     }
 }
 

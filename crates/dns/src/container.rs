@@ -107,9 +107,7 @@ impl DnsAttachment {
             target: record.owner.target.clone(),
             tenant: record.tenant.clone(),
             network: record.network.clone(),
-            project: record
-                .compose_project_and_service()
-                .map(|(project, _)| project.to_owned()),
+            project: record.compose_project_and_service().map(|(project, _)| project.to_owned()),
             engine_network_name: engine_and_name.map(|(_, name)| name.to_owned()),
             bridge: record.link.clone(),
             segment: SegmentId::from_record(record),
@@ -164,11 +162,8 @@ impl DnsAttachment {
         &self,
         host_addresses: &[(IfName, IpNetwork)],
     ) -> bool {
-        let is_host_address = |gateway: &IpAddr| {
-            host_addresses
-                .iter()
-                .any(|(_, address)| address.ip() == *gateway)
-        };
+        let is_host_address =
+            |gateway: &IpAddr| host_addresses.iter().any(|(_, address)| address.ip() == *gateway);
         let has_other_router =
             !self.gateways.is_empty() && !self.gateways.iter().any(is_host_address);
         self.tenant.is_none() && (self.has_leases || has_other_router)
@@ -196,11 +191,7 @@ fn list_ipv4_addresses_with_ifname() -> Vec<(IpNetwork, String)> {
         let address = IpNetwork::with_netmask(ip.into(), mask.into()).ok()?;
         Some((address, interface.interface_name))
     };
-    getifaddrs()
-        .into_iter()
-        .flatten()
-        .filter_map(to_address_and_ifname)
-        .collect()
+    getifaddrs().into_iter().flatten().filter_map(to_address_and_ifname).collect()
 }
 
 /// The attachments recorded in this boot, by the cookie of their network namespace.
@@ -230,10 +221,7 @@ impl AttachmentsByNetns {
     }
 
     pub fn has_any_container(&self) -> bool {
-        self.by_cookie()
-            .values()
-            .flatten()
-            .any(|link| link.is_container)
+        self.by_cookie().values().flatten().any(|link| link.is_container)
     }
 
     fn by_cookie(&self) -> &BTreeMap<u64, Vec<Arc<DnsAttachment>>> {
@@ -245,10 +233,7 @@ impl AttachmentsByNetns {
     /// container without attachments.
     pub fn get_container(&self, cookie: u64) -> ContainerDnsAttachments {
         let links = self.by_cookie().get(&cookie).cloned().unwrap_or_default();
-        ContainerDnsAttachments {
-            links,
-            hides_engine: false,
-        }
+        ContainerDnsAttachments { links, hides_engine: false }
     }
 }
 
@@ -282,10 +267,7 @@ impl ContainerDnsAttachments {
     /// `None`.
     #[must_use]
     pub fn restricted_to_tenant(mut self, tenant: Option<&TenantName>) -> Self {
-        let mut other_links = self
-            .links
-            .iter()
-            .filter(|link| link.tenant.as_ref() != tenant);
+        let mut other_links = self.links.iter().filter(|link| link.tenant.as_ref() != tenant);
         // If an engine has connected the container to another tenant too, the engine's DNS server
         // knows names of that tenant, and would reveal them.
         self.hides_engine =
@@ -327,8 +309,7 @@ impl ContainerDnsAttachments {
     /// addresses netpipe does not know.
     pub(super) fn read_foreign_docker_subnets(&self) -> Vec<IpNetwork> {
         self.read_foreign_subnets_in_netns(
-            self.netns_upstreams()
-                .filter(ServersQueriedInsideNetns::uses_docker_dns),
+            self.netns_upstreams().filter(ServersQueriedInsideNetns::uses_docker_dns),
         )
     }
 
@@ -409,10 +390,8 @@ impl ContainerDnsAttachments {
             Some(ForwardingTarget::Servers(upstreams)) => Some((upstreams, &link.servers)),
             _ => None,
         })?;
-        (!servers.is_empty()).then(|| ServersQueriedInsideNetns {
-            servers: servers.clone(),
-            ..upstreams.clone()
-        })
+        (!servers.is_empty())
+            .then(|| ServersQueriedInsideNetns { servers: servers.clone(), ..upstreams.clone() })
     }
 
     /// Returns Docker's embedded DNS server as the container's upstream, if netpipe should replace

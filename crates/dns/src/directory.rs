@@ -27,10 +27,7 @@ impl NameTablesByTenant {
         let mut tables = Self::default();
         let registry = ctx.registry()?;
         tables.excluded_hosts = ExcludedBackendHosts::new(ctx);
-        tables
-            .excluded_hosts
-            .drained
-            .extend(registry.drained_hosts()?.into_keys());
+        tables.excluded_hosts.drained.extend(registry.drained_hosts()?.into_keys());
 
         for (name, network) in registry.networks()? {
             tables.add_or_remove_network(MapEditKind::Add, name, network);
@@ -54,9 +51,7 @@ impl NameTablesByTenant {
     }
 
     pub fn all_name_tables(&self) -> impl Iterator<Item = &NameTable> {
-        [&self.without_tenant]
-            .into_iter()
-            .chain(self.tenants.values())
+        [&self.without_tenant].into_iter().chain(self.tenants.values())
     }
 
     /// Returns whether the DNS server has yet to receive the records that describe `client`, as for
@@ -93,9 +88,7 @@ impl NameTablesByTenant {
             Some(tenant) => self.update_tenant_table(tenant, |names| {
                 names.add_or_remove_attachment(edit, record, host);
             }),
-            None => self
-                .without_tenant
-                .add_or_remove_attachment(edit, record, host),
+            None => self.without_tenant.add_or_remove_attachment(edit, record, host),
         }
     }
 

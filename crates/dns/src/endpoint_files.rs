@@ -35,10 +35,7 @@ impl DockerEndpointFiles {
     pub fn new(state_dir: &Path) -> Self {
         let directory = agent::per_boot_state_dir_path(state_dir, "endpoints");
         let state_dir = state_dir.into();
-        Self {
-            directory,
-            state_dir,
-        }
+        Self { directory, state_dir }
     }
 
     /// Returns the path of an endpoint's state file, or `None` if the ID is not safe as a file
@@ -49,10 +46,7 @@ impl DockerEndpointFiles {
     }
 
     pub(crate) fn list_endpoint_ids(&self) -> impl Iterator<Item = String> {
-        let entries = fs::read_dir(&self.directory)
-            .into_iter()
-            .flatten()
-            .flatten();
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         entries.flat_map(|entry| entry.file_name().into_string())
     }
 

@@ -27,10 +27,7 @@ pub struct HostLiveness {
 
 impl HostLiveness {
     pub fn new(host: &str) -> Self {
-        Self {
-            host: host.into(),
-            ..Self::default()
-        }
+        Self { host: host.into(), ..Self::default() }
     }
 
     pub fn set_agent_present(&mut self, host: &str, has_key: bool, now: Instant) {
@@ -38,8 +35,7 @@ impl HostLiveness {
             self.own_key_since = has_key.then(|| self.own_key_since.unwrap_or(now));
         }
 
-        self.absent_since
-            .retain(|_, since| now < *since + AGENT_ABSENCE_GRACE_PERIOD);
+        self.absent_since.retain(|_, since| now < *since + AGENT_ABSENCE_GRACE_PERIOD);
         if has_key {
             self.agents.insert(host.into());
         } else if self.agents.remove(host) {

@@ -29,15 +29,9 @@ pub struct HostsFileCache {
 
 impl HostsFileCache {
     pub fn reload_if_changed(&mut self) {
-        let version = fs::metadata(HOSTS_FILE).ok().map(|meta| {
-            (
-                meta.dev(),
-                meta.ino(),
-                meta.len(),
-                meta.ctime(),
-                meta.ctime_nsec(),
-            )
-        });
+        let version = fs::metadata(HOSTS_FILE)
+            .ok()
+            .map(|meta| (meta.dev(), meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()));
         if version == self.version {
             return;
         }
@@ -75,9 +69,7 @@ impl HostsFileCache {
     }
 
     pub(super) fn addresses_for_name(&self, name: &str) -> Option<&[IpAddr]> {
-        self.addresses
-            .get(&name.to_ascii_lowercase())
-            .map(Vec::as_slice)
+        self.addresses.get(&name.to_ascii_lowercase()).map(Vec::as_slice)
     }
 
     /// Returns the first name on the first line of /etc/hosts that has this address. Returns `None`

@@ -98,12 +98,10 @@ pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
 
     let (_targets, a_data) = response.answer_targets_and_rdata(TYPE_A);
     let (_targets, aaaa_data) = response.answer_targets_and_rdata(TYPE_AAAA);
-    let ipv4 = a_data
-        .into_iter()
-        .filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = aaaa_data
-        .into_iter()
-        .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
+    let ipv4 =
+        a_data.into_iter().filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
+    let ipv6 =
+        aaaa_data.into_iter().filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
     // An IPv4-mapped address in an AAAA record counts as the IPv4 address.
     ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
 }
@@ -115,18 +113,10 @@ mod tests {
     #[test]
     fn reverse_names_are_parsed_into_addresses() {
         let ip = |text: &str| Some(text.parse().unwrap());
-        assert_eq!(
-            parse_reverse_dns_name("5.0.0.10.in-addr.arpa."),
-            ip("10.0.0.5")
-        );
+        assert_eq!(parse_reverse_dns_name("5.0.0.10.in-addr.arpa."), ip("10.0.0.5"));
         let v6 = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
         assert_eq!(parse_reverse_dns_name(v6), ip("fd00::6"));
-        for invalid in [
-            "5.0.0.in-addr.arpa",
-            "x.0.0.10.in-addr.arpa",
-            "6.ip6.arpa",
-            "web",
-        ] {
+        for invalid in ["5.0.0.in-addr.arpa", "x.0.0.10.in-addr.arpa", "6.ip6.arpa", "web"] {
             assert_eq!(parse_reverse_dns_name(invalid), None, "{invalid}");
         }
     }

@@ -49,10 +49,8 @@ impl JoinedEndpointsState {
         let Some(JoinedEndpoint { cookie, attachment }) = self.endpoints.remove(id) else {
             return;
         };
-        self.recently_left
-            .insert(id.into(), cookie, MAX_REMEMBERED_STOPPED);
-        self.containers
-            .add_or_remove_attachment(MapEditKind::Remove, cookie, attachment);
+        self.recently_left.insert(id.into(), cookie, MAX_REMEMBERED_STOPPED);
+        self.containers.add_or_remove_attachment(MapEditKind::Remove, cookie, attachment);
         self.notify_container_changed(cookie, None);
     }
 
@@ -90,20 +88,12 @@ impl JoinedDockerEndpoints {
         let mut state = lock_ignoring_poison(&self.0);
         state.remove_endpoint(endpoint);
 
-        let Some(EndpointStateFile {
-            path,
-            cookie,
-            link: Some((record, dns)),
-        }) = file
-        else {
+        let Some(EndpointStateFile { path, cookie, link: Some((record, dns)) }) = file else {
             return None;
         };
         let upstreams = ServersQueriedInsideNetns::with_docker_dns(path, cookie);
-        let attachment = Arc::new(DnsAttachment::from_joined_endpoint(
-            &record,
-            upstreams,
-            dns.as_ref(),
-        ));
+        let attachment =
+            Arc::new(DnsAttachment::from_joined_endpoint(&record, upstreams, dns.as_ref()));
         state.add_endpoint(endpoint, JoinedEndpoint { cookie, attachment });
         Some(cookie)
     }
@@ -121,10 +111,7 @@ impl JoinedDockerEndpoints {
         // For a Docker network, `engine_network.container` holds the endpoint's ID.
         let engine_network = record.engine_network.as_ref();
         let remembered = engine_network.and_then(|network| {
-            lock_ignoring_poison(&self.0)
-                .recently_left
-                .get(&network.container)
-                .copied()
+            lock_ignoring_poison(&self.0).recently_left.get(&network.container).copied()
         });
         remembered.unwrap_or(record.netns_cookie)
     }
@@ -135,11 +122,7 @@ impl JoinedDockerEndpoints {
         cookie: u64,
     ) -> ContainerDnsAttachments {
         let mut container = recorded.get_container(cookie);
-        container.merge_attachments(
-            lock_ignoring_poison(&self.0)
-                .containers
-                .get_container(cookie),
-        );
+        container.merge_attachments(lock_ignoring_poison(&self.0).containers.get_container(cookie));
         container
     }
 

@@ -89,10 +89,7 @@ fn is_port_53_bound_on_host(server: IpAddr) -> bool {
 
     let matches_server =
         |local: &String| *local == server_hex || local.bytes().all(|digit| digit == b'0');
-    PORT_53_LISTENER_CACHE
-        .get_or_compute(read_port_53_listeners)
-        .iter()
-        .any(matches_server)
+    PORT_53_LISTENER_CACHE.get_or_compute(read_port_53_listeners).iter().any(matches_server)
 }
 
 /// Caches the addresses of the port 53 sockets. The kernel's socket list grows with the number of

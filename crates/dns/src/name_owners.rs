@@ -40,8 +40,7 @@ struct NameOwnerState {
 
 impl NameOwnerState {
     fn evict_unused_entries(&mut self) {
-        self.claimed
-            .retain(|_, claimed_at| claimed_at.elapsed() < PROJECT_CLAIM_TTL);
+        self.claimed.retain(|_, claimed_at| claimed_at.elapsed() < PROJECT_CLAIM_TTL);
         self.lines.evict_oldest_unused(|line| {
             let owner = owner_in_line(line);
             self.attached.0.contains_key(owner) || self.claimed.contains_key(owner)
@@ -78,10 +77,8 @@ pub(super) fn project_or_container_name(record: &AttachmentRecord) -> String {
 
 impl NameOwnerHistory {
     pub fn load(file: PathBuf) -> Self {
-        let state = NameOwnerState {
-            lines: PersistentLineSet::load(file),
-            ..NameOwnerState::default()
-        };
+        let state =
+            NameOwnerState { lines: PersistentLineSet::load(file), ..NameOwnerState::default() };
         Self(Arc::new(state.into()))
     }
 
@@ -107,9 +104,7 @@ impl NameOwnerHistory {
 
         let mut state = lock_ignoring_poison(&self.0);
         for name in names_to_record(edit, record) {
-            state
-                .lines
-                .add(format!("{tenant}/{name} {network} {owner}\n"));
+            state.lines.add(format!("{tenant}/{name} {network} {owner}\n"));
         }
 
         // Evict old history entries only when an attachment is removed. While attachments are only
@@ -118,9 +113,7 @@ impl NameOwnerHistory {
         if matches!(edit, MapEditKind::Remove) {
             state.evict_unused_entries();
         }
-        state
-            .attached
-            .add_or_remove(edit, &owner, record.owner.clone());
+        state.attached.add_or_remove(edit, &owner, record.owner.clone());
     }
 
     /// Records that a Compose project has a service of this name, whose container may not have
@@ -130,9 +123,9 @@ impl NameOwnerHistory {
     pub fn record_compose_service(&self, project: &str, service: &str) {
         let name = service.to_ascii_lowercase();
         let mut state = lock_ignoring_poison(&self.0);
-        state.lines.add(format!(
-            "{ANY_TENANT_OR_NETWORK}/{name} {ANY_TENANT_OR_NETWORK} {project}\n"
-        ));
+        state
+            .lines
+            .add(format!("{ANY_TENANT_OR_NETWORK}/{name} {ANY_TENANT_OR_NETWORK} {project}\n"));
         state.claimed.insert(project.to_owned(), Instant::now());
     }
 

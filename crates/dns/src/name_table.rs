@@ -77,18 +77,12 @@ struct InterfaceRank<'r> {
 }
 
 fn network_contains_ip(network: &NetworkSpec, address: IpAddr) -> bool {
-    network
-        .subnets
-        .iter()
-        .any(|subnet| subnet.contains(address))
+    network.subnets.iter().any(|subnet| subnet.contains(address))
 }
 
 impl NameTable {
     pub(super) fn new_for_tenant(tenant: TenantName) -> Self {
-        Self {
-            tenant: Some(tenant),
-            ..Self::default()
-        }
+        Self { tenant: Some(tenant), ..Self::default() }
     }
 
     pub fn tenant(&self) -> Option<&TenantName> {
@@ -103,9 +97,7 @@ impl NameTable {
     }
 
     pub fn network_containing(&self, address: IpAddr) -> Option<&NetworkSpec> {
-        self.networks
-            .values()
-            .find(|network| network_contains_ip(network, address))
+        self.networks.values().find(|network| network_contains_ip(network, address))
     }
 
     /// Adds or removes the names of an attachment. `host` is the name of this host.
@@ -195,8 +187,7 @@ impl NameTable {
         // are the default routes that the attachment has replaced.
         if self.tenant.is_some() {
             for route in &attachment.saved.routes {
-                self.displaced
-                    .add_or_remove(edit, &interface.container, hash_to_u64(&route.dev));
+                self.displaced.add_or_remove(edit, &interface.container, hash_to_u64(&route.dev));
             }
         }
     }
@@ -205,22 +196,16 @@ impl NameTable {
         let record = Arc::new(record);
         if self.tenant.is_some() {
             let container = &record.interface.container;
-            self.by_container
-                .add_or_remove(edit, container, Arc::clone(&record));
+            self.by_container.add_or_remove(edit, container, Arc::clone(&record));
         }
-        self.by_name
-            .add_or_remove(edit, &record.name, Arc::clone(&record));
-        self.by_address
-            .add_or_remove(edit, &record.address, Arc::clone(&record));
+        self.by_name.add_or_remove(edit, &record.name, Arc::clone(&record));
+        self.by_address.add_or_remove(edit, &record.address, Arc::clone(&record));
     }
 
     /// Returns all records that can appear in answers: those of services, and those of containers
     /// whose name no service shadows.
     pub fn all_records(&self) -> impl Iterator<Item = &NameRecord> {
-        let services = self
-            .services
-            .names()
-            .filter_map(|name| self.find_service_records(name));
+        let services = self.services.names().filter_map(|name| self.find_service_records(name));
         let containers = self
             .by_name
             .0
@@ -234,12 +219,7 @@ impl NameTable {
     /// Returns the records of the service called `name`, which must be in lower case and without a
     /// network suffix.
     pub(super) fn find_service_records(&self, name: &str) -> Option<Vec<&NameRecord>> {
-        Some(
-            self.services
-                .find(name, self.has_container_name(name))?
-                .iter()
-                .collect(),
-        )
+        Some(self.services.find(name, self.has_container_name(name))?.iter().collect())
     }
 
     /// Returns whether `record` is in one of the client's subnets but on another segment, so that
@@ -261,10 +241,7 @@ impl NameTable {
         };
 
         let is_in_client_subnet = |address: &IpNetwork| {
-            client
-                .addresses
-                .iter()
-                .any(|subnet| subnet.contains(address.ip()))
+            client.addresses.iter().any(|subnet| subnet.contains(address.ip()))
         };
         let is_segment_on_this_host = self.local_segments.0.contains_key(segment);
         addresses.iter().any(is_in_client_subnet)
@@ -325,20 +302,14 @@ impl NameTable {
     ) -> Vec<&NameRecord> {
         let records = self.records_with_name(name);
         if let Some(network) = self.network_containing(client_subnet.ip()) {
-            return records
-                .filter(|record| network_contains_ip(network, record.address))
-                .collect();
+            return records.filter(|record| network_contains_ip(network, record.address)).collect();
         }
 
         // The table may know no network with the client's subnet, as outside tenants. A network
         // then counts as the client's if the name has an address there that lies in that subnet.
-        let in_subnet = records
-            .clone()
-            .filter(|record| client_subnet.contains(record.address));
+        let in_subnet = records.clone().filter(|record| client_subnet.contains(record.address));
         let networks: BTreeSet<_> = in_subnet.map(|record| &record.network).collect();
-        records
-            .filter(|record| networks.contains(&record.network))
-            .collect()
+        records.filter(|record| networks.contains(&record.network)).collect()
     }
 
     /// Returns the records of a name, or `None` if it is unknown. A service takes precedence over
@@ -405,24 +376,14 @@ impl NameTable {
         container: ContainerHash,
         client_network: Option<&NetworkSpec>,
     ) -> Vec<&NameRecord> {
-        let mut records: Vec<_> = self
-            .by_container
-            .0
-            .get(&container)
-            .into_iter()
-            .flatten()
-            .map(Arc::as_ref)
-            .collect();
+        let mut records: Vec<_> =
+            self.by_container.0.get(&container).into_iter().flatten().map(Arc::as_ref).collect();
 
         let displaced = self.displaced.0.get(&container);
         let best_record = records.iter().min_by_key(|record| {
             let is_in_client_network =
                 client_network.is_some_and(|network| network_contains_ip(network, record.address));
-            let InterfaceHashesAndMetric {
-                name: ifname_hash,
-                metric,
-                ..
-            } = record.interface;
+            let InterfaceHashesAndMetric { name: ifname_hash, metric, .. } = record.interface;
             let is_displaced =
                 displaced.is_some_and(|interfaces| interfaces.contains(&ifname_hash));
             let metric = if is_displaced { None } else { metric };
@@ -503,16 +464,11 @@ mod tests {
         names.add_or_remove_record(MapEditKind::Add, sample_record("web", "lab", "10.0.0.5"));
         names.add_or_remove_record(MapEditKind::Add, sample_record("web", "br0.10", "10.1.0.5"));
         names.add_or_remove_record(MapEditKind::Add, sample_record("db", "lab", "fd00::6"));
-        names.add_or_remove_record(
-            MapEditKind::Add,
-            sample_record("my.app", "br0.10", "10.1.0.7"),
-        );
+        names.add_or_remove_record(MapEditKind::Add, sample_record("my.app", "br0.10", "10.1.0.7"));
 
         let engine_name = "lan".into();
         let netpipe_name = "br0.10".into();
-        names
-            .networks_by_engine_name
-            .add_or_remove(MapEditKind::Add, &engine_name, netpipe_name);
+        names.networks_by_engine_name.add_or_remove(MapEditKind::Add, &engine_name, netpipe_name);
         names
     }
 
@@ -523,10 +479,7 @@ mod tests {
         names.add_or_remove_record(MapEditKind::Add, sample_record("app", "blue", "10.0.0.5"));
         assert_eq!(names.reverse_lookup(address, None).unwrap().name, "app");
 
-        names.add_or_remove_record(
-            MapEditKind::Remove,
-            sample_record("app", "blue", "10.0.0.5"),
-        );
+        names.add_or_remove_record(MapEditKind::Remove, sample_record("app", "blue", "10.0.0.5"));
         assert_eq!(names.reverse_lookup(address, None).unwrap().name, "web");
         assert_eq!(names.find("app", None), None);
 
@@ -552,10 +505,7 @@ mod tests {
         // A bare name prefers the client's own network.
         assert_eq!(lookup("Web.", None).unwrap(), "10.0.0.5 10.1.0.5");
         assert_eq!(lookup("web", Some("10.1.0.1/24")).unwrap(), "10.1.0.5");
-        assert_eq!(
-            lookup("web", Some("10.2.0.1/24")).unwrap(),
-            "10.0.0.5 10.1.0.5"
-        );
+        assert_eq!(lookup("web", Some("10.2.0.1/24")).unwrap(), "10.0.0.5 10.1.0.5");
 
         // A suffix selects the network, by netpipe's name or by the engine's.
         assert_eq!(lookup("web.br0.10", None).unwrap(), "10.1.0.5");

@@ -59,20 +59,11 @@ impl ServersQueriedInsideNetns {
 
     pub(super) fn for_recorded_netns(record: &AttachmentRecord) -> Option<Self> {
         let target = record.sandbox.as_ref().unwrap_or(&record.owner.target);
-        Some(Self::new(
-            target.netns_path()?,
-            record.netns_cookie,
-            Vec::new(),
-        ))
+        Some(Self::new(target.netns_path()?, record.netns_cookie, Vec::new()))
     }
 
     fn new(path: PathBuf, cookie: u64, servers: Vec<IpAddr>) -> Self {
-        Self {
-            path,
-            cookie,
-            servers,
-            ports: Arc::new(CpuCostBasedTtlCache::new()),
-        }
+        Self { path, cookie, servers, ports: Arc::new(CpuCostBasedTtlCache::new()) }
     }
 
     pub(super) fn with_docker_dns(path: PathBuf, cookie: u64) -> Self {
@@ -94,8 +85,7 @@ impl ServersQueriedInsideNetns {
     /// Returns `None` if the server must be queried on port 53 instead. Docker's NAT rules for that
     /// port are then restored if necessary.
     pub(super) fn repair_nat_or_get_docker_ports(&self) -> Option<[u16; 2]> {
-        self.ports
-            .get_or_compute(|| self.run_in_netns(docker::restore_nat_or_find_dns_ports)?)
+        self.ports.get_or_compute(|| self.run_in_netns(docker::restore_nat_or_find_dns_ports)?)
     }
 
     pub fn uses_docker_dns(&self) -> bool {
@@ -122,9 +112,7 @@ pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
     if !conf.lists_podman_dns_server() {
         return None;
     }
-    resolv_conf::parse_nameservers(&conf.engine_lines)
-        .first()
-        .copied()
+    resolv_conf::parse_nameservers(&conf.engine_lines).first().copied()
 }
 
 /// Returns whether Docker's DNS server listens in the namespace of process `pid`.
@@ -198,16 +186,9 @@ impl EngineDnsServerLocator {
 
     /// Returns the container's namespace, without servers.
     pub(super) fn find_netns(&self) -> Option<ServersQueriedInsideNetns> {
-        let pid = ResolvConf::read(&self.find_path()?)
-            .ok()?
-            .netpipe_server?
-            .process?;
+        let pid = ResolvConf::read(&self.find_path()?).ok()?.netpipe_server?.process?;
         let path = netns_path_of_pid(pid);
-        Some(ServersQueriedInsideNetns::new(
-            path,
-            self.cookie,
-            Vec::new(),
-        ))
+        Some(ServersQueriedInsideNetns::new(path, self.cookie, Vec::new()))
     }
 
     /// Returns the engine's DNS server and the container's namespace, if that server answers in the
@@ -222,11 +203,7 @@ impl EngineDnsServerLocator {
                     .then_some(DOCKER_DNS_IP)
             };
             let server = find_podman_dns_server(&conf).or_else(docker_server)?;
-            Some(ServersQueriedInsideNetns::new(
-                netns_path_of_pid(pid),
-                self.cookie,
-                vec![server],
-            ))
+            Some(ServersQueriedInsideNetns::new(netns_path_of_pid(pid), self.cookie, vec![server]))
         })
     }
 }

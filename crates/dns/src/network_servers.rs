@@ -29,16 +29,11 @@ impl NetworkUpstreams {
         if netns.is_none() && listed.is_in_tenant {
             servers.retain(|server| !listed.near.contains(server));
         }
-        let near = netns.map(|netns| ServersQueriedInsideNetns {
-            servers: listed.near,
-            ..netns
-        });
+        let near = netns.map(|netns| ServersQueriedInsideNetns { servers: listed.near, ..netns });
         Self { servers, near }
     }
 
     pub fn find_near_netns(&self, server: IpAddr) -> Option<&ServersQueriedInsideNetns> {
-        self.near
-            .as_ref()
-            .filter(|near| near.servers.contains(&server))
+        self.near.as_ref().filter(|near| near.servers.contains(&server))
     }
 }

@@ -71,14 +71,13 @@ impl OutboundDnsPolicy {
             Some(network) => network.outbound.clone(),
             None => None,
         };
-        self.attachments
-            .extend(list.map(|list| AttachmentWithOutboundList {
-                tenant: tenant.clone(),
-                clients: vec![client],
-                list,
-                is_internal: network.is_some_and(|network| network.internal),
-                has_record: false,
-            }));
+        self.attachments.extend(list.map(|list| AttachmentWithOutboundList {
+            tenant: tenant.clone(),
+            clients: vec![client],
+            list,
+            is_internal: network.is_some_and(|network| network.internal),
+            has_record: false,
+        }));
     }
 
     pub fn for_removed_attachment(
@@ -127,28 +126,18 @@ impl OutboundDnsPolicy {
             return NamePolicyVerdict::Yes;
         }
 
-        let (internal, external): (Vec<_>, Vec<_>) = self
-            .attachments
-            .iter()
-            .partition(|attachment| attachment.is_internal);
-        let deciding = if external.is_empty() {
-            internal
-        } else {
-            external
-        };
-        let most_lenient = deciding
-            .iter()
-            .map(|attachment| attachment.verdict_for_name(name))
-            .max();
+        let (internal, external): (Vec<_>, Vec<_>) =
+            self.attachments.iter().partition(|attachment| attachment.is_internal);
+        let deciding = if external.is_empty() { internal } else { external };
+        let most_lenient =
+            deciding.iter().map(|attachment| attachment.verdict_for_name(name)).max();
         most_lenient.unwrap_or(NamePolicyVerdict::Yes)
     }
 
     /// Returns whether any outbound list is in `watch` mode, and so lets names resolve that it
     /// would otherwise refuse.
     pub fn has_watch_mode_list(&self) -> bool {
-        self.attachments
-            .iter()
-            .any(|attachment| attachment.list.watch)
+        self.attachments.iter().any(|attachment| attachment.list.watch)
     }
 
     /// Returns whether Docker's DNS server is blocked in the container, even for netpipe's
@@ -157,20 +146,14 @@ impl OutboundDnsPolicy {
     /// Docker's server would bypass the tenant's exit, and resolve names that a list refuses.
     pub fn blocks_docker_dns(&self) -> bool {
         self.exit_tenant.is_some()
-            || self
-                .attachments
-                .iter()
-                .any(|attachment| attachment.list.restricts_dns_lookups())
+            || self.attachments.iter().any(|attachment| attachment.list.restricts_dns_lookups())
     }
 
     /// Returns whether netpipe's DNS server must answer in the container, regardless of the
     /// `netpipe.dns` label.
     pub fn needs_netpipe_dns(&self) -> bool {
         self.exit_tenant.is_some()
-            || self
-                .attachments
-                .iter()
-                .any(|attachment| attachment.list.needs_netpipe_dns())
+            || self.attachments.iter().any(|attachment| attachment.list.needs_netpipe_dns())
     }
 
     /// Returns whether the router may drop or log the queries that Docker's DNS server sends from
@@ -209,17 +192,9 @@ pub struct AttachmentWithOutboundList {
 
 impl AttachmentWithOutboundList {
     fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
-        let is_listed = || {
-            self.list
-                .domains()
-                .any(|domain| domain_matches_query(domain, name))
-        };
-        let allows_lan = || {
-            self.list
-                .entries
-                .iter()
-                .any(|entry| entry.to == OutboundDestination::Lan)
-        };
+        let is_listed = || self.list.domains().any(|domain| domain_matches_query(domain, name));
+        let allows_lan =
+            || self.list.entries.iter().any(|entry| entry.to == OutboundDestination::Lan);
 
         if !self.list.restricts_dns_lookups() || is_listed() {
             NamePolicyVerdict::Yes
@@ -273,10 +248,7 @@ pub fn build_allowed_answer_set_elements<'d>(
 }
 
 fn tenant_has_exit(names: &NameTable) -> bool {
-    names
-        .networks
-        .values()
-        .any(|network| network.exit.is_some())
+    names.networks.values().any(|network| network.exit.is_some())
 }
 
 #[cfg(test)]

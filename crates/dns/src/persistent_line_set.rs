@@ -43,19 +43,14 @@ impl PersistentLineSet {
         if let Err(error) = &read_result {
             tracing::warn!(%error, "cannot read `{}`, so earlier names are unknown", file.display());
         }
-        let mut set = Self {
-            file,
-            is_unreadable: read_result.is_err(),
-            ..Self::default()
-        };
+        let mut set = Self { file, is_unreadable: read_result.is_err(), ..Self::default() };
 
         let bytes = read_result.ok().flatten().unwrap_or_default();
         for line in String::from_utf8_lossy(&bytes).split_inclusive('\n') {
             set.lines_in_file += 1;
             set.is_torn = !line.ends_with('\n');
             // Normalise the line ending: an editor may have left out the last newline.
-            set.lines
-                .insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
+            set.lines.insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
         }
         set
     }
@@ -105,12 +100,7 @@ impl PersistentLineSet {
         let newest_first = Vec::from_iter(self.lines.iter().map(|(line, ())| line.as_str()));
         let text: String = newest_first.into_iter().rev().collect();
         self.lines_in_file = self.lines.len();
-        file::write_atomically(
-            &self.file,
-            text.as_bytes(),
-            FileMode::Private,
-            Durability::Synced,
-        )
+        file::write_atomically(&self.file, text.as_bytes(), FileMode::Private, Durability::Synced)
     }
 
     fn append_to_file(&self, line: &str) -> Result<()> {
@@ -157,10 +147,6 @@ mod tests {
         PersistentLineSet::load(path.clone()).add("api\n".into());
 
         let lines = PersistentLineSet::load(path);
-        assert!(
-            ["db", "web", "api"]
-                .iter()
-                .all(|line| contains_line(&lines, line))
-        );
+        assert!(["db", "web", "api"].iter().all(|line| contains_line(&lines, line)));
     }
 }

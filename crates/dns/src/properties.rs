@@ -66,20 +66,12 @@ fn generate_query<'n>(name: &'n str, kind: TYPE, generator: &mut ValueGenerator<
 /// 6.2.3).
 fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
     let offered: usize = query.opt().map_or(0, |opt| opt.udp_packet_size.into());
-    if by_tcp {
-        u16::MAX.into()
-    } else {
-        offered.clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES)
-    }
+    if by_tcp { u16::MAX.into() } else { offered.clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES) }
 }
 
 fn randomise_case(name: &str, generator: &mut ValueGenerator<'_>) -> String {
     let random_case = |c: char| {
-        if generator.gen_bool() {
-            c.to_ascii_uppercase()
-        } else {
-            c
-        }
+        if generator.gen_bool() { c.to_ascii_uppercase() } else { c }
     };
     name.chars().map(random_case).collect()
 }
@@ -103,10 +95,7 @@ fn known_name_gets_all_addresses_or_is_truncated() {
 
         assert!(bytes.len() <= max_response_size(&query, by_tcp));
         let response = Packet::parse(&bytes).unwrap();
-        assert_eq!(
-            (response.id(), response.rcode()),
-            (query.id(), RCODE::NoError)
-        );
+        assert_eq!((response.id(), response.rcode()), (query.id(), RCODE::NoError));
         assert_eq!(response.questions[0].qname.to_string(), name);
         assert_eq!(response.opt().is_some(), query.opt().is_some());
 
@@ -131,9 +120,7 @@ fn generate_query_bytes(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let v6 = format!("{}ip6.arpa", "0.".repeat(32));
     let name = generator.pick_one(&["web", "replica.lan", "1.0.0.10.in-addr.arpa", &v6, "a.test"]);
     let kind = generator.pick_one(&[TYPE::A, TYPE::AAAA, TYPE::PTR, TYPE::SOA]);
-    generate_query(name, kind, generator)
-        .build_bytes_vec()
-        .unwrap()
+    generate_query(name, kind, generator).build_bytes_vec().unwrap()
 }
 
 /// Every query is answered or forwarded. A response is never answered, or two servers could loop
@@ -229,10 +216,7 @@ fn only_a_response_matching_the_query_is_relayed() {
         let adapted = message.adapt_response_to_query(&accepted, false).unwrap();
         assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES);
         assert!(adapted[HEADER_BYTES..].starts_with(&sent[HEADER_BYTES..]));
-        assert_eq!(
-            message.adapt_response_to_query(&adapted, false).as_ref(),
-            Some(&adapted)
-        );
+        assert_eq!(message.adapt_response_to_query(&adapted, false).as_ref(), Some(&adapted));
     });
 }
 

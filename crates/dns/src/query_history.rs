@@ -70,14 +70,10 @@ fn is_search_domain_expansion(
     short: &str,
     host_search_domains: &dyn Fn() -> Vec<String>,
 ) -> bool {
-    let domain = long
-        .strip_prefix(short)
-        .and_then(|rest| rest.strip_prefix('.'));
+    let domain = long.strip_prefix(short).and_then(|rest| rest.strip_prefix('.'));
     domain.is_some_and(|domain| {
         short.contains('.')
-            || host_search_domains()
-                .iter()
-                .any(|search_domain| search_domain == domain)
+            || host_search_domains().iter().any(|search_domain| search_domain == domain)
     })
 }
 
@@ -93,8 +89,7 @@ impl DnsQueryHistory {
         host_search_domains: &dyn Fn() -> Vec<String>,
     ) {
         let name = strip_srv_prefix(name);
-        self.recent
-            .retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
+        self.recent.retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
 
         let query = RecentQuery {
             time: Instant::now(),
@@ -109,10 +104,7 @@ impl DnsQueryHistory {
         }
 
         self.recent.truncate(MAX_RECENT_QUERIES - 1);
-        self.recent.push_front(RecentQuery {
-            time: Instant::now(),
-            ..query
-        });
+        self.recent.push_front(RecentQuery { time: Instant::now(), ..query });
     }
 
     /// Compares `query` with the recent queries, to find pairs in which one name is the other's
@@ -172,22 +164,13 @@ impl DnsQueryHistory {
 
         // If `name` was itself the target of an earlier response, such as a mail server from an MX
         // record, its origin is the name that the client started with.
-        let origin = self
-            .origins
-            .get(&name.to_owned())
-            .unwrap_or(&domain)
-            .clone();
+        let origin = self.origins.get(&name.to_owned()).unwrap_or(&domain).clone();
         for target in targets {
-            self.origins
-                .insert(target.clone(), origin.clone(), MAX_RESOLVED_ADDRESSES);
+            self.origins.insert(target.clone(), origin.clone(), MAX_RESOLVED_ADDRESSES);
         }
         for address in addresses {
             for credited_name in [&domain, &origin] {
-                self.resolved.insert(
-                    (*address, credited_name.clone()),
-                    (),
-                    MAX_RESOLVED_ADDRESSES,
-                );
+                self.resolved.insert((*address, credited_name.clone()), (), MAX_RESOLVED_ADDRESSES);
             }
         }
     }
@@ -208,10 +191,7 @@ mod tests {
             ("db.corp.lan +db", ""),
             ("nas.corp.lan nas", "nas.corp.lan"),
             ("+api api.stripe.com", "api.stripe.com"),
-            (
-                "7.2.0.192.in-addr.arpa 192.0.2.7 a.test,any *.test \u{1b}.test",
-                "",
-            ),
+            ("7.2.0.192.in-addr.arpa 192.0.2.7 a.test,any *.test \u{1b}.test", ""),
         ] {
             let mut history = DnsQueryHistory::default();
             for name in queries.split(' ') {

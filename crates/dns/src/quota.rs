@@ -70,11 +70,7 @@ impl<K: Hash + Eq + Copy> ActivePermits<K> {
 impl<K: Hash + Eq + Copy> PerClientQuota<K> {
     pub fn new(per_client: usize, total: usize) -> Self {
         let total = total.max(1);
-        let active = ActivePermits {
-            by_client: HashMap::new(),
-            count: 0,
-            last_number: 0,
-        };
+        let active = ActivePermits { by_client: HashMap::new(), count: 0, last_number: 0 };
         Self {
             per_client,
             total,
@@ -148,16 +144,12 @@ mod tests {
     /// for each permit that was evicted.
     fn simulate_evictions(clients: &str) -> String {
         let quota = PerClientQuota::new(3, 4);
-        let permits: Vec<_> = clients
-            .chars()
-            .map(|client| quota.add_permit_evicting_oldest(client))
-            .collect();
-        let survivors = permits
-            .into_iter()
-            .map(|mut permit| match permit.evicted.try_recv() {
-                Err(TryRecvError::Empty) => permit.client,
-                _ => '-',
-            });
+        let permits: Vec<_> =
+            clients.chars().map(|client| quota.add_permit_evicting_oldest(client)).collect();
+        let survivors = permits.into_iter().map(|mut permit| match permit.evicted.try_recv() {
+            Err(TryRecvError::Empty) => permit.client,
+            _ => '-',
+        });
         let survivors = survivors.collect();
 
         let active = lock_ignoring_poison(&quota.active);

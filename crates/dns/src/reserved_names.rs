@@ -22,9 +22,7 @@ fn is_word_in_tld_list(tld_list: &str, domain: &str) -> bool {
 }
 
 fn is_search_domain(domain: &str, search_domains: &dyn Fn() -> Vec<String>) -> bool {
-    search_domains()
-        .iter()
-        .any(|search_domain| search_domain == domain)
+    search_domains().iter().any(|search_domain| search_domain == domain)
 }
 
 fn is_in_local_domain(name: &str, search_domains: &dyn Fn() -> Vec<String>) -> bool {
@@ -38,10 +36,7 @@ fn may_be_service_name(names: &NameTable, name: &str) -> bool {
     let Some((_, network)) = name.split_once('.') else {
         return !is_word_in_tld_list(PUBLIC_TLDS, name) && !is_word_in_tld_list(PRIVATE_TLDS, name);
     };
-    names
-        .networks
-        .keys()
-        .any(|network_name| network_name.as_str().eq_ignore_ascii_case(network))
+    names.networks.keys().any(|network_name| network_name.as_str().eq_ignore_ascii_case(network))
 }
 
 /// The names that the DNS server has answered before, and therefore never forwards to public
@@ -52,17 +47,12 @@ pub struct NeverForwardedNames {
 
 /// Formats a name's line in the file. Outside tenants, the part before the slash is empty.
 fn format_tenant_and_name_line(names: &NameTable, name: &str) -> String {
-    format!(
-        "{}/{name}\n",
-        names.tenant().map_or("", |tenant| tenant.as_str())
-    )
+    format!("{}/{name}\n", names.tenant().map_or("", |tenant| tenant.as_str()))
 }
 
 impl NeverForwardedNames {
     pub fn load(file: PathBuf) -> Self {
-        Self {
-            answered: PersistentLineSet::load(file),
-        }
+        Self { answered: PersistentLineSet::load(file) }
     }
 
     /// Records a name that a client has resolved, both as it was queried and as `NAME.NETWORK`.
@@ -85,8 +75,7 @@ impl NeverForwardedNames {
                 self.answered.add(format_tenant_and_name_line(names, name));
                 if let Some(network) = &record.network {
                     let qualified = format!("{}.{network}", record.name);
-                    self.answered
-                        .add(format_tenant_and_name_line(names, &qualified));
+                    self.answered.add(format_tenant_and_name_line(names, &qualified));
                 }
                 let is_in_use = |_: &str| false;
                 self.answered.evict_oldest_unused(is_in_use);
@@ -158,10 +147,6 @@ impl NeverForwardedNames {
     pub fn may_be_reserved(&self, name: &str) -> bool {
         let suffix = format!("/{name}\n");
         name.starts_with("tasks.")
-            || self
-                .answered
-                .lines
-                .iter()
-                .any(|(line, ())| line.ends_with(&suffix))
+            || self.answered.lines.iter().any(|(line, ())| line.ends_with(&suffix))
     }
 }

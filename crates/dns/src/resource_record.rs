@@ -84,13 +84,5 @@ fn encode_resource_record(owner: &[u8], record_type: u16, data: &[u8], ttl: u32)
     let record_type = record_type.to_be_bytes();
     let class = CLASS_IN.to_be_bytes();
     let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
-    [
-        owner,
-        &record_type,
-        &class,
-        &ttl.to_be_bytes(),
-        &length,
-        data,
-    ]
-    .concat()
+    [owner, &record_type, &class, &ttl.to_be_bytes(), &length, data].concat()
 }

@@ -89,11 +89,7 @@ pub fn answer_from_local_names(
 }
 
 fn reject_unparsable_query(query_bytes: &[u8], flags: u16) -> AnswerOrForwardDecision {
-    let code = if is_standard_query(flags) {
-        rcode::FORMERR
-    } else {
-        rcode::NOTIMP
-    };
+    let code = if is_standard_query(flags) { rcode::FORMERR } else { rcode::NOTIMP };
     answer_if_built(message::build_header_only_response(query_bytes, code))
 }
 
@@ -132,12 +128,7 @@ fn answer_name_in_netpipe_domain(
         return answer_no_such_name(query);
     }
 
-    answer_if_built(build_authoritative_response(
-        query,
-        &found.records,
-        client,
-        found.ttl,
-    ))
+    answer_if_built(build_authoritative_response(query, &found.records, client, found.ttl))
 }
 
 fn answer_or_forward_name(
@@ -153,10 +144,8 @@ fn answer_or_forward_name(
 
     // As in Docker, a container named `example.com` shadows only that domain's address and MX
     // records, so forward queries for other types.
-    let is_shadowed_type = matches!(
-        query.qtype(),
-        TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS
-    );
+    let is_shadowed_type =
+        matches!(query.qtype(), TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS);
     if may_forward && !is_shadowed_type && view.is_dotted_container_name(name) {
         return AnswerOrForwardDecision::Forward;
     }
@@ -283,9 +272,7 @@ fn find_shuffled_address_records(
     // Most clients take the first address, so a random order spreads them over the replicas.
     // Sorting by a randomly seeded hash gives that order.
     let random_hasher = RandomState::new();
-    matches
-        .records
-        .sort_by_cached_key(|record| random_hasher.hash_one(record.address));
+    matches.records.sort_by_cached_key(|record| random_hasher.hash_one(record.address));
 
     let addresses = matches.records.iter().map(|record| record.address);
     Some(FoundRecords {
@@ -327,11 +314,7 @@ pub fn build_hosts_file_response(
 /// REFUSED is not used: musl ignores it until its timeout, and both glibc and musl stop trying
 /// their search list after it.
 pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
-    let code = if may_exist {
-        rcode::NOERROR
-    } else {
-        rcode::NXDOMAIN
-    };
+    let code = if may_exist { rcode::NOERROR } else { rcode::NXDOMAIN };
     let mut response = build_negative_response(query, code, DEFAULT_TTL_SECS);
     if query.has_edns() {
         append_prohibited_option(&mut response);
@@ -479,26 +462,15 @@ mod tests {
 
         // Each case has the expected response code, answer count and authority count. Type 44 is
         // SSHFP (RFC 4255).
-        for (kind, expected) in [
-            (TYPE_AAAA, [0, 0, 1]),
-            (44, [0, 0, 1]),
-            (TYPE_SOA, [0, 1, 0]),
-        ] {
+        for (kind, expected) in [(TYPE_AAAA, [0, 0, 1]), (44, [0, 0, 1]), (TYPE_SOA, [0, 1, 0])] {
             let response = expect_response(&names, &build_query("netpipe", kind, None), false);
             assert_eq!(
-                [
-                    header_rcode(&response),
-                    response[ANSWER_COUNT],
-                    response[AUTHORITY_COUNT]
-                ],
+                [header_rcode(&response), response[ANSWER_COUNT], response[AUTHORITY_COUNT]],
                 expected,
                 "{kind}"
             );
-            let other = answer_from_table(
-                &names,
-                &build_query("other", kind, None),
-                sample_client(false),
-            );
+            let other =
+                answer_from_table(&names, &build_query("other", kind, None), sample_client(false));
             assert_eq!(other, AnswerOrForwardDecision::Forward);
         }
     }
@@ -520,21 +492,9 @@ mod tests {
         let two_opts = [&changed(ADDITIONAL_COUNT, 2), &good[opt..]].concat();
         for (case, question, code) in [
             ("EDNS 1", changed(opt + OPT_VERSION, 1), rcode::BADVERS),
-            (
-                "class CH",
-                changed(qclass_low_byte, class_chaos),
-                rcode::REFUSED,
-            ),
-            (
-                "a transfer",
-                build_query("netpipe", TYPE_AXFR, None),
-                rcode::REFUSED,
-            ),
-            (
-                "an update",
-                changed(OPCODE_BYTE, opcode_update),
-                rcode::NOTIMP,
-            ),
+            ("class CH", changed(qclass_low_byte, class_chaos), rcode::REFUSED),
+            ("a transfer", build_query("netpipe", TYPE_AXFR, None), rcode::REFUSED),
+            ("an update", changed(OPCODE_BYTE, opcode_update), rcode::NOTIMP),
             ("no question", changed(QUESTION_COUNT, 0), rcode::FORMERR),
             ("two questions", changed(QUESTION_COUNT, 2), rcode::FORMERR),
             ("a label of 64", changed(HEADER_BYTES, 64), rcode::FORMERR),

@@ -61,8 +61,6 @@ impl ExcludedBackendHosts {
 
     /// Returns whether `host` is another host while this one is in no fabric.
     pub(super) fn is_unconnected(&self, host: &str) -> bool {
-        self.standalone_host
-            .as_deref()
-            .is_some_and(|own_host| own_host != host)
+        self.standalone_host.as_deref().is_some_and(|own_host| own_host != host)
     }
 }

@@ -33,10 +33,8 @@ impl ServiceNameTable {
         let (_, name) = id;
         for address in &record.addresses {
             let name_record = NameRecord::for_service(id, &record.network, *address);
-            self.by_address
-                .add_or_remove(edit, address, name_record.clone());
-            self.by_name
-                .add_or_remove(edit, &name.to_string(), name_record);
+            self.by_address.add_or_remove(edit, address, name_record.clone());
+            self.by_name.add_or_remove(edit, &name.to_string(), name_record);
         }
     }
 
@@ -51,8 +49,7 @@ impl ServiceNameTable {
             if record.is_healthy_backend() {
                 for address in &record.addresses {
                     let name_record = tasks_name_record(record, &name, &network, address.ip());
-                    self.healthy_backend_records
-                        .add_or_remove(edit, &name, name_record);
+                    self.healthy_backend_records.add_or_remove(edit, &name, name_record);
                 }
             }
             self.backend_networks.add_or_remove(edit, &name, network);
@@ -63,11 +60,7 @@ impl ServiceNameTable {
         &self,
         name: &str,
     ) -> impl Iterator<Item = &NameRecord> + use<'_> {
-        self.healthy_backend_records
-            .0
-            .get(name)
-            .into_iter()
-            .flatten()
+        self.healthy_backend_records.0.get(name).into_iter().flatten()
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -95,10 +88,7 @@ impl ServiceNameTable {
     ) -> bool {
         let records = self.by_name.0.get(name).into_iter().flatten();
         let backend_networks = self.backend_networks.0.get(name).into_iter().flatten();
-        records
-            .flat_map(|record| &record.network)
-            .chain(backend_networks)
-            .any(network_matches)
+        records.flat_map(|record| &record.network).chain(backend_networks).any(network_matches)
     }
 }
 

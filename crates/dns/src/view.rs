@@ -80,11 +80,8 @@ impl<'v> NamesVisibleToClient<'v> {
     pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
         // A tenant's router serves many networks, so the client's address identifies its network.
         // Outside tenants, the server address that the client has queried identifies the network.
-        let address_in_network: IpNetwork = if names.tenant().is_some() {
-            client.into()
-        } else {
-            server
-        };
+        let address_in_network: IpNetwork =
+            if names.tenant().is_some() { client.into() } else { server };
         Self {
             scopes: vec![NetworkScope::containing(names, address_in_network)],
             container: None,
@@ -141,18 +138,14 @@ impl<'v> NamesVisibleToClient<'v> {
     pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
 
-        let in_own_networks = self
-            .scopes
-            .iter()
-            .filter_map(|scope| scope.find_in_own_network(&name));
+        let in_own_networks =
+            self.scopes.iter().filter_map(|scope| scope.find_in_own_network(&name));
         if let Some(matches) = self.choose_best_live_match(in_own_networks) {
             return Some(matches);
         }
 
-        let in_other_networks = self
-            .scopes
-            .iter()
-            .filter_map(|scope| self.find_in_any_network(scope, &name));
+        let in_other_networks =
+            self.scopes.iter().filter_map(|scope| self.find_in_any_network(scope, &name));
         self.choose_best_live_match(in_other_networks)
     }
 
@@ -189,8 +182,7 @@ impl<'v> NamesVisibleToClient<'v> {
         if scope.names.tenant().is_none() {
             return true;
         }
-        self.container
-            .is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
+        self.container.is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
     }
 
     /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
@@ -209,10 +201,8 @@ impl<'v> NamesVisibleToClient<'v> {
             return Some(best);
         };
 
-        let is_unconnected = |host| {
-            self.excluded_hosts
-                .is_some_and(|hosts| hosts.is_unconnected(host))
-        };
+        let is_unconnected =
+            |host| self.excluded_hosts.is_some_and(|hosts| hosts.is_unconnected(host));
         let is_live = |record: &&'v NameRecord| {
             let is_out_of_reach = record.is_behind_router && is_unconnected(&record.host);
             !is_out_of_reach && !liveness.is_dead(&record.host, now)
@@ -229,18 +219,13 @@ impl<'v> NamesVisibleToClient<'v> {
         let Some(history) = self.owners else {
             return Vec::new();
         };
-        let mut owners: Vec<_> = self
-            .scopes
-            .iter()
-            .flat_map(|scope| scope.find_owners_of_name(history, name))
-            .collect();
+        let mut owners: Vec<_> =
+            self.scopes.iter().flat_map(|scope| scope.find_owners_of_name(history, name)).collect();
 
         // If the client's own project has had the name, ignore other former owners in the same
         // network.
-        let mut projects = self
-            .scopes
-            .iter()
-            .filter_map(|scope| scope.attachment?.project.as_ref());
+        let mut projects =
+            self.scopes.iter().filter_map(|scope| scope.attachment?.project.as_ref());
         if let Some(own_project) = projects.find(|project| owners.contains(project)) {
             owners.retain(|owner| owner == own_project);
         }
@@ -282,9 +267,7 @@ impl<'v> NamesVisibleToClient<'v> {
     /// On other networks a firewall may block the client's DNS, and the host's servers would bypass
     /// that firewall.
     pub fn may_use_host_resolvers(&self) -> bool {
-        self.scopes
-            .iter()
-            .any(|scope| scope.is_routed && !scope.is_internal)
+        self.scopes.iter().any(|scope| scope.is_routed && !scope.is_internal)
     }
 
     /// Returns the `--dns` servers of the first of the client's networks that has any. A client that
@@ -292,10 +275,7 @@ impl<'v> NamesVisibleToClient<'v> {
     pub(super) fn find_network_servers(&self, client: IpAddr) -> Option<ListedNetworkServers> {
         let mut scopes = self.scopes.iter().filter(|scope| !scope.is_internal);
         scopes.find_map(|scope| {
-            let servers = match scope
-                .names
-                .network_containing(scope.address_in_network.ip())
-            {
+            let servers = match scope.names.network_containing(scope.address_in_network.ip()) {
                 Some(network) => &network.dns,
                 None => &scope.attachment?.network_servers,
             };
@@ -308,11 +288,7 @@ impl<'v> NamesVisibleToClient<'v> {
             let is_in_tenant = scope.names.tenant().is_some();
             let mut near = servers.clone();
             near.retain(|ip| !is_in_tenant || scope.names.network_containing(*ip).is_some());
-            Some(ListedNetworkServers {
-                servers: servers.clone(),
-                near,
-                is_in_tenant,
-            })
+            Some(ListedNetworkServers { servers: servers.clone(), near, is_in_tenant })
         })
     }
 
@@ -334,9 +310,7 @@ impl<'v> NamesVisibleToClient<'v> {
     }
 
     pub fn has_tenant_network(&self) -> bool {
-        self.scopes
-            .iter()
-            .any(|scope| scope.names.tenant().is_some())
+        self.scopes.iter().any(|scope| scope.names.tenant().is_some())
     }
 
     /// Returns the address at which netpipe's DNS server listens on one of the client's bridges.
@@ -348,19 +322,14 @@ impl<'v> NamesVisibleToClient<'v> {
     }
 
     pub(super) fn has_engine_or_custom_dns(&self) -> bool {
-        self.container
-            .is_some_and(|container| container.netns_upstreams().is_some())
+        self.container.is_some_and(|container| container.netns_upstreams().is_some())
     }
 
     /// Returns whether `name` has a dot and is a container's name or alias, so that it may also be
     /// a public domain.
     pub(super) fn is_dotted_container_name(&self, name: &str) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        name.contains('.')
-            && self
-                .scopes
-                .iter()
-                .any(|scope| scope.names.has_container_name(&name))
+        name.contains('.') && self.scopes.iter().any(|scope| scope.names.has_container_name(&name))
     }
 
     /// Returns the subnets of the client's Docker networks that are not netpipe's, where a
@@ -378,19 +347,13 @@ impl<'v> NamesVisibleToClient<'v> {
     /// Returns the name of the container that has `address`, and the name by which the client knows
     /// its network. Prefers a container in one of the client's own networks.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
-        let candidates = self
-            .scopes
-            .iter()
-            .filter_map(|scope| scope.reverse_lookup(address));
+        let candidates = self.scopes.iter().filter_map(|scope| scope.reverse_lookup(address));
         let ReverseMatch { record, attachment } =
             first_preferred_or_first(candidates, |found| found.attachment.is_some())?;
 
         let engine_network_name =
             attachment.and_then(|attachment| attachment.engine_network_name.as_deref());
-        Some((
-            record.name_in_original_case(),
-            engine_network_name.or(record.network.as_deref()),
-        ))
+        Some((record.name_in_original_case(), engine_network_name.or(record.network.as_deref())))
     }
 }
 
@@ -439,9 +402,7 @@ impl<'v> NetworkScope<'v> {
             priority: Reverse(self.attachment.map(|attachment| attachment.priority)),
             is_internal: self.is_internal,
             lacks_dual_stack: !self.attachment.is_some_and(is_dual_stack_docker_endpoint),
-            network: self
-                .attachment
-                .and_then(|attachment| attachment.network.as_ref()),
+            network: self.attachment.and_then(|attachment| attachment.network.as_ref()),
         }
     }
 
@@ -449,9 +410,8 @@ impl<'v> NetworkScope<'v> {
     /// client's Compose project.
     fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
         let client_ip = self.address_in_network.ip();
-        let attachment = self
-            .attachment
-            .or_else(|| self.names.local_attachment_by_address(client_ip));
+        let attachment =
+            self.attachment.or_else(|| self.names.local_attachment_by_address(client_ip));
         let network_by_subnet = self
             .names
             .networks
@@ -479,9 +439,7 @@ impl<'v> NetworkScope<'v> {
             });
         }
 
-        let records = self
-            .names
-            .find_in_client_network(name, self.address_in_network);
+        let records = self.names.find_in_client_network(name, self.address_in_network);
         Some(MatchingNameRecords {
             records: self.filter_visible_records(records)?,
             engine_may_shadow: false,
@@ -494,9 +452,7 @@ impl<'v> NetworkScope<'v> {
     /// Returns whether `record` is in the network of this scope's attachment. Always false for a
     /// client that is known only by its address.
     fn is_in_client_network(&self, record: &NameRecord) -> bool {
-        let client_network = self
-            .attachment
-            .and_then(|attachment| attachment.network.as_ref());
+        let client_network = self.attachment.and_then(|attachment| attachment.network.as_ref());
         let (Some(client_network), Some(record_network)) = (client_network, &record.network) else {
             return false;
         };
@@ -507,15 +463,9 @@ impl<'v> NetworkScope<'v> {
     fn reverse_lookup(&self, address: IpAddr) -> Option<ReverseMatch<'v>> {
         let record = self.names.reverse_lookup(address, self.attachment)?;
         if self.is_in_client_network(record) {
-            return Some(ReverseMatch {
-                record,
-                attachment: self.attachment,
-            });
+            return Some(ReverseMatch { record, attachment: self.attachment });
         }
-        self.is_routed.then_some(ReverseMatch {
-            record,
-            attachment: None,
-        })
+        self.is_routed.then_some(ReverseMatch { record, attachment: None })
     }
 
     /// Keeps the records that the client may see and can reach. Returns `None` if none remains.
@@ -526,11 +476,7 @@ impl<'v> NetworkScope<'v> {
         // A client in an unrouted network sees only that network. No client sees an address that is
         // in its own subnet but on another segment, such as another VLAN.
         records.retain(|record| self.is_routed || self.is_in_client_network(record));
-        records.retain(|record| {
-            !self
-                .names
-                .is_same_subnet_other_segment(record, self.attachment)
-        });
+        records.retain(|record| !self.names.is_same_subnet_other_segment(record, self.attachment));
         (!records.is_empty()).then_some(records)
     }
 }

@@ -51,9 +51,7 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         .or_fail_with(|| "cannot delete the addresses that a container has resolved".into())?;
     }
 
-    patch
-        .apply()
-        .map_err(|error| table_write_error(patch.table_name(), error))
+    patch.apply().map_err(|error| table_write_error(patch.table_name(), error))
 }
 
 /// Replaces the table `name` inside a container, or deletes it if `table` is `None`.

@@ -65,9 +65,7 @@ impl Executor<'_> {
                 return Ok(false);
             }
 
-            events
-                .wait_for_change(self.interrupt, Some(deadline))
-                .or_fail_with(error_message)?;
+            events.wait_for_change(self.interrupt, Some(deadline)).or_fail_with(error_message)?;
         }
     }
 
@@ -90,9 +88,7 @@ impl Executor<'_> {
         };
         let events = subscription.or_fail_with(error_message)?;
         while !self.is_link_wait_over(side, name, deadline)? {
-            events
-                .wait_for_change(self.interrupt, Some(deadline))
-                .or_fail_with(error_message)?;
+            events.wait_for_change(self.interrupt, Some(deadline)).or_fail_with(error_message)?;
         }
         Ok(())
     }

@@ -84,10 +84,7 @@ impl Fallback {
             return None;
         }
         let answer = lease_to_server_reply(lease)?;
-        Some(Self {
-            lease: lease.clone(),
-            answer,
-        })
+        Some(Self { lease: lease.clone(), answer })
     }
 }
 
@@ -137,8 +134,7 @@ impl Executor<'_> {
     }
 
     fn require_ifindex(&mut self, side: NetnsSide, dev: &IfName) -> Result<u32> {
-        self.cached_ifindex(side, dev)?
-            .or_fail_with(|| format!("cannot look up the link `{dev}`"))
+        self.cached_ifindex(side, dev)?.or_fail_with(|| format!("cannot look up the link `{dev}`"))
     }
 
     /// Requests a lease, and adds it to the acquired leases. Returns whether a server or router
@@ -154,8 +150,7 @@ impl Executor<'_> {
             Err(error)
                 if request.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
-                self.unanswered
-                    .push(KeptLeaseOrNoReplyError::NoAddress(error));
+                self.unanswered.push(KeptLeaseOrNoReplyError::NoAddress(error));
                 return Ok(false);
             }
             Err(error) => return Err(error),
@@ -167,8 +162,7 @@ impl Executor<'_> {
             self.acquired_leases.push(answer);
         } else if let Some(Fallback { lease, answer }) = fallback {
             self.acquired_leases.push(answer);
-            self.unanswered
-                .push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
+            self.unanswered.push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
             return Ok(false);
         }
         Ok(true)
@@ -230,9 +224,7 @@ impl Executor<'_> {
             None => netpipe_base::command!("bridge -d link"),
         };
         Err(Error::failed(message)
-            .with_hint(format!(
-                "see `{command}`: the spanning tree takes twice the forward delay"
-            ))
+            .with_hint(format!("see `{command}`: the spanning tree takes twice the forward delay"))
             .with_hint("pass a longer --dhcp-timeout, or none"))
     }
 
@@ -248,10 +240,7 @@ impl Executor<'_> {
     ) -> Result<Option<DhcpOrSlaacResult>> {
         let client = &request.client;
         let interrupt = self.interrupt;
-        let previous_binding = request
-            .previous_lease
-            .as_ref()
-            .and_then(lease_to_dhcp4_binding);
+        let previous_binding = request.previous_lease.as_ref().and_then(lease_to_dhcp4_binding);
         let mut previous_address = previous_binding.map(|binding| binding.address);
         let mut may_fall_back = has_fallback && previous_address.is_some();
 
@@ -309,9 +298,7 @@ impl Executor<'_> {
         let link_index = self.require_ifindex(NetnsSide::Target, &client.dev)?;
         let addresses =
             addr::list(self.netlink_for_side(NetnsSide::Target)?).or_fail_with(error_message)?;
-        Ok(addresses
-            .iter()
-            .any(|address| address.link == link_index && address.ip.ip() == ip))
+        Ok(addresses.iter().any(|address| address.link == link_index && address.ip.ip() == ip))
     }
 
     /// Probes a leased address, and returns the MAC of another host that answers for it. An address
@@ -362,11 +349,8 @@ impl Executor<'_> {
         })?;
 
         let timeout = Duration::from_secs(request.timeout_secs.into());
-        let deadline = *self
-            .dhcp_deadline
-            .get_or_insert_with(|| Instant::now() + timeout);
-        self.interrupt
-            .sleep_for(pause.min(duration_until(deadline)))?;
+        let deadline = *self.dhcp_deadline.get_or_insert_with(|| Instant::now() + timeout);
+        self.interrupt.sleep_for(pause.min(duration_until(deadline)))?;
         let has_fallback = false;
         let response = self.request_dhcp4_lease(request, deadline, has_fallback)?;
         self.acquired_leases.extend(response);
@@ -395,10 +379,8 @@ impl Executor<'_> {
             // Waiting for the link-local address may have used up the time, so allow at least a
             // second.
             let timeout = duration_until(deadline).max(Duration::from_secs(1));
-            Ok(
-                dhcp6::request_lease(&client_config, timeout, has_fallback, interrupt)?
-                    .map(DhcpOrSlaacResult::V6),
-            )
+            Ok(dhcp6::request_lease(&client_config, timeout, has_fallback, interrupt)?
+                .map(DhcpOrSlaacResult::V6))
         })?
     }
 
@@ -470,10 +452,7 @@ impl Executor<'_> {
                 let uninterrupted = Interrupt::default();
                 let source =
                     slaac::wait_for_link_local_address(link_index, deadline, &uninterrupted)?;
-                dhcp6::send_release(
-                    &build_dhcp6_client_config(client, link_index, source),
-                    binding,
-                )
+                dhcp6::send_release(&build_dhcp6_client_config(client, link_index, source), binding)
             }
         })??;
         Ok(true)
@@ -594,11 +573,7 @@ impl LeaseToRelease {
                 // netmask.
                 let differing_bits = u32::from(lease.address) ^ u32::from(lease.server);
                 let is_server_off_link = differing_bits & u32::from(lease.mask) != 0;
-                let router = if is_server_off_link {
-                    lease.routers.first().copied()
-                } else {
-                    None
-                };
+                let router = if is_server_off_link { lease.routers.first().copied() } else { None };
                 Some(Self::V4(Dhcp4Binding::from(lease), router))
             }
             (DhcpOrSlaacResult::V6(lease), LeaseKind::Dhcp6) => Some(Self::V6(Dhcp6Binding {
@@ -616,11 +591,7 @@ impl LeaseToRelease {
 fn compute_remaining_timers(lease: &AddressLease) -> (u32, u32, u32) {
     let now = unix_now_secs();
     let remaining = |length| lease.remaining_secs_of(length, now);
-    (
-        remaining(lease.renew),
-        remaining(lease.rebind),
-        remaining(lease.seconds),
-    )
+    (remaining(lease.renew), remaining(lease.rebind), remaining(lease.seconds))
 }
 
 /// Returns what the DHCPv4 client needs to renew or release a recorded lease, or `None` if the
@@ -630,11 +601,7 @@ pub fn lease_to_dhcp4_binding(lease: &AddressLease) -> Option<Dhcp4Binding> {
         return None;
     };
     let remaining = compute_remaining_timers(lease);
-    Some(Dhcp4Binding {
-        address,
-        server,
-        remaining_secs: remaining,
-    })
+    Some(Dhcp4Binding { address, server, remaining_secs: remaining })
 }
 
 /// Returns what the DHCPv6 client needs to renew or release a recorded lease, or `None` if the

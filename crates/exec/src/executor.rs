@@ -158,14 +158,8 @@ impl<'a> Executor<'a> {
     /// Returns whether a rollback would delete the host's link.
     pub(super) fn has_created_link(&self, link: &IfName) -> bool {
         self.undo.iter().any(|step| match step {
-            Step::DelLink {
-                side: NetnsSide::Host,
-                name,
-                ..
-            }
-            | Step::Tunnel(TunnelStep::Del {
-                name, group: 1.., ..
-            }) => name == link,
+            Step::DelLink { side: NetnsSide::Host, name, .. }
+            | Step::Tunnel(TunnelStep::Del { name, group: 1.., .. }) => name == link,
             _ => false,
         })
     }
@@ -258,12 +252,9 @@ impl<'a> Executor<'a> {
                 })
             }
             Step::AddLink(link) => self.create_link_in_target(link),
-            Step::DelLink {
-                side,
-                name,
-                mac,
-                mark,
-            } => self.delete_link_if_owned(*side, name, *mac, mark.as_deref()),
+            Step::DelLink { side, name, mac, mark } => {
+                self.delete_link_if_owned(*side, name, *mac, mark.as_deref())
+            }
             Step::DelLinks { names } => self.delete_host_links(names),
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::AddStandIn { dev, ip } => self.add_placeholder_address(dev, *ip),
@@ -289,12 +280,9 @@ impl<'a> Executor<'a> {
             }
             Step::AddNetns { name } => named_netns::add(name).map(|()| true),
             Step::DelNetns { name } => named_netns::delete(name),
-            Step::Announce {
-                dev,
-                port,
-                mac,
-                addresses,
-            } => self.announce_addresses(dev, port.as_ref(), *mac, addresses),
+            Step::Announce { dev, port, mac, addresses } => {
+                self.announce_addresses(dev, port.as_ref(), *mac, addresses)
+            }
             Step::Router(router, step) => self.apply_router_step(router, step),
             Step::Lan(step) => self.apply_host_ip_config_step(step),
             Step::Ovs(step) => self.apply_ovs_step(step),
@@ -367,9 +355,9 @@ impl<'a> Executor<'a> {
 /// firewall rules that already exist, because other attachments rely on them.
 fn build_undo_step(step: &Step) -> Result<Option<Step>> {
     Ok(match step {
-        Step::AddRules(rules) => Some(Step::DelRules(firewall::accept_rules_not_yet_installed(
-            rules,
-        )?)),
+        Step::AddRules(rules) => {
+            Some(Step::DelRules(firewall::accept_rules_not_yet_installed(rules)?))
+        }
         Step::Lan(HostIpConfigStep::AddRules(rules)) => {
             let new_rules = firewall::accept_rules_not_yet_installed(rules)?;
             Some(Step::Lan(HostIpConfigStep::DelRules(new_rules)))

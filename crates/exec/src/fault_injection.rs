@@ -52,9 +52,7 @@ pub fn inject_if_due(after: &str) -> Result<()> {
 
     let result = match kind {
         FaultKind::Fail => {
-            return Err(Error::failed(format!(
-                "{INJECTED_ERROR_PREFIX} after {after}"
-            )));
+            return Err(Error::failed(format!("{INJECTED_ERROR_PREFIX} after {after}")));
         }
         FaultKind::Signal(signal) => raise(signal),
     };

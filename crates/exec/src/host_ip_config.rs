@@ -81,25 +81,14 @@ impl Executor<'_> {
             HostIpConfigStep::LimitMtu { bridge, mtu, .. } => {
                 self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu > *mtu, *mtu)
             }
-            HostIpConfigStep::RestoreMtu {
-                bridge,
-                limited,
-                before,
-            } => self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu == *limited, *before),
-            HostIpConfigStep::Confirm {
-                dev,
-                mac,
-                queries,
-                seconds,
-            } => return self.probe_gateways(dev, *mac, queries, *seconds),
-            HostIpConfigStep::Announce {
-                dev,
-                mac,
-                addresses,
-            } => {
-                return self
-                    .announce_host_addresses(dev, *mac, addresses)
-                    .map(|()| true);
+            HostIpConfigStep::RestoreMtu { bridge, limited, before } => {
+                self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu == *limited, *before)
+            }
+            HostIpConfigStep::Confirm { dev, mac, queries, seconds } => {
+                return self.probe_gateways(dev, *mac, queries, *seconds);
+            }
+            HostIpConfigStep::Announce { dev, mac, addresses } => {
+                return self.announce_host_addresses(dev, *mac, addresses).map(|()| true);
             }
             HostIpConfigStep::AddRules(rules) => {
                 return add_accept_rules_or_roll_back(rules).map(|()| true);
@@ -119,9 +108,7 @@ impl Executor<'_> {
         addresses: &[IpAddr],
     ) -> Result<()> {
         let error_message = || format!("cannot announce the addresses of `{dev}`");
-        let index = self
-            .cached_ifindex(NetnsSide::Host, dev)?
-            .or_fail_with(error_message)?;
+        let index = self.cached_ifindex(NetnsSide::Host, dev)?.or_fail_with(error_message)?;
         let socket =
             announce::send_garp_and_na(index, mac, addresses).or_fail_with(error_message)?;
         self.used_sockets.push(socket);

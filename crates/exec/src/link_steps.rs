@@ -26,13 +26,7 @@ impl Executor<'_> {
     /// `apply_step` does not send here are ignored.
     pub(super) fn apply_link_step(&mut self, step: &Step) -> Result<bool> {
         let result = match step {
-            Step::AddBridge {
-                name,
-                mac,
-                mtu,
-                stp,
-                creation_mark,
-            } => {
+            Step::AddBridge { name, mac, mtu, stp, creation_mark } => {
                 let bridge = link::NewBridgeParams {
                     name,
                     mac: *mac,
@@ -42,13 +36,10 @@ impl Executor<'_> {
                 };
                 link::add_bridge(self.host, &bridge)
             }
-            Step::SetAlias {
-                side, name, alias, ..
-            } => link::set_alias(self.netlink_for_side(*side)?, name, alias),
-            Step::SetUp {
-                side: NetnsSide::Target,
-                name,
-            } => {
+            Step::SetAlias { side, name, alias, .. } => {
+                link::set_alias(self.netlink_for_side(*side)?, name, alias)
+            }
+            Step::SetUp { side: NetnsSide::Target, name } => {
                 // Retry while the MAC is in use: a dead namespace's macvlan keeps it until the
                 // kernel deletes that link.
                 let interrupt = self.interrupt;
@@ -56,9 +47,9 @@ impl Executor<'_> {
                 retry_on_errno(interrupt, libc::EADDRINUSE, || link::set_up(netlink, name))
             }
             Step::SetUp { side, name } => link::set_up(self.netlink_for_side(*side)?, name),
-            Step::SetMtu {
-                side, name, mtu, ..
-            } => link::set_mtu(self.netlink_for_side(*side)?, name, *mtu),
+            Step::SetMtu { side, name, mtu, .. } => {
+                link::set_mtu(self.netlink_for_side(*side)?, name, *mtu)
+            }
             Step::SetSnooping { name, on } => link::set_multicast_snooping(self.host, name, *on),
             Step::SetStp { name, on } => link::set_stp(self.host, name, *on),
             Step::Rename { name, before } => link::rename_keeping_altname(
@@ -88,9 +79,7 @@ impl Executor<'_> {
             _ => Ok(()),
         };
 
-        result
-            .map(|()| true)
-            .map_err(|error| link_step_error(step, error))
+        result.map(|()| true).map_err(|error| link_step_error(step, error))
     }
 
     pub(super) fn create_host_veth_pair(&mut self, pair: &HostToTargetVeth) -> Result<bool> {
@@ -118,8 +107,7 @@ impl Executor<'_> {
         // Cache the peer's index to save a lookup. If the kernel did not report it, it is looked up
         // when needed.
         if let Some(index) = peer_index {
-            self.ifindex_cache
-                .push((NetnsSide::Target, pair.ifname.clone(), index));
+            self.ifindex_cache.push((NetnsSide::Target, pair.ifname.clone(), index));
         }
         Ok(true)
     }
@@ -269,10 +257,7 @@ impl Executor<'_> {
         let interrupt = self.interrupt;
         let outcome =
             self.with_netlink_and_ifindex(NetnsSide::Target, &new.dev, |netlink, link_index| {
-                let route = route::Route {
-                    link: link_index,
-                    ..new.route.clone()
-                };
+                let route = route::Route { link: link_index, ..new.route.clone() };
                 if route.source.is_some_and(|ip| ip.is_ipv6()) {
                     // Retry, because the source address is tentative until `addrconf_dad_work` has
                     // run, even with `nodad`.
@@ -289,10 +274,7 @@ impl Executor<'_> {
     pub(super) fn delete_route(&mut self, old: &RouteWithIfName) -> Result<bool> {
         let outcome =
             self.with_netlink_and_ifindex(NetnsSide::Target, &old.dev, |netlink, link_index| {
-                let route = route::Route {
-                    link: link_index,
-                    ..old.route.clone()
-                };
+                let route = route::Route { link: link_index, ..old.route.clone() };
                 route::delete(netlink, &route)
             })?;
         ignore_not_found(outcome).map_err(|error| route_error("delete", old, error))
@@ -342,10 +324,7 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
     let message = match step {
         Step::AddBridge { name, .. } => format!("cannot create bridge `{name}`"),
         Step::AddVeth(pair) => {
-            format!(
-                "cannot create `{}` and its peer `{}`",
-                pair.host_ifname, pair.ifname
-            )
+            format!("cannot create `{}` and its peer `{}`", pair.host_ifname, pair.ifname)
         }
         Step::SetUp { name, .. } => format!("cannot bring `{name}` up"),
         Step::SetAlias { name, .. } => format!("cannot mark `{name}`"),
@@ -354,10 +333,7 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
         Step::SetMac { name, mac, .. } => format!("cannot set the MAC of `{name}` to {mac}"),
         Step::AddAddress { dev, ip, .. } => format!("cannot add address {ip} to `{dev}`"),
         Step::DelAddress { dev, ip, .. } => format!("cannot delete address {ip} from `{dev}`"),
-        other => format!(
-            "cannot run `{}`",
-            other.to_shell_command(NsenterPrefix::NONE)
-        ),
+        other => format!("cannot run `{}`", other.to_shell_command(NsenterPrefix::NONE)),
     };
 
     let wrapped = wrap_kernel_error(message, error);
@@ -405,10 +381,7 @@ mod tests {
     #[test]
     fn only_the_error_for_a_vanished_link_gets_that_hint() {
         let name = "eth1".parse().unwrap();
-        let step = Step::SetUp {
-            side: NetnsSide::Target,
-            name,
-        };
+        let step = Step::SetUp { side: NetnsSide::Target, name };
         let hints = |errno| {
             let error = link_step_error(&step, KernelError { errno, text: None });
             error.hints().join("; ")

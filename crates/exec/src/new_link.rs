@@ -50,9 +50,7 @@ impl Executor<'_> {
                 })
             }
         });
-        result
-            .map(|()| true)
-            .map_err(|error| link_creation_error(spec, error))
+        result.map(|()| true).map_err(|error| link_creation_error(spec, error))
     }
 
     pub(super) fn apply_ipoib_step(&mut self, step: &IpoibStep) -> Result<bool> {
@@ -75,9 +73,7 @@ impl Executor<'_> {
 
         let result =
             parent.and_then(|parent| new_link::add_ipoib(self.host, &link, parent, child.ipoib));
-        result
-            .map(|()| true)
-            .map_err(|error| ipoib_creation_error(child, error))
+        result.map(|()| true).map_err(|error| ipoib_creation_error(child, error))
     }
 
     /// Deletes an IPoIB child in the target, unless the link with its name belongs to someone else.
@@ -131,9 +127,7 @@ pub(super) fn retry_on_errno(
 }
 
 fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
-    let NewTargetLink {
-        ifname, spec: kind, ..
-    } = spec;
+    let NewTargetLink { ifname, spec: kind, .. } = spec;
     let errno = error.errno;
     let wrapped = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
     let (module, parent) = match kind {
@@ -148,17 +142,14 @@ fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
         (libc::EEXIST, _) => wrapped.with_hint(format!(
             "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
-        (libc::EOPNOTSUPP, _) => wrapped.with_hint(format!(
-            "kernel has no {module} support: {}",
-            command!("modprobe", module)
-        )),
+        (libc::EOPNOTSUPP, _) => wrapped
+            .with_hint(format!("kernel has no {module} support: {}", command!("modprobe", module))),
         (libc::EBUSY, Some(parent)) => wrapped.with_hint(format!(
             "`{parent}` is used by another kind of link, perhaps in another namespace: a network \
              interface can be a bridge port, or have macvlans, or have ipvlans"
         )),
-        (libc::EINVAL, Some(parent)) if module == "macvlan" => wrapped.with_hint(format!(
-            "or a macvlan in mode `passthru` uses `{parent}` exclusively"
-        )),
+        (libc::EINVAL, Some(parent)) if module == "macvlan" => wrapped
+            .with_hint(format!("or a macvlan in mode `passthru` uses `{parent}` exclusively")),
         _ => wrapped,
     }
 }

@@ -73,9 +73,7 @@ impl Executor<'_> {
             }
         };
 
-        result
-            .map(|()| true)
-            .map_err(|error| vlan_or_shim_step_error(step, error))
+        result.map(|()| true).map_err(|error| vlan_or_shim_step_error(step, error))
     }
 }
 
@@ -84,13 +82,7 @@ fn build_host_link_params<'a>(
     mac: Option<Mac>,
     mark: &'a str,
 ) -> NewLinkParams<'a> {
-    NewLinkParams {
-        netns: None,
-        name,
-        mtu: None,
-        mac,
-        future_owner_mark: Some(mark),
-    }
+    NewLinkParams { netns: None, name, mtu: None, mac, future_owner_mark: Some(mark) }
 }
 
 /// Adds the host route and, if `host_route` has a MAC, a permanent neighbour entry. If adding the
@@ -125,10 +117,7 @@ fn delete_host_route(
 }
 
 fn build_host_route(host_route: &HostRouteToContainer, link: u32) -> Route {
-    Route {
-        source: host_route.source,
-        ..Route::new(host_route.ip.into(), None, link, None)
-    }
+    Route { source: host_route.source, ..Route::new(host_route.ip.into(), None, link, None) }
 }
 
 fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
@@ -148,10 +137,7 @@ fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
         NicSubinterfaceStep::AddHostRoute(route) | NicSubinterfaceStep::DelHostRoute(route) => {
             format!("cannot change the host's route to {}", route.ip)
         }
-        other => format!(
-            "cannot run `{}`",
-            other.to_shell_command(NsenterPrefix::NONE)
-        ),
+        other => format!("cannot run `{}`", other.to_shell_command(NsenterPrefix::NONE)),
     }
 }
 
@@ -159,11 +145,8 @@ fn vlan_or_shim_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Er
     let errno = error.errno;
     let message = format_vlan_or_shim_step_failure(step);
     if let (libc::EOPNOTSUPP, NicSubinterfaceStep::AddVlan(vlan)) = (errno, step) {
-        return Error::failed(format!(
-            "{message}: kernel has no {} support",
-            vlan.protocol
-        ))
-        .with_hint("modprobe 8021q");
+        return Error::failed(format!("{message}: kernel has no {} support", vlan.protocol))
+            .with_hint("modprobe 8021q");
     }
 
     let wrapped = wrap_kernel_error(message, error);
@@ -185,10 +168,8 @@ fn vlan_or_shim_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Er
         )),
         (libc::EOPNOTSUPP, NicSubinterfaceStep::AddShim { shim }) => {
             let kind = shim.mode.link_kind();
-            wrapped.with_hint(format!(
-                "kernel has no {kind} support: {}",
-                command!("modprobe", kind)
-            ))
+            wrapped
+                .with_hint(format!("kernel has no {kind} support: {}", command!("modprobe", kind)))
         }
         _ => wrapped,
     }

@@ -84,13 +84,8 @@ pub(super) fn create_tunnel_or_wireguard_link(
 pub(super) fn tunnel_creation_error(desired: &DesiredOverlayLink, error: KernelError) -> Error {
     let errno = error.errno;
     let encap = desired.encap.as_ref();
-    let module = encap.map_or("wireguard", |encap| {
-        encap.kind.kernel_module(encap.is_over_ipv6())
-    });
-    let wrapped = wrap_kernel_error(
-        format!("cannot create the tunnel `{}`", desired.name),
-        error,
-    );
+    let module = encap.map_or("wireguard", |encap| encap.kind.kernel_module(encap.is_over_ipv6()));
+    let wrapped = wrap_kernel_error(format!("cannot create the tunnel `{}`", desired.name), error);
     match (errno, encap) {
         (libc::EOPNOTSUPP, _) => {
             wrapped.with_hint(format!("the kernel needs the module `{module}`"))
@@ -116,14 +111,8 @@ pub(super) fn set_wireguard_key_and_peers(
         .trim()
         .parse()
         .map_err(|_| Error::failed(format!("`{}` has no key", key_file.display())))?;
-    wireguard::configure_device(
-        &names::wireguard_ifname(),
-        key,
-        port,
-        removed_peers,
-        added_peers,
-    )
-    .or_fail_with(|| "cannot set the keys of the WireGuard link".into())
+    wireguard::configure_device(&names::wireguard_ifname(), key, port, removed_peers, added_peers)
+        .or_fail_with(|| "cannot set the keys of the WireGuard link".into())
 }
 
 /// Creates a tunnel between two temporary namespaces, to check that the kernel supports it. For
@@ -166,9 +155,7 @@ pub fn try_tunnel_in_scratch_netns(
         )?;
         wireguard::get_device(&desired.name)
     })?;
-    Ok(device
-        .or_fail_with(|| "cannot create a key for WireGuard".into())?
-        .public_key)
+    Ok(device.or_fail_with(|| "cannot create a key for WireGuard".into())?.public_key)
 }
 
 /// Sets the route to `ip`, an address on another host, in the router namespace `netns`. Deletes
@@ -187,10 +174,8 @@ pub fn set_or_delete_remote_container_route(
 
     let result = router.run_inside(|| -> KernelResult<bool> {
         let mut netlink = NetlinkSocket::open_with_port_id(MESH_SYNC_NETLINK_PORT_ID)?;
-        let link = Some(link::require_index_by_name(
-            &mut netlink,
-            names::routed_vxlan_ifname().as_str(),
-        )?);
+        let link =
+            Some(link::require_index_by_name(&mut netlink, names::routed_vxlan_ifname().as_str())?);
 
         // Delete only the route through the VXLAN link: the update may be stale, and a route to a
         // local container must stay.
@@ -200,7 +185,5 @@ pub fn set_or_delete_remote_container_route(
         }
         Ok(was_deleted)
     })?;
-    ignore_not_found(result)
-        .map(drop)
-        .or_fail_with(|| format!("cannot route {ip} in `{netns}`"))
+    ignore_not_found(result).map(drop).or_fail_with(|| format!("cannot route {ip} in `{netns}`"))
 }

@@ -23,12 +23,7 @@ impl Executor<'_> {
                 })
                 .map(|()| true)
             }
-            OvsStep::DelBridge {
-                db,
-                name,
-                mark,
-                only_unused,
-            } => {
+            OvsStep::DelBridge { db, name, mark, only_unused } => {
                 let deletion = if *only_unused {
                     // Keep a bridge that has an address: the host itself uses it, even if no
                     // container does.
@@ -49,12 +44,7 @@ impl Executor<'_> {
                     ovsdb::set_bridge_owner_mark(client, name, mark)
                 })
                 .map(|()| true),
-            OvsStep::SetBridge {
-                db,
-                name,
-                setting,
-                before,
-            } => self
+            OvsStep::SetBridge { db, name, setting, before } => self
                 .with_ovsdb_client(&no_interrupt, db, |client| {
                     ovsdb::apply_bridge_setting(client, name, *setting, *before)
                 })
@@ -72,13 +62,9 @@ impl Executor<'_> {
                     ovsdb::delete_port_if_owned(client, name, mark)
                 })
             }
-            OvsStep::PinMac {
-                db,
-                bridge,
-                port,
-                vlan,
-                mac,
-            } => ovsdb::pin_mac(db, bridge, port, *vlan, *mac, &no_interrupt).map(|()| true),
+            OvsStep::PinMac { db, bridge, port, vlan, mac } => {
+                ovsdb::pin_mac(db, bridge, port, *vlan, *mac, &no_interrupt).map(|()| true)
+            }
             OvsStep::DisableChecksumOffload { dev } => {
                 self.disable_tx_checksum_offload(dev).map(|()| true)
             }
@@ -102,10 +88,7 @@ impl Executor<'_> {
         db: &OvsdbRemote,
         work: impl FnOnce(&mut OvsdbClient) -> Result<T>,
     ) -> Result<T> {
-        let cached = self
-            .ovsdb_client
-            .take()
-            .filter(|client| client.remote() == db);
+        let cached = self.ovsdb_client.take().filter(|client| client.remote() == db);
         let mut client = match cached {
             Some(client) => client,
             None => OvsdbClient::connect(db, interrupt)?,

@@ -57,10 +57,7 @@ impl Executor<'_> {
         };
 
         let (netns, netlink) = self.target_netns_and_netlink()?;
-        if link::find(netlink, nic.ifname.as_str())
-            .or_fail_with(error_message)?
-            .is_some()
-        {
+        if link::find(netlink, nic.ifname.as_str()).or_fail_with(error_message)?.is_some() {
             return Err(Error::conflict(error_message())
                 .with_cause(Error::failed(format!("`{}` already exists", nic.ifname)))
                 .with_hint("specify another name with --ifname"));
@@ -68,10 +65,7 @@ impl Executor<'_> {
 
         // A wireless NIC can only move together with its radio. Copy the namespace's descriptor,
         // because `netns` borrows the executor.
-        let netns = netns
-            .as_fd()
-            .try_clone_to_owned()
-            .or_fail_with(error_message)?;
+        let netns = netns.as_fd().try_clone_to_owned().or_fail_with(error_message)?;
         match nic.original_state.radio {
             None => {
                 link::move_to_netns_and_rename(
@@ -148,21 +142,13 @@ impl Executor<'_> {
         let host_netns = Netns::current()?;
         if let Some(radio) = nic.original_state.radio {
             let netns = self.target_netns()?;
-            let nl80211 = netns
-                .run_inside(Nl80211Socket::open)?
-                .or_fail_with(error_message)?;
+            let nl80211 = netns.run_inside(Nl80211Socket::open)?.or_fail_with(error_message)?;
             return move_wiphy_to_netns(nl80211, radio, host_netns.as_fd(), &error_message);
         }
 
-        if link::find(self.host, nic.name.as_str())
-            .or_fail_with(error_message)?
-            .is_some()
-        {
+        if link::find(self.host, nic.name.as_str()).or_fail_with(error_message)?.is_some() {
             // Report the taken name in the same way as if the kernel had refused it.
-            let error = KernelError {
-                errno: libc::EEXIST,
-                text: None,
-            };
+            let error = KernelError { errno: libc::EEXIST, text: None };
             return Err(nic_return_error(nic, error));
         }
 
@@ -217,17 +203,11 @@ fn restore_nic_config(
 
     if nic_link.mac != Some(original.mac) {
         let result = link::set_mac(netlink, name, original.mac);
-        errors.check(
-            &format!("set the MAC of `{name}` to {}", original.mac),
-            result,
-        );
+        errors.check(&format!("set the MAC of `{name}` to {}", original.mac), result);
     }
     if nic_link.mtu != original.mtu {
         let result = link::set_mtu(netlink, name, original.mtu);
-        errors.check(
-            &format!("set the MTU of `{name}` to {}", original.mtu),
-            result,
-        );
+        errors.check(&format!("set the MTU of `{name}` to {}", original.mtu), result);
     }
 
     for setting in &original.settings {
@@ -246,10 +226,7 @@ fn restore_nic_config(
     }
     for neighbour in &original.neighbours {
         let result = raw_ip_config::add_neighbour(netlink, nic_link.index, neighbour);
-        errors.check(
-            &format!("give `{name}` the neighbour {}", neighbour.ip),
-            result,
-        );
+        errors.check(&format!("give `{name}` the neighbour {}", neighbour.ip), result);
     }
     restore_nic_routes(netlink, nic, nic_link.index, &mut errors);
     errors.into_result()
@@ -287,8 +264,7 @@ impl RestoreErrors {
         if let Err(error) = outcome
             && !error.is_already_exists()
         {
-            self.0
-                .push(Error::failed(format!("cannot {action}")).with_cause(error));
+            self.0.push(Error::failed(format!("cannot {action}")).with_cause(error));
         }
     }
 

@@ -33,11 +33,7 @@ impl Executor<'_> {
         // The real address must be able to receive packets before its copy goes.
         self.wait_for_ipv6_address_ready(ip)?;
         let host_prefix = ip.into();
-        self.apply_link_step(&Step::new_delete_address(
-            NetnsSide::Target,
-            dev,
-            host_prefix,
-        ))
+        self.apply_link_step(&Step::new_delete_address(NetnsSide::Target, dev, host_prefix))
     }
 
     /// Waits until a new IPv6 address can receive packets, which is when `addrconf_dad_work` in

@@ -29,12 +29,7 @@ fn ip_to_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
 
 fn lease_to_dhcp4_reply(lease: &AddressLease) -> Option<Dhcp4Lease> {
     let binding = lease_to_dhcp4_binding(lease)?;
-    let routers: Vec<_> = lease
-        .routers
-        .iter()
-        .copied()
-        .filter_map(ip_to_ipv4)
-        .collect();
+    let routers: Vec<_> = lease.routers.iter().copied().filter_map(ip_to_ipv4).collect();
 
     Some(Dhcp4Lease {
         address: binding.address,
@@ -69,10 +64,7 @@ fn rebuild_classless_routes(
     let mut routes = Vec::new();
     for route in &lease.routes {
         if let IpAddr::V4(destination) = route.destination.ip() {
-            let router = route
-                .via
-                .and_then(ip_to_ipv4)
-                .unwrap_or(Ipv4Addr::UNSPECIFIED);
+            let router = route.via.and_then(ip_to_ipv4).unwrap_or(Ipv4Addr::UNSPECIFIED);
             routes.push((destination, route.destination.prefix(), router));
         }
     }

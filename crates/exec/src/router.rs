@@ -39,10 +39,7 @@ impl Executor<'_> {
         // A new port is a veth pair, whose other end goes into the target, or stays on the host.
         let host_netns;
         let peer_netns = match step {
-            RouterStep::AddPort {
-                side: NetnsSide::Target,
-                ..
-            } => Some(self.target_netns()?),
+            RouterStep::AddPort { side: NetnsSide::Target, .. } => Some(self.target_netns()?),
             RouterStep::AddPort { .. } => {
                 host_netns = Netns::current()?;
                 Some(&host_netns)
@@ -72,18 +69,13 @@ impl Executor<'_> {
         peer_netns: Option<&Netns>,
     ) -> Result<bool> {
         // Reuse the handle that the previous step opened, if it is for this router.
-        let is_open = self
-            .router
-            .as_ref()
-            .is_some_and(|(open_name, _)| open_name == name);
+        let is_open = self.router.as_ref().is_some_and(|(open_name, _)| open_name == name);
         if !is_open {
             self.router = RouterNetnsHandle::open(name)?.map(|router| (name.to_owned(), router));
         }
         let Some((_, RouterNetnsHandle { netns, netlink })) = &mut self.router else {
-            return Err(
-                Error::failed(format!("the router `{name}` no longer exists"))
-                    .with_hint("create it again: netpipe check --repair"),
-            );
+            return Err(Error::failed(format!("the router `{name}` no longer exists"))
+                .with_hint("create it again: netpipe check --repair"));
         };
 
         let result = match step {
@@ -130,14 +122,7 @@ pub(super) fn apply_step_in_current_netns(
     peer_netns: Option<&Netns>,
 ) -> Result<bool> {
     match step {
-        RouterStep::AddPort {
-            port,
-            port_mac,
-            name: peer_name,
-            mac: peer_mac,
-            mtu,
-            ..
-        } => {
+        RouterStep::AddPort { port, port_mac, name: peer_name, mac: peer_mac, mtu, .. } => {
             let peer_netns =
                 peer_netns.ok_or_else(|| Error::failed("the other end has no namespace"))?;
             let veth = NewVethParams {
@@ -186,20 +171,13 @@ pub(super) fn apply_step_in_current_netns(
         RouterStep::DelTable(name, _) => {
             NftTable::delete(name).map_err(|error| nft_table_error(name, error))?;
         }
-        RouterStep::EditTable {
-            name,
-            edit,
-            is_quiet,
-        } => {
-            edit.apply(name, *is_quiet)
-                .map_err(|error| nft_table_error(name, error))?;
+        RouterStep::EditTable { name, edit, is_quiet } => {
+            edit.apply(name, *is_quiet).map_err(|error| nft_table_error(name, error))?;
         }
         // A patch's second field says what it makes stale. Stale conntrack flows are deleted by the
         // caller. What is left of the containers that used to have an address is purged here.
         RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Flows(_)) => {
-            patch
-                .apply()
-                .map_err(|error| nft_table_error(patch.table_name(), error))?;
+            patch.apply().map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
         RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(stale)) => {
             access_lists::patch_nft_table_and_purge_old_ips(patch, stale)?;
@@ -236,9 +214,7 @@ fn create_or_replace_veth_port(
         result => result,
     };
     let error_message = || format!("cannot create `{port}` and its peer `{peer_name}`");
-    result
-        .map(drop)
-        .map_err(|error| wrap_kernel_error(error_message(), error))
+    result.map(drop).map_err(|error| wrap_kernel_error(error_message(), error))
 }
 
 fn nft_table_error(name: &str, error: KernelError) -> Error {
@@ -276,9 +252,8 @@ fn apply_link_route_or_sysctl_setting(
     let result = match item {
         NetnsConfigObject::Setting { key, value, .. } => {
             let result = sysctl::set(key, value);
-            let is_missing = result
-                .as_ref()
-                .is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            let is_missing =
+                result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
             if is_missing && NetnsConfigObject::is_optional_sysctl(key) {
                 return Ok(false);
             }

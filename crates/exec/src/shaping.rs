@@ -72,10 +72,7 @@ pub(super) fn limit_rate(
         root => root.netpipe_shaping(),
     };
 
-    let desired = ShapingQdiscs {
-        netem: None,
-        tbf: limit.map(|limit| limit.tbf),
-    };
+    let desired = ShapingQdiscs { netem: None, tbf: limit.map(|limit| limit.tbf) };
     update_qdiscs(netlink, index, &desired, &current)
         .map_err(|(kind, error)| qdisc_error(error_message(), kind, error))?;
 
@@ -103,13 +100,11 @@ pub fn require_tbf_support() -> Result<()> {
 }
 
 pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
-    Error::conflict(format!(
-        "`{dev}` has a qdisc that netpipe does not manage: `{root}`"
-    ))
-    .with_hint(format!(
-        "remove it in the target, if nothing needs it: {}",
-        command!("tc qdisc del dev", dev, "root")
-    ))
+    Error::conflict(format!("`{dev}` has a qdisc that netpipe does not manage: `{root}`"))
+        .with_hint(format!(
+            "remove it in the target, if nothing needs it: {}",
+            command!("tc qdisc del dev", dev, "root")
+        ))
 }
 
 /// The error holds the kind of qdisc that the kernel rejected, such as `netem`, or just `qdisc` if

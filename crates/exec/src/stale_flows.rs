@@ -79,16 +79,14 @@ impl StaleFlowFilter {
         match step {
             // Published ports are elements of nftables maps. `before` has the table's elements
             // before the step, and `translated` the newly masqueraded subnets.
-            RouterStep::WriteTable {
-                table,
-                before,
-                translated,
-            } => PublishedPortChange::from_element_changes(
-                before.difference(&table.elements),
-                &table.elements,
-                translated,
-            )
-            .map(Self::Ports),
+            RouterStep::WriteTable { table, before, translated } => {
+                PublishedPortChange::from_element_changes(
+                    before.difference(&table.elements),
+                    &table.elements,
+                    translated,
+                )
+                .map(Self::Ports)
+            }
             RouterStep::DelTable(_, before) => {
                 let nothing_added = [];
                 let no_new_subnets = &[];
@@ -204,11 +202,7 @@ impl PublishedPortChange {
         if removed_ports.is_empty() && new_udp.is_empty() && translated.is_empty() {
             return None;
         }
-        Some(Self {
-            removed_ports,
-            new_udp,
-            translated: translated.to_vec(),
-        })
+        Some(Self { removed_ports, new_udp, translated: translated.to_vec() })
     }
 
     /// Returns whether a flow uses a removed port, or is a UDP flow that a new port or a newly
@@ -225,11 +219,7 @@ impl PublishedPortChange {
 
         let destination_ip = flow.destination.ip();
         let is_to_local = destination_ip.is_loopback() || local_ips.contains(&destination_ip);
-        if self
-            .new_udp
-            .iter()
-            .any(|forward| has_missed_forward(flow, forward, is_to_local))
-        {
+        if self.new_udp.iter().any(|forward| has_missed_forward(flow, forward, is_to_local)) {
             return true;
         }
         !is_to_local && self.has_missed_masquerading(flow)
@@ -238,8 +228,7 @@ impl PublishedPortChange {
     fn uses_removed_port(&self, flow: &ConntrackFlow) -> bool {
         let host_port = flow.destination.port();
         let forwarded_to = flow.reply_source;
-        self.removed_ports
-            .contains(&(flow.transport, host_port, forwarded_to))
+        self.removed_ports.contains(&(flow.transport, host_port, forwarded_to))
     }
 
     /// Returns whether the flow leaves a newly masqueraded subnet with its original source.
@@ -262,11 +251,8 @@ fn list_ended_forwards<'e>(
 ) -> BTreeSet<(L4Protocol, u16, SocketAddr)> {
     // Compute the form that each added port would have with the link-local target. If a removed
     // port has that form, it was only redirected, and keeps its connections.
-    let only_redirected = BTreeSet::from_iter(
-        added
-            .iter()
-            .filter_map(|port| port.with_link_local_target()),
-    );
+    let only_redirected =
+        BTreeSet::from_iter(added.iter().filter_map(|port| port.with_link_local_target()));
 
     let mut ended = BTreeSet::new();
     for port in removed.into_iter().filter_map(PortForward::from_element) {

@@ -29,9 +29,7 @@ impl TrialHub {
         let netns = Netns::from_fd(netns::create_unnamed()?, "a trial")?;
         let mut host = NetlinkSocket::open().or_fail_with(failure)?;
         let mut hub = Self {
-            netlink: netns
-                .run_inside(NetlinkSocket::open)?
-                .or_fail_with(failure)?,
+            netlink: netns.run_inside(NetlinkSocket::open)?.or_fail_with(failure)?,
             netns,
             tunnels: Vec::new(),
         };

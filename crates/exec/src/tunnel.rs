@@ -43,9 +43,7 @@ impl Executor<'_> {
             TunnelStep::SetRemote { name, remote, .. } => {
                 self.set_tunnel_remote(name, *remote).map(|()| true)
             }
-            TunnelStep::TakeOverPeer {
-                name, from, remote, ..
-            } => {
+            TunnelStep::TakeOverPeer { name, from, remote, .. } => {
                 let receiver = self.read_tunnel(name)?;
                 let previous = self.read_tunnel(from)?;
                 move_peer_between_gre_links(self.host, &receiver, previous, *remote)
@@ -54,24 +52,18 @@ impl Executor<'_> {
                     })
                     .map(|()| true)
             }
-            TunnelStep::Rename {
-                desired: identity,
-                before,
-            } => self.rename_tunnel(&before.name, identity).map(|()| true),
-            TunnelStep::BridgeMtu {
-                name,
-                bridge,
-                mtu,
-                before,
-            } => self.adjust_bridge_mtu(bridge, name, *mtu, *before),
-            TunnelStep::AddRoute {
-                name,
-                to: destination,
-            } => self.add_tunnel_route(name, *destination),
-            TunnelStep::DelRoute {
-                name,
-                to: destination,
-            } => self.delete_tunnel_route(name, *destination),
+            TunnelStep::Rename { desired: identity, before } => {
+                self.rename_tunnel(&before.name, identity).map(|()| true)
+            }
+            TunnelStep::BridgeMtu { name, bridge, mtu, before } => {
+                self.adjust_bridge_mtu(bridge, name, *mtu, *before)
+            }
+            TunnelStep::AddRoute { name, to: destination } => {
+                self.add_tunnel_route(name, *destination)
+            }
+            TunnelStep::DelRoute { name, to: destination } => {
+                self.delete_tunnel_route(name, *destination)
+            }
             TunnelStep::AddPeer { name, host: peer } => self.add_vxlan_peer(name, *peer),
             TunnelStep::DelPeer { name, host: peer } => self.delete_vxlan_peer(name, *peer),
         }
@@ -200,9 +192,7 @@ impl Executor<'_> {
         if new_mtu == bridge.mtu {
             return Ok(false);
         }
-        link::set_mtu(self.host, bridge_name, new_mtu)
-            .or_fail_with(error_message)
-            .map(|()| true)
+        link::set_mtu(self.host, bridge_name, new_mtu).or_fail_with(error_message).map(|()| true)
     }
 
     fn add_tunnel_route(&mut self, name: &IfName, destination: IpNetwork) -> Result<bool> {
@@ -259,10 +249,10 @@ fn explain_route_error(
     destination: IpNetwork,
 ) -> Result<bool> {
     match result {
-        Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
-            "the host already has a route to {destination}"
-        ))
-        .with_hint(format!("see `{}`", command!("ip route show", destination)))),
+        Err(error) if error.is_already_exists() => {
+            Err(Error::conflict(format!("the host already has a route to {destination}"))
+                .with_hint(format!("see `{}`", command!("ip route show", destination))))
+        }
         result => {
             result.or_fail_with(|| format!("cannot change the route to {destination} dev `{name}`"))
         }
@@ -319,9 +309,7 @@ fn move_peer_between_gre_links(
     let mut interim = receiver.clone();
     interim.dev = match receiver.dev {
         Some(_) => None,
-        None => route_get::lookup_route_to_ip(netlink, remote, None)
-            .ok()
-            .map(|route| route.link),
+        None => route_get::lookup_route_to_ip(netlink, remote, None).ok().map(|route| route.link),
     };
     // Skip the interim step if there is no route to the peer, because then there is no traffic to
     // preserve.

@@ -46,9 +46,7 @@ impl Executor<'_> {
             peer_netns: peer_netns.as_fd(),
         };
         let result = link::add_veth(netlink, &veth);
-        result
-            .map(|_| true)
-            .map_err(|error| veth_creation_error(pair, error))
+        result.map(|_| true).map_err(|error| veth_creation_error(pair, error))
     }
 
     /// Runs `work` with the peer's namespace temporarily in place of the target's.
@@ -72,11 +70,7 @@ fn peer_netns_gone_error() -> Error {
 }
 
 fn veth_creation_error(pair: &TargetToTargetVeth, error: KernelError) -> Error {
-    let TargetToTargetVeth {
-        ifname,
-        peer_ifname,
-        ..
-    } = pair;
+    let TargetToTargetVeth { ifname, peer_ifname, .. } = pair;
     let errno = error.errno;
     let message = format!("cannot create the veth pair `{ifname}` and `{peer_ifname}`");
     let wrapped = wrap_kernel_error(message, error);

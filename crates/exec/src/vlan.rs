@@ -27,17 +27,11 @@ impl Executor<'_> {
     pub(super) fn apply_vlan_step(&mut self, step: &VlanStep) -> Result<bool> {
         let result = match step {
             VlanStep::SetFiltering { bridge, on, .. } => self.set_vlan_filtering(bridge, *on),
-            VlanStep::SetProtocol {
-                bridge, protocol, ..
-            } => bridge_vlan::set_protocol(self.host, bridge, *protocol).map(|()| true),
-            VlanStep::SetPortVlans {
-                port,
-                is_bridge_itself,
-                desired,
-                ..
-            } => self
-                .cached_ifindex(NetnsSide::Host, port)?
-                .and_then(|index| {
+            VlanStep::SetProtocol { bridge, protocol, .. } => {
+                bridge_vlan::set_protocol(self.host, bridge, *protocol).map(|()| true)
+            }
+            VlanStep::SetPortVlans { port, is_bridge_itself, desired, .. } => {
+                self.cached_ifindex(NetnsSide::Host, port)?.and_then(|index| {
                     let is_bridge = *is_bridge_itself;
                     let port_index = PortOrBridgeIndex { index, is_bridge };
                     if self.has_created_link(port) {
@@ -45,7 +39,8 @@ impl Executor<'_> {
                     }
                     let before = self.take_port_vlans(index)?;
                     set_port_vlans(self.host, port_index, &before, desired)
-                }),
+                })
+            }
             // The entry needs no undo, so the step reports no change.
             VlanStep::PinMac { port, vlan, mac } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, port, |host, index| {
@@ -98,11 +93,7 @@ fn set_port_vlans(
     if result.is_err()
         && let Ok(current) = bridge_vlan::get_port_vlans(netlink, port_index.index)
     {
-        let _ = apply_port_vlan_diff(
-            netlink,
-            port_index,
-            &PortVlanDiff::between(&current, before),
-        );
+        let _ = apply_port_vlan_diff(netlink, port_index, &PortVlanDiff::between(&current, before));
     }
     result.map(|()| true)
 }
@@ -112,24 +103,9 @@ fn apply_port_vlan_diff(
     port_index: PortOrBridgeIndex,
     changes: &PortVlanDiff,
 ) -> KernelResult<()> {
-    let PortVlanDiff {
-        to_add: added,
-        to_remove: removed,
-    } = changes;
-    bridge_vlan::add(
-        netlink,
-        port_index,
-        &added.untagged,
-        Tagging::Untagged,
-        added.pvid,
-    )?;
-    bridge_vlan::add(
-        netlink,
-        port_index,
-        &added.tagged,
-        Tagging::Tagged,
-        added.pvid,
-    )?;
+    let PortVlanDiff { to_add: added, to_remove: removed } = changes;
+    bridge_vlan::add(netlink, port_index, &added.untagged, Tagging::Untagged, added.pvid)?;
+    bridge_vlan::add(netlink, port_index, &added.tagged, Tagging::Tagged, added.pvid)?;
     bridge_vlan::delete(netlink, port_index, removed)
 }
 
@@ -139,9 +115,9 @@ fn vlan_step_error(step: &VlanStep, error: KernelError) -> Error {
             let state = if *on { "on" } else { "off" };
             format!("cannot turn VLAN filtering of `{bridge}` {state}")
         }
-        VlanStep::SetProtocol {
-            bridge, protocol, ..
-        } => format!("cannot set the VLAN protocol of `{bridge}` to {protocol}"),
+        VlanStep::SetProtocol { bridge, protocol, .. } => {
+            format!("cannot set the VLAN protocol of `{bridge}` to {protocol}")
+        }
         VlanStep::SetPortVlans { port, .. } => format!("cannot set the VLANs of `{port}`"),
         VlanStep::PinMac { port, mac, .. } => format!("cannot pin {mac} to `{port}`"),
     };

@@ -60,9 +60,7 @@ impl Drop for DeferredNotrackUpdate {
 }
 
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
-    let may_be_outdated = steps
-        .iter()
-        .any(|step| step_may_change_vlan_ports(host, step));
+    let may_be_outdated = steps.iter().any(|step| step_may_change_vlan_ports(host, step));
     if may_be_outdated {
         sync_nft_table_or_warn(host);
     }
@@ -165,9 +163,7 @@ pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     }
 
     last_result.or_fail_with(|| format!("cannot write the table `{NOTRACK_TABLE}`"))?;
-    Err(Error::failed(format!(
-        "the table `{NOTRACK_TABLE}` keeps changing"
-    )))
+    Err(Error::failed(format!("the table `{NOTRACK_TABLE}` keeps changing")))
 }
 
 fn filters_vlans(host: &mut NetlinkSocket, bridge: &IfName) -> bool {
@@ -181,10 +177,7 @@ fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
     match step {
         Step::Vlan(_) | Step::Tunnel(TunnelStep::Mark { .. } | TunnelStep::Rename { .. }) => true,
         Step::AddVeth(pair) => pair.bridge.as_ref().is_some_and(has_vlans),
-        Step::SetMaster {
-            master: Some(bridge),
-            ..
-        } if has_vlans(bridge) => true,
+        Step::SetMaster { master: Some(bridge), .. } if has_vlans(bridge) => true,
         // Removing a port, link or rule can outdate the notrack table only if that table exists.
         Step::SetMaster { .. }
         | Step::DelLink { .. }

@@ -74,19 +74,11 @@ pub(super) fn store_client_config_as_manager(
 }
 
 fn key_permission(kind: Type, key: Vec<u8>) -> Permission {
-    Permission {
-        perm_type: kind.into(),
-        key,
-        range_end: Vec::new(),
-    }
+    Permission { perm_type: kind.into(), key, range_end: Vec::new() }
 }
 
 fn prefix_permission(kind: Type, prefix: Vec<u8>) -> Permission {
-    Permission {
-        perm_type: kind.into(),
-        range_end: prefix_range_end(&prefix),
-        key: prefix,
-    }
+    Permission { perm_type: kind.into(), range_end: prefix_range_end(&prefix), key: prefix }
 }
 
 /// Every host reads all records, and writes the shared ones.
@@ -104,9 +96,7 @@ fn list_shared_permissions() -> Vec<Permission> {
 fn list_own_permissions(host: &str) -> Vec<Permission> {
     let (singles, prefixes) = keys::keys_writable_by_host(host);
     let singles = singles.map(|key| key_permission(Type::Write, key));
-    let prefixes = prefixes
-        .into_iter()
-        .map(|prefix| prefix_permission(Type::Write, prefix));
+    let prefixes = prefixes.into_iter().map(|prefix| prefix_permission(Type::Write, prefix));
     prefixes.chain(singles).collect()
 }
 
@@ -119,29 +109,19 @@ impl FabricAdminClient {
         // the response is lost. The marker `@managers` belongs to no host, so administrative writes
         // do not count as any host's writes.
         let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
-        Ok(Self {
-            kv,
-            runs_own_store,
-            renewed_roles: BTreeSet::new(),
-        })
+        Ok(Self { kv, runs_own_store, renewed_roles: BTreeSet::new() })
     }
 
     /// Opens the store for a command. `action` is named in the error if this host is not a manager.
     pub fn open_for_command(ctx: &Context, action: &str) -> Result<Self> {
-        let membership = ctx
-            .membership
-            .as_ref()
-            .ok_or_else(crate::not_in_fabric_error)?;
+        let membership = ctx.membership.as_ref().ok_or_else(crate::not_in_fabric_error)?;
 
         if ctx.records.is_host_removed() {
             return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
         // Without a manager's certificate, this host is no manager. It can still read the store, so
         // the error can name the hosts on which the command would work.
-        if !FabricFileName::ManagerCertificate
-            .path(&ctx.state_dir)
-            .exists()
-        {
+        if !FabricFileName::ManagerCertificate.path(&ctx.state_dir).exists() {
             let hosts = FabricHosts::read(ctx.records.kv()?)?;
             let managers = Vec::from_iter(hosts.managers());
             return Err(Error::failed(format!(
@@ -194,10 +174,8 @@ impl FabricAdminClient {
 
     fn grant_permissions(&self, role: &str, permissions: Vec<Permission>) -> Result<()> {
         for permission in permissions {
-            let grant = pb::AuthRoleGrantPermissionRequest {
-                name: role.into(),
-                perm: Some(permission),
-            };
+            let grant =
+                pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(permission) };
             call_store_rpc!(self, auth.role_grant_permission(grant))?;
         }
         Ok(())
@@ -227,10 +205,8 @@ impl FabricAdminClient {
             return Ok(());
         }
 
-        let own_roles = hosts
-            .0
-            .iter()
-            .map(|(name, (node, _))| (pki::store_user_name(node.key), Some(name)));
+        let own_roles =
+            hosts.0.iter().map(|(name, (node, _))| (pki::store_user_name(node.key), Some(name)));
         for (role, host) in own_roles.chain([(HOSTS_ROLE.to_owned(), None)]) {
             if self.renewed_roles.contains(&role) {
                 continue;
@@ -349,10 +325,7 @@ impl FabricAdminClient {
 
     /// Adds a non-voting Raft member at the peer URL `url`, and returns its member ID.
     pub(super) fn add_learner(&self, url: String) -> Result<Option<u64>> {
-        let request = pb::MemberAddRequest {
-            peer_ur_ls: vec![url],
-            is_learner: true,
-        };
+        let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
         let added = call_store_rpc!(self, cluster.member_add(request))?;
         Ok(added.member.map(|member| member.id))
     }

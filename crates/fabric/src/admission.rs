@@ -109,12 +109,7 @@ impl FabricAdminClient {
         // Report conflicts before anything changes. The merge is planned here just for its errors,
         // and the plan is discarded.
         let stored_records = read_destination_records(&self.kv, &host_records)?;
-        plan_merge(
-            joining_host.name,
-            &host_records,
-            &stored_records,
-            STORE_LABEL_IN_ERRORS,
-        )?;
+        plan_merge(joining_host.name, &host_records, &stored_records, STORE_LABEL_IN_ERRORS)?;
 
         // A host without a token creates the fabric, and is alone, or restores it, which no loop may
         // prevent: the routers then stay out of such a VLAN.
@@ -170,9 +165,7 @@ impl FabricAdminClient {
         // Another manager may be registering a host at the same time. Read the hosts, choose a
         // number, and start again if the transaction then fails.
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let snapshot = self
-                .kv
-                .range(&RangeRequest::for_prefix(keys::fabric_prefix()))?;
+            let snapshot = self.kv.range(&RangeRequest::for_prefix(keys::fabric_prefix()))?;
             let hosts = FabricHosts::from_key_values(
                 snapshot.kvs.iter().map(|pair| (&pair.key[..], &pair.value)),
             );
@@ -194,8 +187,7 @@ impl FabricAdminClient {
                 keys::node_enrolments_prefix(),
                 snapshot.revision,
             )]);
-            txn.success
-                .push(Op::put(keys::vtep_key(joining_host.name), encode(vtep)?));
+            txn.success.push(Op::put(keys::vtep_key(joining_host.name), encode(vtep)?));
             if existing_number.is_none() {
                 self.add_enrolment_to_txn(joining_host, number, &mut txn)?;
             }
@@ -226,10 +218,7 @@ impl FabricAdminClient {
             manager: is_first_host,
             member: None,
         };
-        txn.success.push(Op::put(
-            keys::node_enrolment_key(joining_host.name),
-            encode(&node)?,
-        ));
+        txn.success.push(Op::put(keys::node_enrolment_key(joining_host.name), encode(&node)?));
 
         if let Some(token_key) = &joining_host.token {
             self.add_token_use_to_txn(token_key, txn)?;
@@ -252,8 +241,7 @@ impl FabricAdminClient {
         token.uses = token.uses.map(|uses_left| uses_left - 1);
         // Make the transaction fail if the token has changed since, so that two joins cannot share
         // its last use.
-        txn.compares
-            .push(Compare::mod_revision_equals(token_key, pair.mod_revision));
+        txn.compares.push(Compare::mod_revision_equals(token_key, pair.mod_revision));
         txn.success.push(Op::put(token_key, encode(&token)?));
         Ok(())
     }
@@ -315,17 +303,10 @@ fn check_join_token_usable(
 /// Fails if the joining host's clock differs from the manager's, `now`, by more than
 /// `MAX_CLOCK_SKEW_SECS`. Both are Unix times in seconds.
 fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
-    let direction = if host_clock < now {
-        "behind"
-    } else {
-        "ahead of"
-    };
+    let direction = if host_clock < now { "behind" } else { "ahead of" };
     match host_clock.abs_diff(now) {
         ..=MAX_CLOCK_SKEW_SECS => Ok(()),
-        seconds => Err(clock_skew_error(&format!(
-            "{} minutes {direction}",
-            seconds / 60
-        ))),
+        seconds => Err(clock_skew_error(&format!("{} minutes {direction}", seconds / 60))),
     }
 }
 
@@ -401,9 +382,7 @@ pub(super) fn pick_free_host_number(
                 + RESTORE_BLOCK_SIZE * (restore_time % RESTORE_BLOCK_COUNT) as u16
         }
     };
-    (first..=MAX_HOSTS)
-        .chain(1..first)
-        .find(|number| !used.contains(number))
+    (first..=MAX_HOSTS).chain(1..first).find(|number| !used.contains(number))
 }
 
 fn choose_new_host_number(
@@ -411,14 +390,10 @@ fn choose_new_host_number(
     fabric_records: &[netpipe_store::KeyValue],
 ) -> Result<u16> {
     let used = hosts.0.values().map(|(node, _)| node.number).collect();
-    let restore = fabric_records
-        .iter()
-        .find(|pair| pair.key == keys::last_restore_key());
+    let restore = fabric_records.iter().find(|pair| pair.key == keys::last_restore_key());
     let restored_at = restore_record::decode_restore_time(restore.map(|pair| &pair.value));
     pick_free_host_number(&used, restored_at).ok_or_else(|| {
-        Error::conflict(format!(
-            "the fabric has {MAX_HOSTS} hosts, which is the maximum"
-        ))
+        Error::conflict(format!("the fabric has {MAX_HOSTS} hosts, which is the maximum"))
     })
 }
 
@@ -430,23 +405,15 @@ mod tests {
     fn a_host_that_joins_after_a_restore_leaves_the_low_numbers_free() {
         let used = [1, 3, 2700].into();
         // The restore time 307 selects block 7, which starts at 2700.
-        assert_eq!(
-            [0, 307].map(|at| pick_free_host_number(&used, at)),
-            [Some(2), Some(2701)]
-        );
+        assert_eq!([0, 307].map(|at| pick_free_host_number(&used, at)), [Some(2), Some(2701)]);
         let all_high = (2000..=MAX_HOSTS).collect();
         assert_eq!(pick_free_host_number(&all_high, 299), Some(1));
     }
 
     #[test]
     fn each_refusal_of_a_token_or_a_clock_names_its_cause() {
-        let token = |expires, uses| {
-            Some(JoinTokenRecord {
-                version: RECORD_VERSION,
-                expires,
-                uses,
-            })
-        };
+        let token =
+            |expires, uses| Some(JoinTokenRecord { version: RECORD_VERSION, expires, uses });
         let check = |token: Option<JoinTokenRecord>, claimed| {
             check_join_token_usable(token.as_ref(), claimed, 1000)
                 .map_err(|error| error.to_string())
@@ -454,19 +421,13 @@ mod tests {
 
         assert_eq!(check(token(1000, None), 0), Ok(()));
         assert_eq!(check(token(2000, Some(1)), 0), Ok(()));
-        assert_eq!(
-            check(token(999, None), 2000),
-            Err("the token has expired".into())
-        );
+        assert_eq!(check(token(999, None), 2000), Err("the token has expired".into()));
         assert_eq!(check(None, 999), Err("the token has expired".into()));
         assert_eq!(
             check(None, 2000),
             Err("the token does not belong to this fabric, or was revoked".into())
         );
-        assert_eq!(
-            check(token(2000, Some(0)), 2000),
-            Err("the token has no uses left".into())
-        );
+        assert_eq!(check(token(2000, Some(0)), 2000), Err("the token has no uses left".into()));
 
         assert!(check_clock_skew(700, 1000).is_ok() && check_clock_skew(1300, 1000).is_ok());
         let late = check_clock_skew(100, 1000).unwrap_err().to_string();

@@ -68,9 +68,8 @@ pub fn read_trusted_digest(state_dir: &Path) -> Result<HexBytes32> {
 
 /// Returns the CA certificates that follow a host's own certificate in its TLS chain.
 pub fn read_current_and_past_ca_chain(state_dir: &Path) -> Result<CertificateChain> {
-    let history: CaRotationHistory = FabricFileName::CaHistory
-        .read_json(state_dir)?
-        .unwrap_or_default();
+    let history: CaRotationHistory =
+        FabricFileName::CaHistory.read_json(state_dir)?.unwrap_or_default();
     build_current_and_past_ca_chain(&FabricFileName::Ca.read(state_dir)?, &history)
 }
 
@@ -84,11 +83,7 @@ fn build_current_and_past_ca_chain(
         .earlier
         .iter()
         .flat_map(|previous| [previous.successor.as_str(), previous.certificate.as_str()]);
-    [certificate]
-        .into_iter()
-        .chain(earlier)
-        .map(pki::pem_to_der)
-        .collect()
+    [certificate].into_iter().chain(earlier).map(pki::pem_to_der).collect()
 }
 
 impl CaRotationHistory {
@@ -192,9 +187,7 @@ impl<'d> LockedCaFiles<'d> {
         Ok(FabricCa {
             certificate: FabricFileName::Ca.read(self.state_dir)?,
             key: FabricFileName::CaKey.read_if_exists(self.state_dir)?,
-            history: FabricFileName::CaHistory
-                .read_json(self.state_dir)?
-                .unwrap_or_default(),
+            history: FabricFileName::CaHistory.read_json(self.state_dir)?.unwrap_or_default(),
         })
     }
 
@@ -260,10 +253,8 @@ impl<'d> LockedCaFiles<'d> {
             FabricFileName::ManagerCertificate.write(state_dir, certificate)?;
         }
         if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
-            FabricFileName::Certificate.write(
-                state_dir,
-                authority.issue_host_certificate(&read_public_key()?)?,
-            )?;
+            FabricFileName::Certificate
+                .write(state_dir, authority.issue_host_certificate(&read_public_key()?)?)?;
         }
         Ok(())
     }
@@ -288,9 +279,7 @@ mod tests {
     fn is_manager_accepted(trusting: &FabricCa, signer: &FabricCa, shown: &FabricCa) -> bool {
         let key = PublicKey::from_pair(&pki::generate_key().unwrap());
         let signer = signer.signer().unwrap().unwrap();
-        let certificate = signer
-            .issue_manager_certificate(&key, [192, 0, 2, 1].into())
-            .unwrap();
+        let certificate = signer.issue_manager_certificate(&key, [192, 0, 2, 1].into()).unwrap();
 
         let mut chain =
             build_current_and_past_ca_chain(&shown.certificate, &shown.history).unwrap();
@@ -308,11 +297,7 @@ mod tests {
         for (index, earlier) in predecessors.iter().enumerate() {
             // A host follows the rotations, unless it has missed too many, as the first CA's host
             // has.
-            assert_eq!(
-                is_manager_accepted(earlier, last, last),
-                index > 0,
-                "{index}"
-            );
+            assert_eq!(is_manager_accepted(earlier, last, last), index > 0, "{index}");
             assert_eq!(last.is_successor_of(earlier.digest().unwrap()), index > 0);
             // An earlier CA, or a rival successor of it, cannot vouch for a manager.
             assert!(
@@ -335,20 +320,12 @@ mod tests {
         let state_dir = directory.path();
         old.install(state_dir).unwrap();
 
-        let mixed = FabricCa {
-            key: old.key.clone(),
-            ..new.clone()
-        };
+        let mixed = FabricCa { key: old.key.clone(), ..new.clone() };
         assert!(mixed.install(state_dir).is_err());
-        assert_eq!(
-            FabricCa::recover_and_read(state_dir).unwrap().certificate,
-            old.certificate
-        );
+        assert_eq!(FabricCa::recover_and_read(state_dir).unwrap().certificate, old.certificate);
 
         let pending: PendingCaInstall = (new.clone(), None);
-        FabricFileName::CaPending
-            .write(state_dir, encode(&pending).unwrap())
-            .unwrap();
+        FabricFileName::CaPending.write(state_dir, encode(&pending).unwrap()).unwrap();
         let read = FabricCa::recover_and_read(state_dir).unwrap();
         assert!(read.is_successor_of(old.digest().unwrap()));
         assert_eq!((read.certificate, read.key), (new.certificate, new.key));

@@ -34,12 +34,7 @@ pub struct CaRotationOutcome {
 }
 
 fn manager_key_digests(hosts: &FabricHosts) -> BTreeSet<HexBytes32> {
-    hosts
-        .0
-        .values()
-        .filter(|(node, _)| node.manager)
-        .map(|(node, _)| node.key)
-        .collect()
+    hosts.0.values().filter(|(node, _)| node.manager).map(|(node, _)| node.key).collect()
 }
 
 /// Returns whether the acting manager `manager_name`, which has `local_ca`, should create a new CA
@@ -74,8 +69,7 @@ impl FabricAdminClient {
     }
 
     pub(super) fn read_ca_record(&self) -> Result<CaRecord> {
-        self.read_ca_record_with_revision()
-            .map(|(record, _)| record)
+        self.read_ca_record_with_revision().map(|(record, _)| record)
     }
 
     /// Writes the CA record together with `extra_op`. Returns false if the record has changed since
@@ -87,16 +81,11 @@ impl FabricAdminClient {
         extra_op: Option<Op>,
     ) -> Result<bool> {
         // A key's modification revision is 0 only if the key does not exist.
-        let fabric_exists = Compare::new(
-            keys::fabric_settings_key(),
-            CompareOp::Greater,
-            CompareTarget::Mod(0),
-        );
+        let fabric_exists =
+            Compare::new(keys::fabric_settings_key(), CompareOp::Greater, CompareTarget::Mod(0));
         let is_unchanged = Compare::mod_revision_equals(keys::ca_record_key(), revision);
         let txn = Txn::when([is_unchanged, fabric_exists]);
-        let ops = [Op::put(keys::ca_record_key(), encode(record)?)]
-            .into_iter()
-            .chain(extra_op);
+        let ops = [Op::put(keys::ca_record_key(), encode(record)?)].into_iter().chain(extra_op);
         Ok(self.kv.txn(&txn.then(ops))?.succeeded)
     }
 
@@ -214,9 +203,7 @@ fn wait_for_rollout(
     running_hosts: &BTreeSet<String>,
     old_ca: HexBytes32,
 ) -> Result<Option<CaRotationOutcome>> {
-    let retry_timer = ctx
-        .interrupt
-        .retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
+    let retry_timer = ctx.interrupt.retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
     let mut latest_progress = None;
     while retry_timer.sleep_before_retry()? {
         // A failed read is no reason to give up, because the rotation closes connections to the
@@ -230,10 +217,7 @@ fn wait_for_rollout(
             continue;
         }
 
-        let awaits_update = progress
-            .outdated_hosts
-            .iter()
-            .any(|name| running_hosts.contains(name));
+        let awaits_update = progress.outdated_hosts.iter().any(|name| running_hosts.contains(name));
         // The rotation closes each host's connection, so its agent is missing until it reconnects.
         let awaits_reconnect = hosts.0.keys().any(|name| {
             running_hosts.contains(name) && !agents.contains(name) && *name != ctx.host

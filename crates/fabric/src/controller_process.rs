@@ -37,10 +37,7 @@ pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>>
 }
 
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
-    lock::read_pid_lock_holder(state_dir, LOCK_CLASS, "")?
-        .trim()
-        .parse()
-        .ok()
+    lock::read_pid_lock_holder(state_dir, LOCK_CLASS, "")?.trim().parse().ok()
 }
 
 /// Opens the log for the controller and the store member: the journal if this process logs there,
@@ -52,18 +49,11 @@ pub(super) fn open_log(state_dir: &Path) -> Result<Stdio> {
     }
 
     let path = FabricFileName::Log.path(state_dir);
-    if path
-        .metadata()
-        .is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES)
-    {
+    if path.metadata().is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
         FabricFileName::Log.remove(state_dir)?;
     }
 
-    let file = std::fs::File::options()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(&path);
+    let file = std::fs::File::options().append(true).create(true).mode(0o600).open(&path);
     file.map(Into::into).or_file_error("write", &path)
 }
 
@@ -78,21 +68,15 @@ pub fn start(state_dir: &Path) -> Result<u32> {
     let state_dir = std::path::absolute(state_dir).or_fail_with(context)?;
     let mut command = process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)
         .or_fail_with(context)?;
-    command
-        .args(["fabric", "controller", "--state-dir"])
-        .arg(&state_dir);
-    command
-        .stdout(open_log(&state_dir)?)
-        .stderr(open_log(&state_dir)?);
+    command.args(["fabric", "controller", "--state-dir"]).arg(&state_dir);
+    command.stdout(open_log(&state_dir)?).stderr(open_log(&state_dir)?);
     Ok(command.spawn().or_fail_with(context)?.id())
 }
 
 /// Waits for a process to exit, and reaps it if it is a child of this process. Returns whether it
 /// exited in time.
 fn wait_and_reap_with_timeout(pid: u32, pidfd: &OwnedFd, timeout: Duration) -> bool {
-    let has_ended = Interrupt::default()
-        .wait_readable(pidfd, timeout)
-        .unwrap_or(false);
+    let has_ended = Interrupt::default().wait_readable(pidfd, timeout).unwrap_or(false);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
     has_ended
 }
@@ -116,9 +100,7 @@ pub fn stop(state_dir: &Path) -> Result<()> {
             return Ok(());
         }
     }
-    Err(Error::failed(format!(
-        "the fabric's controller, process {pid}, does not stop"
-    )))
+    Err(Error::failed(format!("the fabric's controller, process {pid}, does not stop")))
 }
 
 /// Starts a thread that keeps the controller running while the host is in a fabric, until this

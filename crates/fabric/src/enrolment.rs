@@ -72,11 +72,8 @@ impl UnderlayOptions {
                 .with_hint("pass an address that they can reach to --advertise"));
         }
 
-        let local = if underlay::is_local_address(address)? {
-            address
-        } else {
-            find_source_address()?
-        };
+        let local =
+            if underlay::is_local_address(address)? { address } else { find_source_address()? };
         if local.is_ipv6() == address.is_ipv6() {
             Ok((local, address))
         } else {
@@ -199,15 +196,11 @@ impl<'o> LockedLocalHost<'o> {
         interrupt: &Interrupt,
     ) -> Result<Self> {
         if !capability::read_effective_set()?.contains(&Capability::NetAdmin) {
-            return Err(
-                Error::failed("no permission to set up this host for a fabric")
-                    .with_hint("run as root"),
-            );
+            return Err(Error::failed("no permission to set up this host for a fabric")
+                .with_hint("run as root"));
         }
 
-        let mut settings = options
-            .with_settings_file_defaults()?
-            .to_settings_without_fabric()?;
+        let mut settings = options.with_settings_file_defaults()?.to_settings_without_fabric()?;
         settings.state_dir = std::path::absolute(&settings.state_dir)
             .or_fail_with(|| "cannot find the state directory".into())?;
 
@@ -219,23 +212,15 @@ impl<'o> LockedLocalHost<'o> {
         if let Some(existing) = &membership {
             settings.host_name = Some(existing.name.clone());
         } else if settings.remote.is_none() && is_taken_over_by_member(&settings.state_dir) {
-            return Err(
-                Error::conflict("a member of `netpipe kv serve` has this host's records")
-                    .with_hint(
-                        "specify that store with --kv, or stop the member and run: netpipe kv \
+            return Err(Error::conflict("a member of `netpipe kv serve` has this host's records")
+                .with_hint(
+                    "specify that store with --kv, or stop the member and run: netpipe kv \
                      take-back",
-                    ),
-            );
+                ));
         }
 
         let standalone_ctx = settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-        Ok(Self {
-            options,
-            standalone_ctx,
-            membership,
-            imported_records: OnceCell::new(),
-            _lock,
-        })
+        Ok(Self { options, standalone_ctx, membership, imported_records: OnceCell::new(), _lock })
     }
 
     pub fn state_dir(&self) -> &Path {
@@ -245,8 +230,7 @@ impl<'o> LockedLocalHost<'o> {
     /// Opens a new context that, unlike `standalone_ctx`, uses the fabric's store if the host is a
     /// member.
     pub fn open_context(&self, access_mode: StoreAccessMode) -> Result<Context> {
-        self.options
-            .build_context(access_mode, self.standalone_ctx.interrupt.clone())
+        self.options.build_context(access_mode, self.standalone_ctx.interrupt.clone())
     }
 
     /// Returns the transferable records in the host's local store, as keys and values, or none if
@@ -265,10 +249,7 @@ impl<'o> LockedLocalHost<'o> {
         let name = &self.standalone_ctx.host;
         // The records were written under another host name, for example before the host was
         // renamed. They would not be imported as this host's.
-        if let Some(other) = host::list_host_names(&kv)?
-            .into_iter()
-            .find(|other| other != name)
-        {
+        if let Some(other) = host::list_host_names(&kv)?.into_iter().find(|other| other != name) {
             return Err(Error::conflict(format!(
                 "this host's records have the name `{}`, and it would join as `{name}`",
                 escape_and_truncate(&other)
@@ -286,20 +267,14 @@ impl<'o> LockedLocalHost<'o> {
             String::from_utf8(bytes)
                 .or_fail_with(|| "a record is not valid text: see `netpipe check`".into())
         };
-        records
-            .into_iter()
-            .map(|(key, value)| Ok((to_text(key)?, to_text(value)?)))
-            .collect()
+        records.into_iter().map(|(key, value)| Ok((to_text(key)?, to_text(value)?))).collect()
     }
 
     pub fn read_embedded_records(&self) -> Result<KeyValueMap> {
         let kv = LocalKv::open_read_only(self.state_dir());
         let mut pairs = kv.get_prefix(&keys::root_prefix())?;
         pairs.retain(|pair| is_transferable_key(&self.standalone_ctx.host, &pair.key));
-        Ok(pairs
-            .into_iter()
-            .map(|pair| (pair.key, pair.value))
-            .collect())
+        Ok(pairs.into_iter().map(|pair| (pair.key, pair.value)).collect())
     }
 
     /// Returns the host's key from an interrupted join, or generates a new key.
@@ -313,24 +288,17 @@ impl<'o> LockedLocalHost<'o> {
     pub fn plan_setup(&self) -> Result<Option<SetupPlan>> {
         let root = settings_file::resolve_setup_root(self.options.custom_state_dir());
         let paths = SetupPaths::under_root(&root);
-        let configured = settings_file::SettingsFile::load_from_root(&root)?
-            .options
-            .state_dir_or_default();
-        let is_other_state_dir = self
-            .options
-            .state_dir
-            .as_ref()
-            .is_some_and(|state_dir| *state_dir != configured);
+        let configured =
+            settings_file::SettingsFile::load_from_root(&root)?.options.state_dir_or_default();
+        let is_other_state_dir =
+            self.options.state_dir.as_ref().is_some_and(|state_dir| *state_dir != configured);
         // `is_host` means that the setup would write to this machine's real `/`.
         if paths.is_host && is_other_state_dir {
             return Ok(None);
         }
 
         // Leave the store options out, because the store's address comes from the fabric's files.
-        let options = HostGlobalOptions {
-            remote: Default::default(),
-            ..self.options.clone()
-        };
+        let options = HostGlobalOptions { remote: Default::default(), ..self.options.clone() };
 
         let store_member_settings = None;
         let adds_docker_runtime = false;
@@ -568,26 +536,15 @@ fn try_out_tunnels(
 
 pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
     // Wait longer on a voter, whose own store member may still be starting.
-    let is_voter = base_ctx
-        .membership
-        .as_ref()
-        .is_some_and(|membership| membership.votes);
-    let timeout = if is_voter {
-        STORE_START_TIMEOUT
-    } else {
-        NON_VOTER_STORE_TIMEOUT
-    };
-    let retry_timer = base_ctx
-        .interrupt
-        .retry_timer(timeout, Duration::from_millis(20));
+    let is_voter = base_ctx.membership.as_ref().is_some_and(|membership| membership.votes);
+    let timeout = if is_voter { STORE_START_TIMEOUT } else { NON_VOTER_STORE_TIMEOUT };
+    let retry_timer = base_ctx.interrupt.retry_timer(timeout, Duration::from_millis(20));
 
     loop {
         let ctx = base_ctx.with_new_store_connection(base_ctx.interrupt.clone());
         // Open the connection explicitly, to give it a short timeout.
         let connected = match &ctx.records.config().remote {
-            Some(remote) => remote
-                .connect(&ctx.host, Some(STORE_CONNECT_TIMEOUT))
-                .map(drop),
+            Some(remote) => remote.connect(&ctx.host, Some(STORE_CONNECT_TIMEOUT)).map(drop),
             None => Ok(()),
         };
         // The store counts as ready once the list of hosts can be read from it.
@@ -622,9 +579,7 @@ fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
 /// because the agent or `check --repair` fixes them later.
 pub(super) fn converge_host_or_warn(ctx: &Context) {
     if let Err(error) = netpipe_tenants::converge(ctx, ConvergeScope::Host) {
-        ctx.warn(format!(
-            "cannot update the host: {error}; see `netpipe check`"
-        ));
+        ctx.warn(format!("cannot update the host: {error}; see `netpipe check`"));
     }
     setup::sync_cdi_and_podman_networks_or_warn(ctx);
     ctx.records.refresh_local_copy(&Ok(()));

@@ -37,15 +37,11 @@ impl EtcdCredentials {
         let tls = &remote.access.tls;
         let urls = remote.urls();
         let is_local = |url: &&String| {
-            ["unix:", "//localhost", "//127.", "//[::1]"]
-                .iter()
-                .any(|host| url.contains(host))
+            ["unix:", "//localhost", "//127.", "//[::1]"].iter().any(|host| url.contains(host))
         };
         if let Some(url) = urls.iter().find(is_local) {
-            return Err(
-                Error::usage(format!("other hosts cannot reach the store at {url}"))
-                    .with_hint("pass addresses that all hosts can reach to --kv"),
-            );
+            return Err(Error::usage(format!("other hosts cannot reach the store at {url}"))
+                .with_hint("pass addresses that all hosts can reach to --kv"));
         }
 
         let read_optional = |path: &Option<PathBuf>| {

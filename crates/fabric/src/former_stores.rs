@@ -57,21 +57,14 @@ impl ReturnToEtcd {
         let imported = host.imported_records.get().cloned().unwrap_or_default();
         let leftovers =
             departure.delete_leftovers_after_import(&*kv, &imported, node.mod_revision)?;
-        Ok(Some(Self {
-            departure,
-            kv,
-            leftovers,
-            imported,
-        }))
+        Ok(Some(Self { departure, kv, leftovers, imported }))
     }
 
     /// Ends the return, once nothing can roll the admission back.
     pub fn finish(self, ctx: &Context) {
         self.leftovers.print_warnings(ctx, &self.imported);
         if let Err(error) = self.departure.forget(ctx, &*self.kv) {
-            ctx.warn(format!(
-                "this host still counts as gone from the etcd: {error}"
-            ));
+            ctx.warn(format!("this host still counts as gone from the etcd: {error}"));
         }
     }
 }
@@ -106,11 +99,7 @@ pub fn remember_departure_from_etcd(
     let name = &host.standalone_ctx.host;
     let mut departures = DeparturesFile::read(host.state_dir())?;
     departures.remove(&HostInStore::new(name, None));
-    if let Some(etcd) = host
-        .membership
-        .as_ref()
-        .and_then(|membership| membership.etcd.as_ref())
-    {
+    if let Some(etcd) = host.membership.as_ref().and_then(|membership| membership.etcd.as_ref()) {
         let store = HostInStore::new(name, Some(&etcd.to_location()?));
         let mut departure = Departure::new(store, records);
         // What the host deletes after leaving is only its own copy of the fabric's records.

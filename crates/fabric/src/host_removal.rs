@@ -44,9 +44,7 @@ impl FabricAdminClient {
         if let Some(node) =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?
         {
-            self.kv.txn(&Txn::unconditional(
-                self.save_ca_owner_and_plan_removal(host, &node)?,
-            ))?;
+            self.kv.txn(&Txn::unconditional(self.save_ca_owner_and_plan_removal(host, &node)?))?;
             fault_injection::inject_if_due("the record of the removal")?;
         }
 
@@ -68,12 +66,9 @@ impl FabricAdminClient {
         fault_injection::inject_if_due("the revocation")?;
 
         delete_records(&self.hostless_registry())?;
-        let ops = [
-            keys::node_enrolment_key(host),
-            keys::vtep_key(host),
-            keys::drained_host_key(host),
-        ]
-        .map(Op::delete);
+        let ops =
+            [keys::node_enrolment_key(host), keys::vtep_key(host), keys::drained_host_key(host)]
+                .map(Op::delete);
         self.kv.txn(&Txn::unconditional(ops))?;
 
         // Revoke again: the host may have recreated its user meanwhile by repeating its join. See
@@ -192,11 +187,7 @@ impl FabricAdminClient {
             let (hosts, members) = self.retry_while_unreachable(ctx, |admin| {
                 Ok((admin.read_hosts()?, admin.list_members()?))
             })?;
-            let is_voter = |id| {
-                members
-                    .iter()
-                    .any(|member| member.id == id && !member.is_learner)
-            };
+            let is_voter = |id| members.iter().any(|member| member.id == id && !member.is_learner);
             let mut voters = hosts.0;
             voters.retain(|_, (node, _)| node.member.is_some_and(is_voter));
             // `host` itself counts towards the size of the majority, because it votes until it is
@@ -239,10 +230,7 @@ impl FabricAdminClient {
         // Save the removals now, because the removed host may contact this manager before its
         // controller has seen the record.
         removed_hosts::add_to_removed_hosts_file(&ctx.state_dir, &removed)?;
-        Ok(removed
-            .0
-            .iter()
-            .any(|(key, record)| record.name == host && ca.holders.contains(key)))
+        Ok(removed.0.iter().any(|(key, record)| record.name == host && ca.holders.contains(key)))
     }
 
     /// Rotates the CA if a removed host named `host` may have the CA's key. Returns `None` if no
@@ -270,9 +258,8 @@ impl FabricAdminClient {
         let mut reconnected = None;
         loop {
             let result = work(reconnected.as_ref().unwrap_or(self));
-            let is_unreachable = result
-                .as_ref()
-                .is_err_and(|error| error.kind() == ErrorKind::Unreachable);
+            let is_unreachable =
+                result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unreachable);
             if !is_unreachable || !retry_timer.sleep_before_retry()? {
                 return result;
             }
@@ -304,11 +291,7 @@ fn remaining_hosts_without_agent(
     agents: &BTreeMap<String, host::AgentRecord>,
     removed: &str,
 ) -> Vec<String> {
-    hosts
-        .0
-        .into_keys()
-        .filter(|name| name != removed && !agents.contains_key(name))
-        .collect()
+    hosts.0.into_keys().filter(|name| name != removed && !agents.contains_key(name)).collect()
 }
 
 /// Returns the instructions for the administrator of an external etcd, whose credentials a removed
@@ -324,10 +307,7 @@ pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
         )
     });
     let certificate = access.tls.cert.as_ref().map(|path| {
-        format!(
-            "revoke the client certificate in `{}` and issue a new one",
-            path.display()
-        )
+        format!("revoke the client certificate in `{}` and issue a new one", path.display())
     });
     let changes = Vec::from_iter(user.into_iter().chain(certificate));
 

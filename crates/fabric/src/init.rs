@@ -115,10 +115,7 @@ fn create_fabric(
             credentials.save(state_dir)?;
         }
 
-        let join_request = JoinRequest {
-            vtep,
-            records: local_records,
-        };
+        let join_request = JoinRequest { vtep, records: local_records };
         bootstrap_store_with_first_host(
             host,
             &membership,
@@ -126,12 +123,7 @@ fn create_fabric(
             &join_request,
             &mut created,
         )?;
-        host.switch_to_fabric_store(
-            &membership,
-            setup,
-            imported_count,
-            OutdatedAgentPolicy::Reject,
-        )
+        host.switch_to_fabric_store(&membership, setup, imported_count, OutdatedAgentPolicy::Reject)
     };
 
     write_and_switch().map_err(|error| {
@@ -157,9 +149,7 @@ fn plan_membership(
         underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
     // A shared store that the host is configured with becomes the fabric's external etcd.
     let shared_store = host.standalone_ctx.records.shared_store_config();
-    let etcd = shared_store
-        .map(EtcdCredentials::from_store_config)
-        .transpose()?;
+    let etcd = shared_store.map(EtcdCredentials::from_store_config).transpose()?;
     let mtu = match underlay_options.mtu {
         Some(mtu) => mtu,
         None => underlay::link_mtu_or_default(local)?,
@@ -225,10 +215,7 @@ impl FabricInitOptions {
         let is_wireguard =
             self.transport.unwrap_or(DEFAULT_TRANSPORT) == FabricTransport::Wireguard;
         let port = self.port.filter(|_| is_wireguard);
-        UnderlayOptions {
-            port,
-            ..underlay_options
-        }
+        UnderlayOptions { port, ..underlay_options }
     }
 
     /// Fails if a repeated `init` names a port that cannot change, or combines a new transport with
@@ -239,16 +226,10 @@ impl FabricInitOptions {
         underlay_options: UnderlayOptions,
     ) -> Result<()> {
         self.reject_port_for_gre()?;
-        let new_transport = self
-            .transport
-            .filter(|&transport| transport != fabric.transport);
+        let new_transport = self.transport.filter(|&transport| transport != fabric.transport);
         let has_other_port =
             new_transport.is_none() && self.port.is_some_and(|port| Some(port) != fabric.port);
-        if has_other_port
-            || self
-                .control_port
-                .is_some_and(|port| port != fabric.control_port)
-        {
+        if has_other_port || self.control_port.is_some_and(|port| port != fabric.control_port) {
             return Err(other_ports_error());
         }
 
@@ -338,10 +319,7 @@ pub(super) fn start_or_open_store(
         let connect_timeout = None;
         let _connection = store_config.connect(&membership.name, connect_timeout)?;
         let runs_own_store = false;
-        return Ok((
-            FabricAdminClient::open(&store_config, runs_own_store)?,
-            None,
-        ));
+        return Ok((FabricAdminClient::open(&store_config, runs_own_store)?, None));
     }
 
     let log = controller_process::open_log(state_dir)?;
@@ -356,10 +334,7 @@ pub(super) fn start_or_open_store(
         let error = match connection {
             Ok(_connection) => {
                 let runs_own_store = true;
-                return Ok((
-                    FabricAdminClient::open(&store_config, runs_own_store)?,
-                    Some(member),
-                ));
+                return Ok((FabricAdminClient::open(&store_config, runs_own_store)?, Some(member)));
             }
             Err(error) => error,
         };
@@ -404,10 +379,8 @@ fn bootstrap_store_with_first_host(
     }
 
     // From here on, a failure must remove the fabric again, so tell the caller what exists.
-    let CreatedFabric { admin, admission } = created.insert(CreatedFabric {
-        admin,
-        admission: None,
-    });
+    let CreatedFabric { admin, admission } =
+        created.insert(CreatedFabric { admin, admission: None });
     if admin.runs_own_store {
         admin.enable_auth()?;
     }

@@ -47,10 +47,8 @@ pub fn join(
     let key = host.load_or_generate_key()?;
     let records = host.read_local_records()?;
     // The host has no certificate from the fabric yet, so it presents its key in a self-signed one.
-    let identity = HostTlsIdentity {
-        chain: vec![pki::self_signed_cert_for_joining_host(&key)?],
-        key,
-    };
+    let identity =
+        HostTlsIdentity { chain: vec![pki::self_signed_cert_for_joining_host(&key)?], key };
 
     // `token.fabric` is the digest of the fabric's CA, by which the host authenticates the manager.
     let hello = ControlRequest::Join(JoinHello {
@@ -85,12 +83,7 @@ pub fn join(
         save_admission(state_dir, &offer, response, wireguard_key, &mut membership)?;
 
         require_same_store(&host, &membership)?;
-        host.switch_to_fabric_store(
-            &membership,
-            setup,
-            imported_count,
-            OutdatedAgentPolicy::Reject,
-        )
+        host.switch_to_fabric_store(&membership, setup, imported_count, OutdatedAgentPolicy::Reject)
     };
 
     let error = match enrol() {
@@ -131,10 +124,7 @@ fn save_admission(
         FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
     }
 
-    membership.etcd = response
-        .etcd
-        .map(|credentials| credentials.save(state_dir))
-        .transpose()?;
+    membership.etcd = response.etcd.map(|credentials| credentials.save(state_dir)).transpose()?;
     membership.number = response.number;
     Ok(())
 }
@@ -153,15 +143,9 @@ fn update_managers_from_token(
     }
 
     // The token may list managers that this host does not know.
-    let known_managers = membership
-        .manager_addresses()
-        .into_iter()
-        .map(|ip| (ip, token.port).into());
-    let managers: Vec<_> = token
-        .manager_addresses()
-        .into_iter()
-        .chain(known_managers)
-        .collect();
+    let known_managers =
+        membership.manager_addresses().into_iter().map(|ip| (ip, token.port).into());
+    let managers: Vec<_> = token.manager_addresses().into_iter().chain(known_managers).collect();
 
     // Send a certificate renewal request, because its response has both a new certificate and the
     // current fabric record.
@@ -225,9 +209,8 @@ fn build_membership_from_offer(
 
     require_configured_store_has_fabric(host, &offer.fabric)?;
 
-    let mtu = underlay_options
-        .mtu
-        .map_or_else(|| underlay::probe_path_mtu(local, &offer.peers), Ok)?;
+    let mtu =
+        underlay_options.mtu.map_or_else(|| underlay::probe_path_mtu(local, &offer.peers), Ok)?;
     Ok(FabricMembership {
         address,
         behind_nat,
@@ -282,10 +265,7 @@ pub(super) fn require_same_store(
     let Some(configured) = host.standalone_ctx.records.shared_store_config() else {
         return Ok(());
     };
-    if !membership
-        .replace_former_urls(configured.clone())?
-        .is_same_store(&fabric_store)
-    {
+    if !membership.replace_former_urls(configured.clone())?.is_same_store(&fabric_store) {
         return Err(other_store_configured_error());
     }
     Ok(())
@@ -307,9 +287,7 @@ pub(super) fn reject_new_name_or_taken_address(
         .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"));
     }
 
-    let Some(address) = underlay_options
-        .advertise
-        .filter(|address| *address != membership.address)
+    let Some(address) = underlay_options.advertise.filter(|address| *address != membership.address)
     else {
         return Ok(());
     };
@@ -317,22 +295,14 @@ pub(super) fn reject_new_name_or_taken_address(
     // Fall back to the last saved list of hosts, because the host may need its new address to reach
     // the store.
     let ctx = host.open_context(StoreAccessMode::Report)?;
-    let read_saved_hosts = |_| {
-        mesh::read_saved_mesh(host.state_dir())
-            .unwrap_or_default()
-            .hosts
-    };
+    let read_saved_hosts = |_| mesh::read_saved_mesh(host.state_dir()).unwrap_or_default().hosts;
     let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(read_saved_hosts);
     // If this host is not in the list, its new VTEP cannot be built for the comparison.
     let Some((_, vtep)) = hosts.0.get(&membership.name) else {
         return Ok(());
     };
 
-    let new_vtep = fabric::VtepRecord {
-        address,
-        behind_nat: false,
-        ..vtep.clone()
-    };
+    let new_vtep = fabric::VtepRecord { address, behind_nat: false, ..vtep.clone() };
     crate::admission::reject_duplicate_address(&hosts, &membership.name, &new_vtep)
 }
 
@@ -362,11 +332,7 @@ pub(super) fn apply_options_and_finish_enrolment(
     {
         let ctx = host.open_context(StoreAccessMode::Report)?;
         let requested = underlay_options.port;
-        new_port = Some(underlay::choose_wireguard_port(
-            &ctx,
-            &membership.fabric,
-            requested,
-        )?);
+        new_port = Some(underlay::choose_wireguard_port(&ctx, &membership.fabric, requested)?);
     }
     underlay_options.save_to_membership(host.state_dir(), membership)?;
     if let Some(port) = new_port {

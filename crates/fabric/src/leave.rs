@@ -135,10 +135,8 @@ fn leave_as_member(
 fn set_store_data_aside(host: &LockedLocalHost<'_>) -> Result<()> {
     controller_process::stop(host.state_dir())?;
     if let Some(path) = member_process::archive_data_dir(host.state_dir())? {
-        host.standalone_ctx.warn(format!(
-            "this host's copy of the store is now in `{}`",
-            path.display()
-        ));
+        host.standalone_ctx
+            .warn(format!("this host's copy of the store is now in `{}`", path.display()));
     }
     Ok(())
 }
@@ -292,10 +290,7 @@ fn cancel_leave(
     error: Error,
 ) -> Error {
     // Use a new context with a new `Interrupt`, so that the cleanup also runs after Ctrl-C.
-    let reopen = || {
-        host.options
-            .build_context(StoreAccessMode::Claim, Interrupt::default())
-    };
+    let reopen = || host.options.build_context(StoreAccessMode::Claim, Interrupt::default());
     let _ = reopen().and_then(|ctx| write_leaving_flag(&ctx, false));
     if !has_begun_drain {
         return error;
@@ -323,8 +318,7 @@ fn wait_for_connection_drain(
     // The count is `None` if the connections are unknown, which gets the warning too.
     if remaining.count() != Some(0) {
         let remaining = remaining.describe();
-        host.standalone_ctx
-            .warn(format!("the drain has timed out: {remaining}"));
+        host.standalone_ctx.warn(format!("the drain has timed out: {remaining}"));
     }
     Ok(())
 }
@@ -347,11 +341,8 @@ fn switch_store_and_deregister(
     is_last: bool,
 ) -> Result<()> {
     let state_dir = host.state_dir();
-    let pending_leave = PendingLeave {
-        version: RECORD_VERSION,
-        membership: membership.clone(),
-        is_last,
-    };
+    let pending_leave =
+        PendingLeave { version: RECORD_VERSION, membership: membership.clone(), is_last };
 
     switch_to_embedded_store(host, || {
         // Read this host's records from the fabric's store. `None` includes all address records.
@@ -399,11 +390,7 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
 /// with that host.
 fn deregister_and_delete_key(
     host: &LockedLocalHost<'_>,
-    PendingLeave {
-        membership,
-        is_last,
-        ..
-    }: &PendingLeave,
+    PendingLeave { membership, is_last, .. }: &PendingLeave,
 ) -> Result<()> {
     let state_dir = host.state_dir();
     // A host whose own settings name the shared store goes on using it, so its records stay there.
@@ -442,11 +429,7 @@ fn delete_fabric_from_etcd(
     let runs_own_store = false;
     let admin = FabricAdminClient::open(&remote, runs_own_store)?;
     admin.remove_host(&membership.name, |registry| {
-        if keeps_records {
-            Ok(())
-        } else {
-            admin.delete_host_records(registry, &membership.name)
-        }
+        if keeps_records { Ok(()) } else { admin.delete_host_records(registry, &membership.name) }
     })?;
 
     admin.kv.txn(&Txn::unconditional([
@@ -473,9 +456,7 @@ fn hand_over_manager_role(
     // Rebuild the context and reread the membership on each attempt, because the hand-over changes
     // this host's files.
     loop {
-        let ctx = host
-            .options
-            .build_context(StoreAccessMode::Claim, ctx.interrupt.clone())?;
+        let ctx = host.options.build_context(StoreAccessMode::Claim, ctx.interrupt.clone())?;
         let membership =
             FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
         if has_given_up_manager_role(host.state_dir(), &ctx, &membership)? {
@@ -483,12 +464,10 @@ fn hand_over_manager_role(
         }
 
         if !retry_timer.sleep_before_retry()? {
-            return Err(
-                Error::unreachable("no other host takes this manager's place").with_hint(
-                    "see `netpipe fabric status`: start the other managers' agents and open \
+            return Err(Error::unreachable("no other host takes this manager's place").with_hint(
+                "see `netpipe fabric status`: start the other managers' agents and open \
                      their ports, or remove lost hosts with `netpipe host del`",
-                ),
-            );
+            ));
         }
     }
 }
@@ -506,9 +485,7 @@ fn has_given_up_manager_role(
     }
 
     let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
-    Ok(hosts
-        .get(&membership.name)
-        .is_none_or(|(node, _)| !node.manager && node.member.is_none()))
+    Ok(hosts.get(&membership.name).is_none_or(|(node, _)| !node.manager && node.member.is_none()))
 }
 
 /// Replaces the local store's contents with this host's part of `pairs`: its own records, the

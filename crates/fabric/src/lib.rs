@@ -66,9 +66,7 @@ pub fn query_removal_via_cert_renewal(
         membership,
         &protocol::ControlRequest::Renew,
     );
-    response
-        .err()
-        .filter(|error| error.kind() == ErrorKind::NotFound)
+    response.err().filter(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// Asks the managers whether this host was removed, and fetches their current CA. Returns the

@@ -18,10 +18,7 @@ use netpipe_spec::default_route_prefix;
 /// The limits per client address on open connections, and on new connections per second.
 const PER_CLIENT_LIMIT: ConnectionLimit = ConnectionLimit { open: 8, rate: 10 };
 /// The limits across all clients on open connections, and on new connections per second.
-const TOTAL_LIMIT: ConnectionLimit = ConnectionLimit {
-    open: 128,
-    rate: 200,
-};
+const TOTAL_LIMIT: ConnectionLimit = ConnectionLimit { open: 128, rate: 200 };
 
 /// The maximum TCP segment size of controllers and store members. It fits IPv6's minimum MTU, so
 /// that their connections work on paths that silently drop larger packets.
@@ -150,20 +147,14 @@ mod tests {
         for _ in 0..PER_CLIENT_LIMIT.open {
             limiter.release(flood);
         }
-        let mut connect_briefly = |at| {
-            limiter
-                .try_acquire(flood, at)
-                .then(|| limiter.release(flood))
-                .is_some()
-        };
+        let mut connect_briefly =
+            |at| limiter.try_acquire(flood, at).then(|| limiter.release(flood)).is_some();
         assert_eq!(
             (0..999).filter(|_| connect_briefly(now)).count(),
             PER_CLIENT_LIMIT.rate - PER_CLIENT_LIMIT.open
         );
         assert_eq!(
-            (0..999)
-                .filter(|_| connect_briefly(now + RATE_WINDOW))
-                .count(),
+            (0..999).filter(|_| connect_briefly(now + RATE_WINDOW)).count(),
             PER_CLIENT_LIMIT.rate
         );
     }
@@ -175,9 +166,7 @@ mod tests {
         let clients = (0..100_000).map(|index| IpAddr::from(Ipv4Addr::from_bits(index)));
 
         assert_eq!(
-            clients
-                .filter(|client| limiter.try_acquire(*client, now))
-                .count(),
+            clients.filter(|client| limiter.try_acquire(*client, now)).count(),
             TOTAL_LIMIT.open
         );
         assert_eq!(

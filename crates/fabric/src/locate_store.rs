@@ -45,9 +45,7 @@ impl MovedStoreAddressPoller {
         is_refused: bool,
         wait: Duration,
     ) {
-        let is_throttled = self
-            .last_round
-            .is_some_and(|at| at.elapsed() < QUERY_INTERVAL);
+        let is_throttled = self.last_round.is_some_and(|at| at.elapsed() < QUERY_INTERVAL);
         if hosts.is_empty() || is_throttled {
             return;
         }
@@ -185,9 +183,7 @@ fn sync_ca_and_ask_peer_for_fabric_record(
     // and later recovers the store would not be trusted by the other hosts.
     let trusted = ca::read_trusted_digest(state_dir)?;
     // The manager's own certificate comes first in the chain, and its CA second.
-    let has_other_ca = chain
-        .get(1)
-        .is_some_and(|peer_ca| HexBytes32::sha256(peer_ca) != trusted);
+    let has_other_ca = chain.get(1).is_some_and(|peer_ca| HexBytes32::sha256(peer_ca) != trusted);
     if is_manager && has_other_ca {
         membership_check::sync_ca_and_removal_from_managers(state_dir, &[peer]);
     }

@@ -32,10 +32,7 @@ pub fn raft_peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
 /// Returns whether this host has a store member's data, and so must run the member until it is
 /// removed.
 pub fn has_raft_member_data(state_dir: &Path) -> bool {
-    FabricFileName::Member
-        .path(state_dir)
-        .join("member.json")
-        .exists()
+    FabricFileName::Member.path(state_dir).join("member.json").exists()
 }
 
 /// Reads the Raft member ID from the member's data directory. Returns `None` if `member.json` is
@@ -88,18 +85,9 @@ fn build_member_flags(
     let wildcard = default_route_prefix(membership.local).ip();
     let own_url = raft_peer_url(fabric, membership.address);
     // Only the peers' URLs are known, so their names are placeholders.
-    let peers = peer_urls
-        .iter()
-        .enumerate()
-        .map(|(index, url)| format!("@{index}={url}"));
-    let cluster: Vec<_> = peers
-        .chain([format!("{}={own_url}", membership.name)])
-        .collect();
-    let state = if peer_urls.is_empty() {
-        "new"
-    } else {
-        "existing"
-    };
+    let peers = peer_urls.iter().enumerate().map(|(index, url)| format!("@{index}={url}"));
+    let cluster: Vec<_> = peers.chain([format!("{}={own_url}", membership.name)]).collect();
+    let state = if peer_urls.is_empty() { "new" } else { "existing" };
     let client_url = https_url(membership.address, fabric.client_port());
     let is_recovering = FabricFileName::Recover.path(state_dir).exists();
 

@@ -180,8 +180,5 @@ pub(super) fn other_manager_addresses(
     managers.extend(extra);
     managers.remove(&membership.address);
 
-    managers
-        .into_iter()
-        .map(|ip| SocketAddr::new(ip, membership.fabric.control_port))
-        .collect()
+    managers.into_iter().map(|ip| SocketAddr::new(ip, membership.fabric.control_port)).collect()
 }

@@ -40,9 +40,8 @@ fn certificate_creation_error(cause: rcgen::Error) -> Error {
 /// Returns `N` random bytes. Panics if `N` is above 32.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let bytes = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
-    let bytes = bytes
-        .map_err(|_| Error::failed("cannot get random bytes from the kernel"))?
-        .expose();
+    let bytes =
+        bytes.map_err(|_| Error::failed("cannot get random bytes from the kernel"))?.expose();
     Ok(std::array::from_fn(|index| bytes[index]))
 }
 
@@ -72,9 +71,7 @@ impl PublicKey {
 
     /// Returns the certificate's public key, or `None` if it is not a P-256 key.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let info = EndEntityCert::try_from(certificate)
-            .ok()?
-            .subject_public_key_info();
+        let info = EndEntityCert::try_from(certificate).ok()?.subject_public_key_info();
         // Take the last bytes as a P-256 point, and confirm the guess by encoding that point again.
         let key = Self(info.last_chunk::<P256_POINT_BYTES>()?.into());
         (key.subject_public_key_info() == *info).then_some(key)
@@ -139,10 +136,7 @@ impl CaSigner {
 
     fn new(certificate: String, key: KeyPair) -> Self {
         let issuer = Issuer::new(Self::ca_certificate_params(&key), key);
-        Self {
-            certificate,
-            issuer,
-        }
+        Self { certificate, issuer }
     }
 
     pub fn generate() -> Result<Self> {
@@ -182,10 +176,7 @@ impl CaSigner {
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
         params.subject_alt_names = names;
 
-        Ok(params
-            .signed_by(key, &self.issuer)
-            .map_err(certificate_creation_error)?
-            .pem())
+        Ok(params.signed_by(key, &self.issuer).map_err(certificate_creation_error)?.pem())
     }
 
     /// Signs the key of the CA that replaces this CA. With this certificate, a host that trusts
@@ -204,16 +195,9 @@ impl CaSigner {
     /// Issues a manager's certificate. It includes the IP address, because store members verify
     /// each other by address.
     pub fn issue_manager_certificate(&self, key: &PublicKey, address: IpAddr) -> Result<String> {
-        let name = SanType::DnsName(
-            MANAGER_TLS_NAME
-                .try_into()
-                .map_err(certificate_creation_error)?,
-        );
-        self.sign_certificate(
-            key,
-            STORE_ROOT_USER,
-            vec![name, SanType::IpAddress(address)],
-        )
+        let name =
+            SanType::DnsName(MANAGER_TLS_NAME.try_into().map_err(certificate_creation_error)?);
+        self.sign_certificate(key, STORE_ROOT_USER, vec![name, SanType::IpAddress(address)])
     }
 }
 
@@ -276,9 +260,7 @@ fn has_half_lifetime_left(
 /// wrong.
 pub fn require_half_lifetime_left(certificate: &str, ca: &str) -> Result<()> {
     if !has_half_lifetime_left(&pem_to_der(certificate)?, &pem_to_der(ca)?, None) {
-        return Err(Error::failed(
-            "a new certificate is not valid by this host's clock",
-        ));
+        return Err(Error::failed("a new certificate is not valid by this host's clock"));
     }
     Ok(())
 }
@@ -306,11 +288,9 @@ mod tests {
         let ca = CaSigner::generate().unwrap();
         let other = CaSigner::generate().unwrap();
         let key = PublicKey::from_pair(&generate_key().unwrap());
-        let manager = pem_to_der(
-            &ca.issue_manager_certificate(&key, [192, 0, 2, 1].into())
-                .unwrap(),
-        )
-        .unwrap();
+        let manager =
+            pem_to_der(&ca.issue_manager_certificate(&key, [192, 0, 2, 1].into()).unwrap())
+                .unwrap();
         let host = pem_to_der(&ca.issue_host_certificate(&key).unwrap()).unwrap();
         let [ca, other] = [ca, other].map(|authority| pem_to_der(&authority.certificate).unwrap());
 
@@ -337,9 +317,7 @@ mod tests {
     fn the_records_find_the_same_digest_in_the_file_of_a_key() {
         let key = generate_key().unwrap();
         let directory = tempfile::tempdir().unwrap();
-        FabricFileName::Key
-            .write(directory.path(), key.serialize_pem())
-            .unwrap();
+        FabricFileName::Key.write(directory.path(), key.serialize_pem()).unwrap();
 
         let digest =
             netpipe_context::records::removed_hosts::read_own_public_key_digest(directory.path());
@@ -352,26 +330,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let state_dir = directory.path();
         let key = PublicKey::from_pair(&generate_key().unwrap());
-        FabricFileName::Ca
-            .write(state_dir, &ca.certificate)
-            .unwrap();
-        assert!(certificate_needs_renewal(
-            FabricFileName::Certificate,
-            state_dir,
-            None
-        ));
+        FabricFileName::Ca.write(state_dir, &ca.certificate).unwrap();
+        assert!(certificate_needs_renewal(FabricFileName::Certificate, state_dir, None));
 
         for (remaining_secs, due) in [
             (CERT_LIFETIME_SECS, false),
             (CERT_LIFETIME_SECS / 2 + SECONDS_PER_DAY, false),
             (CERT_LIFETIME_SECS / 2 - SECONDS_PER_DAY, true),
         ] {
-            let certificate = certificate_params("host", remaining_secs)
-                .signed_by(&key, &ca.issuer)
-                .unwrap();
-            FabricFileName::Certificate
-                .write(state_dir, certificate.pem())
-                .unwrap();
+            let certificate =
+                certificate_params("host", remaining_secs).signed_by(&key, &ca.issuer).unwrap();
+            FabricFileName::Certificate.write(state_dir, certificate.pem()).unwrap();
             assert_eq!(
                 certificate_needs_renewal(FabricFileName::Certificate, state_dir, None),
                 due,

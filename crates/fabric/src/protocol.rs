@@ -136,9 +136,7 @@ impl JoinOffer {
         if issuer == Some(&pki::pem_to_der(&self.ca)?) {
             return Ok(());
         }
-        Err(Error::failed(
-            "the manager has sent a CA that is not its own",
-        ))
+        Err(Error::failed("the manager has sent a CA that is not its own"))
     }
 }
 
@@ -307,12 +305,7 @@ impl ControlChannel {
         while tls.is_handshaking() {
             tls.complete_io(&mut socket)?;
         }
-        Ok(Self {
-            tls,
-            socket,
-            local,
-            remote,
-        })
+        Ok(Self { tls, socket, local, remote })
     }
 
     /// Connects to a controller without authenticating it.
@@ -507,13 +500,10 @@ fn connect_to_manager(
 
 fn no_manager_responds_error(managers: &[SocketAddr], failures: &[String]) -> Error {
     let port = managers.first().map_or(0, SocketAddr::port);
-    Error::unreachable(format!(
-        "no manager of the fabric responds ({})",
-        failures.join("; ")
-    ))
-    .with_hint(format!(
-        "open TCP port {port} on the managers, and check that `netpipe agent` runs there"
-    ))
+    Error::unreachable(format!("no manager of the fabric responds ({})", failures.join("; ")))
+        .with_hint(format!(
+            "open TCP port {port} on the managers, and check that `netpipe agent` runs there"
+        ))
 }
 
 /// Sends a request to the first of `managers` that responds, using this host's fabric credentials.
@@ -535,10 +525,7 @@ pub fn call_known_managers<T: DeserializeOwned>(
     request: &ControlRequest,
 ) -> Result<T> {
     let control_address = |ip| SocketAddr::new(ip, membership.fabric.control_port);
-    let managers: Vec<_> = membership
-        .manager_addresses()
-        .into_iter()
-        .map(control_address)
-        .collect();
+    let managers: Vec<_> =
+        membership.manager_addresses().into_iter().map(control_address).collect();
     call_managers_as_host(state_dir, &managers, request)
 }

@@ -36,16 +36,9 @@ pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Re
     let was_running = controller_process::running_pid(state_dir).is_some();
     controller_process::start(state_dir)?;
 
-    let timeout = if was_running {
-        STORE_DOWN_TIMEOUT
-    } else {
-        2 * STORE_DOWN_TIMEOUT
-    };
+    let timeout = if was_running { STORE_DOWN_TIMEOUT } else { 2 * STORE_DOWN_TIMEOUT };
 
-    let retry_timer = host
-        .standalone_ctx
-        .interrupt
-        .retry_timer(timeout, POLL_INTERVAL);
+    let retry_timer = host.standalone_ctx.interrupt.retry_timer(timeout, POLL_INTERVAL);
     loop {
         let membership =
             FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
@@ -69,21 +62,14 @@ pub(super) fn recover_as_sole_voter(
 ) -> Result<()> {
     let state_dir = host.state_dir();
     if membership.etcd.is_some() {
-        return Err(
-            Error::failed("this fabric is in an etcd, so no host has a copy of the store")
-                .with_hint("bring the etcd back: see `netpipe kv status`")
-                .with_hint(format_restore_hint(
-                    state_dir,
-                    "if the etcd has lost its data",
-                )),
-        );
+        return Err(Error::failed("this fabric is in an etcd, so no host has a copy of the store")
+            .with_hint("bring the etcd back: see `netpipe kv status`")
+            .with_hint(format_restore_hint(state_dir, "if the etcd has lost its data")));
     }
 
     if start_controller_and_probe_store(host)? {
-        return Err(
-            Error::conflict("the store has its majority, so there is nothing to recover")
-                .with_hint("to remove a host that no longer exists: netpipe host del HOST"),
-        );
+        return Err(Error::conflict("the store has its majority, so there is nothing to recover")
+            .with_hint("to remove a host that no longer exists: netpipe host del HOST"));
     }
     // The controller may have learnt of a newer store during the probe.
     let membership = &FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
@@ -151,21 +137,15 @@ fn build_dropped_request_error(state_dir: &Path, earlier_archives: &BTreeSet<Pat
 
 fn list_member_archives(state_dir: &Path) -> BTreeSet<PathBuf> {
     let entries = std::fs::read_dir(backup_dir_path(state_dir));
-    let paths = entries
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
+    let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.is_dir()).collect()
 }
 
 fn add_recovery_hints(error: Error, state_dir: &Path, membership: &FabricMembership) -> Error {
     let others: Vec<_> = membership.other_manager_addresses().collect();
     if others.is_empty() {
-        return error.with_hint(format_restore_hint(
-            state_dir,
-            "no other host has one, so use a backup",
-        ));
+        return error
+            .with_hint(format_restore_hint(state_dir, "no other host has one, so use a backup"));
     }
 
     error

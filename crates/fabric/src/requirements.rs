@@ -213,8 +213,5 @@ fn choose_manager_address(
 }
 
 fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptions {
-    FabricInitOptions {
-        transport,
-        ..FabricInitOptions::default()
-    }
+    FabricInitOptions { transport, ..FabricInitOptions::default() }
 }

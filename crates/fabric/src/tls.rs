@@ -139,10 +139,7 @@ pub fn verify_manager_chain(
 ) -> Result<()> {
     // This host may know its CA just by a digest, as from a join token, so the CA's certificate is
     // taken from the peer's chain.
-    let ca = chain
-        .iter()
-        .skip(1)
-        .find(|certificate| HexBytes32::sha256(certificate) == trusted);
+    let ca = chain.iter().skip(1).find(|certificate| HexBytes32::sha256(certificate) == trusted);
     let Some((certificate, ca)) = chain.first().zip(ca) else {
         return Err(Error::conflict(
             "it is a host of another fabric: its CA is not the expected one",
@@ -178,16 +175,12 @@ mod tests {
         let ca = CaSigner::generate().unwrap();
         let other = CaSigner::generate().unwrap();
         let key = PublicKey::from_pair(&generate_key().unwrap());
-        let manager = |ca: &CaSigner| {
-            ca.issue_manager_certificate(&key, [192, 0, 2, 1].into())
-                .unwrap()
-        };
+        let manager =
+            |ca: &CaSigner| ca.issue_manager_certificate(&key, [192, 0, 2, 1].into()).unwrap();
 
         let check = |certificate: String, shown: &CaSigner, at| {
-            let chain = [
-                pem_to_der(&certificate).unwrap(),
-                pem_to_der(&shown.certificate).unwrap(),
-            ];
+            let chain =
+                [pem_to_der(&certificate).unwrap(), pem_to_der(&shown.certificate).unwrap()];
             verify_manager_chain(&chain, ca.certificate_digest().unwrap(), at)
                 .map_err(|error| error.to_string())
         };
@@ -196,29 +189,11 @@ mod tests {
         for (certificate, shown, at, cause) in [
             (manager(&other), &other, unix_now_secs(), "another fabric"),
             (manager(&other), &ca, unix_now_secs(), "not a manager"),
-            (
-                ca.issue_host_certificate(&key).unwrap(),
-                &ca,
-                unix_now_secs(),
-                "not a manager",
-            ),
-            (
-                manager(&ca),
-                &ca,
-                unix_now_secs() - 7200,
-                "clock is far behind",
-            ),
-            (
-                manager(&ca),
-                &ca,
-                unix_now_secs() + 10_000_000,
-                "clock is far ahead",
-            ),
+            (ca.issue_host_certificate(&key).unwrap(), &ca, unix_now_secs(), "not a manager"),
+            (manager(&ca), &ca, unix_now_secs() - 7200, "clock is far behind"),
+            (manager(&ca), &ca, unix_now_secs() + 10_000_000, "clock is far ahead"),
         ] {
-            assert!(
-                check(certificate, shown, at).unwrap_err().contains(cause),
-                "{cause}"
-            );
+            assert!(check(certificate, shown, at).unwrap_err().contains(cause), "{cause}");
         }
     }
 }

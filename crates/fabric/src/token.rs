@@ -77,10 +77,7 @@ impl JoinToken {
     }
 
     pub fn manager_addresses(&self) -> Vec<SocketAddr> {
-        self.managers
-            .iter()
-            .map(|ip| SocketAddr::new(*ip, self.port))
-            .collect()
+        self.managers.iter().map(|ip| SocketAddr::new(*ip, self.port)).collect()
     }
 
     /// Parses the decoded bytes of a token. Returns `None` if the checksum or the layout is wrong,
@@ -147,10 +144,7 @@ impl FromStr for JoinToken {
         // A token read from a file may start with a byte order mark.
         let text = text.trim_start_matches('\u{feff}').trim();
         let hint = "`netpipe fabric token` on a manager prints one, in a single line";
-        let Some(rest) = text
-            .strip_prefix(PREFIX)
-            .filter(|_| text.len() <= MAX_LENGTH)
-        else {
+        let Some(rest) = text.strip_prefix(PREFIX).filter(|_| text.len() <= MAX_LENGTH) else {
             let message =
                 format!("this is not a fabric token: a token is short and starts with `{PREFIX}`");
             return Err(Error::usage(message).with_hint(hint));
@@ -175,18 +169,13 @@ mod tests {
             secret: [9; 16],
             expires: 1_800_000_000,
             port: 7471,
-            managers: ["192.0.2.1", "2001:db8::2"]
-                .map(|ip| ip.parse().unwrap())
-                .into(),
+            managers: ["192.0.2.1", "2001:db8::2"].map(|ip| ip.parse().unwrap()).into(),
         }
     }
 
     #[test]
     fn it_takes_back_what_it_prints_also_from_a_file() {
-        for text in [
-            sample_token().to_string(),
-            format!("\u{feff}{}\r\n", sample_token()),
-        ] {
+        for text in [sample_token().to_string(), format!("\u{feff}{}\r\n", sample_token())] {
             assert_eq!(text.parse::<JoinToken>().unwrap(), sample_token());
         }
     }
@@ -194,11 +183,7 @@ mod tests {
     #[test]
     fn an_id_is_read_from_itself_and_from_its_token() {
         let id = sample_token().id();
-        assert!(
-            HexBytes32::sha256(&[9; 16])
-                .to_string()
-                .starts_with(&id.to_string())
-        );
+        assert!(HexBytes32::sha256(&[9; 16]).to_string().starts_with(&id.to_string()));
         for text in [id.to_string(), sample_token().to_string()] {
             assert_eq!(text.parse::<TokenId>().unwrap(), id);
         }
@@ -211,27 +196,17 @@ mod tests {
     fn each_cut_and_each_wrong_letter_is_noticed_and_not_repeated() {
         let text = sample_token().to_string();
         for index in PREFIX.len()..text.len() {
-            let other = if &text[index..=index] == "A" {
-                "w"
-            } else {
-                "A"
-            };
+            let other = if &text[index..=index] == "A" { "w" } else { "A" };
             let mistyped = format!("{}{other}{}", &text[..index], &text[index + 1..]);
             for wrong in [&text[..index], &mistyped] {
                 let message = wrong.parse::<JoinToken>().unwrap_err().to_string();
-                assert_eq!(
-                    message,
-                    "the token is incomplete or mistyped: its checksum is wrong"
-                );
+                assert_eq!(message, "the token is incomplete or mistyped: its checksum is wrong");
             }
         }
 
         for wrong in ["", "SWMTKN-1-abc", &text.repeat(9)] {
             let message = wrong.parse::<JoinToken>().unwrap_err().to_string();
-            assert!(
-                message.starts_with("this is not a fabric token"),
-                "{message}"
-            );
+            assert!(message.starts_with("this is not a fabric token"), "{message}");
         }
     }
 }

@@ -30,11 +30,8 @@ impl FabricAdminClient {
             managers: fabric.managers,
         };
 
-        let record = JoinTokenRecord {
-            version: RECORD_VERSION,
-            expires: token.expires,
-            uses: Some(uses),
-        };
+        let record =
+            JoinTokenRecord { version: RECORD_VERSION, expires: token.expires, uses: Some(uses) };
         let key = keys::join_token_key(HexBytes32::sha256(&token.secret));
         self.kv.put(&key, &encode(&record)?)?;
         Ok(token)
@@ -45,10 +42,7 @@ impl FabricAdminClient {
         let mut tokens = fabric::list_join_tokens(&self.kv)?;
         tokens.retain(|(_, token)| token.expires >= unix_now_secs() && token.uses != Some(0));
         tokens.sort_by_key(|(_, token)| token.expires);
-        Ok(tokens
-            .into_iter()
-            .map(|(digest, token)| (digest.into(), token))
-            .collect())
+        Ok(tokens.into_iter().map(|(digest, token)| (digest.into(), token)).collect())
     }
 
     pub fn revoke_token(&self, id: TokenId) -> Result<()> {
@@ -59,18 +53,14 @@ impl FabricAdminClient {
                 .with_hint("see `netpipe fabric token list`"));
         }
 
-        let ops = matching
-            .iter()
-            .map(|(digest, _)| Op::delete(keys::join_token_key(*digest)));
+        let ops = matching.iter().map(|(digest, _)| Op::delete(keys::join_token_key(*digest)));
         Ok(self.kv.txn(&Txn::unconditional(ops)).map(drop)?)
     }
 
     /// Revokes all tokens, and returns the IDs of those that were still valid.
     pub fn revoke_all_tokens(&self) -> Result<Vec<TokenId>> {
         let tokens = self.list_valid_tokens()?;
-        self.kv.txn(&Txn::unconditional([Op::delete_prefix(
-            keys::join_tokens_prefix(),
-        )]))?;
+        self.kv.txn(&Txn::unconditional([Op::delete_prefix(keys::join_tokens_prefix())]))?;
         Ok(tokens.into_iter().map(|(id, _)| id).collect())
     }
 }

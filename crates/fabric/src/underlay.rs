@@ -38,15 +38,7 @@ const MIN_MTU: u32 = 1000;
 const MAX_SAMPLED_PEERS: usize = 8;
 
 /// The link kinds that VPN software creates.
-const VPN_LINK_KINDS: [&str; 7] = [
-    "wireguard",
-    "tun",
-    "ovpn",
-    "ovpn-dco",
-    "xfrm",
-    "vti",
-    "vti6",
-];
+const VPN_LINK_KINDS: [&str; 7] = ["wireguard", "tun", "ovpn", "ovpn-dco", "xfrm", "vti", "vti6"];
 
 /// How many times a host overwrites a different address in its published record. After that, it
 /// assumes that a clone of this machine is writing the same record.
@@ -108,9 +100,8 @@ fn is_engine_bridge(link: &Link) -> bool {
     let is_id = |id: &str| {
         id.len() == DOCKER_SHORT_ID_LEN && id.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
-    let has_engine_prefix = ["docker", "podman", "cni"]
-        .iter()
-        .any(|prefix| link.name.starts_with(prefix));
+    let has_engine_prefix =
+        ["docker", "podman", "cni"].iter().any(|prefix| link.name.starts_with(prefix));
     has_engine_prefix || link.name.strip_prefix("br-").is_some_and(is_id)
 }
 
@@ -133,14 +124,8 @@ fn list_interface_addresses() -> Result<Vec<IpNetwork>> {
 
 /// Returns the host's addresses for its VTEP record, sorted and limited in number.
 pub fn addresses_to_publish() -> Result<Vec<IpAddr>> {
-    let addresses: BTreeSet<_> = list_interface_addresses()?
-        .iter()
-        .map(IpNetwork::ip)
-        .collect();
-    Ok(addresses
-        .into_iter()
-        .take(MAX_PUBLISHED_ADDRESSES)
-        .collect())
+    let addresses: BTreeSet<_> = list_interface_addresses()?.iter().map(IpNetwork::ip).collect();
+    Ok(addresses.into_iter().take(MAX_PUBLISHED_ADDRESSES).collect())
 }
 
 /// Returns the host's subnets for its VTEP record, sorted and limited in number.
@@ -155,10 +140,7 @@ pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
 /// Chooses the address for `fabric init`: the source address of the default route, or else the
 /// host's only address. IPv6 is considered only if IPv4 offers no address.
 pub fn choose_default_address() -> Result<IpAddr> {
-    let addresses: Vec<_> = list_interface_addresses()?
-        .iter()
-        .map(IpNetwork::ip)
-        .collect();
+    let addresses: Vec<_> = list_interface_addresses()?.iter().map(IpNetwork::ip).collect();
 
     // Try IPv4 first. The empty list of other hosts makes the lookup use the default route.
     for ipv6 in [false, true] {
@@ -176,11 +158,7 @@ pub fn choose_default_address() -> Result<IpAddr> {
         }
     }
 
-    let available = if addresses.is_empty() {
-        "none".into()
-    } else {
-        join_with_commas(&addresses)
-    };
+    let available = if addresses.is_empty() { "none".into() } else { join_with_commas(&addresses) };
     Err(Error::usage(format!(
         "this host has no default route that shows which address other hosts can reach; it has \
          {available}"
@@ -190,14 +168,9 @@ pub fn choose_default_address() -> Result<IpAddr> {
 
 fn find_link_by_address(local: IpAddr) -> Result<Option<Link>> {
     let mut netlink = open_netlink()?;
-    let address = links::list_addresses(&mut netlink)?
-        .into_iter()
-        .find(|address| address.ip.ip() == local);
-    Ok(address.and_then(|address| {
-        link::get_by_index(&mut netlink, address.link)
-            .ok()
-            .flatten()
-    }))
+    let address =
+        links::list_addresses(&mut netlink)?.into_iter().find(|address| address.ip.ip() == local);
+    Ok(address.and_then(|address| link::get_by_index(&mut netlink, address.link).ok().flatten()))
 }
 
 /// Returns the MTU of the interface that has the address `local`. Returns `None` if no interface
@@ -247,9 +220,7 @@ pub fn choose_pinned_vpn_or_secondary_link(
 }
 
 fn is_vpn_link(link: &Link) -> bool {
-    link.kind
-        .as_deref()
-        .is_some_and(|kind| VPN_LINK_KINDS.contains(&kind))
+    link.kind.as_deref().is_some_and(|kind| VPN_LINK_KINDS.contains(&kind))
 }
 
 /// Returns whether `link`, which has the address `local`, is alone in its subnet while another
@@ -327,11 +298,9 @@ pub fn choose_wireguard_port(
     let first = requested.unwrap_or(fabric_port);
     let last = requested.unwrap_or(u16::MAX);
     let Some(port) = wireguard_port::find_free(first..=last, &published) else {
-        return Err(
-            Error::failed(format!("cannot use UDP port {first}: it is in use")).with_hint(
-                "pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it",
-            ),
-        );
+        return Err(Error::failed(format!("cannot use UDP port {first}: it is in use")).with_hint(
+            "pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it",
+        ));
     };
     Ok((port != fabric_port).then_some(port))
 }
@@ -368,14 +337,9 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     };
 
     let narrowest = std::thread::scope(|scope| {
-        let threads: Vec<_> = peers
-            .iter()
-            .map(|peer| scope.spawn(move || probe_narrower_path(peer)))
-            .collect();
-        threads
-            .into_iter()
-            .filter_map(|thread| thread.join().ok()?)
-            .min()
+        let threads: Vec<_> =
+            peers.iter().map(|peer| scope.spawn(move || probe_narrower_path(peer))).collect();
+        threads.into_iter().filter_map(|thread| thread.join().ok()?).min()
     });
     Ok(narrowest.unwrap_or(link_mtu))
 }

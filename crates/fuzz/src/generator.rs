@@ -51,9 +51,7 @@ impl ValueGenerator<'_> {
         max_len: usize,
         mut generate: impl FnMut(&mut Self) -> T,
     ) -> Vec<T> {
-        (0..self.gen_below(max_len + 1))
-            .map(|_| generate(self))
-            .collect()
+        (0..self.gen_below(max_len + 1)).map(|_| generate(self)).collect()
     }
 
     /// Generates a string of 1 to `max_len` characters from `alphabet`.

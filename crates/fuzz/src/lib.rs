@@ -31,10 +31,7 @@ type PropertyFn<'a> = &'a dyn Fn(&[u8]);
 /// Tests a property with the samples, and then with `cases` more inputs: mostly mutated samples,
 /// otherwise random bytes.
 pub fn fuzz_bytes(cases: u32, samples: &[Vec<u8>], property: PropertyFn<'_>) {
-    let failing_input = samples
-        .iter()
-        .find(|sample| panics_on_input(property, sample))
-        .cloned();
+    let failing_input = samples.iter().find(|sample| panics_on_input(property, sample)).cloned();
     let failing_input = failing_input.or_else(|| match coverage_guided::GuidedFuzzer::from_env() {
         Some(fuzzer) => fuzzer.fuzz_until_failure(samples, property),
         None => find_failure_with_proptest(cases, samples, property),
@@ -85,10 +82,7 @@ pub fn generate_samples(
 pub fn assert_printable(message: &str) {
     let is_unprintable = |c: char| c.is_control() && c != '\n';
     assert!(!message.is_empty(), "an empty message");
-    assert!(
-        !message.contains(is_unprintable),
-        "not escaped: {message:?}"
-    );
+    assert!(!message.contains(is_unprintable), "not escaped: {message:?}");
 }
 
 /// Asserts that an error is one line, and that the error and its hints are safe for a terminal and
@@ -189,9 +183,6 @@ fn a_false_claim_is_found_and_shrunk_in_the_same_way_each_time() {
     let property: PropertyFn<'_> = &|input| assert!(!input.contains(&0xff));
     let samples = [b"a sample for which it holds".to_vec()];
     let failing_input = find_failure_with_proptest(256, &samples, property).unwrap();
-    assert_eq!(
-        find_failure_with_proptest(256, &samples, property).as_ref(),
-        Some(&failing_input)
-    );
+    assert_eq!(find_failure_with_proptest(256, &samples, property).as_ref(), Some(&failing_input));
     assert_eq!(shrink_failing_input(failing_input, property), [0xff]);
 }

@@ -23,9 +23,8 @@ pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut
     let other_range = random_byte_range(other, random);
     let offset = own_range.start;
 
-    let token = DICTIONARY_TOKENS
-        .split('§')
-        .nth(random.usize(..DICTIONARY_TOKENS.split('§').count()));
+    let token =
+        DICTIONARY_TOKENS.split('§').nth(random.usize(..DICTIONARY_TOKENS.split('§').count()));
     let token = token.unwrap().as_bytes();
     let old_byte = input.get(offset).copied().unwrap_or(0);
     let one_byte = offset..input.len().min(offset + 1);
@@ -34,14 +33,8 @@ pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut
         // Change one byte: flip a bit, randomise it, set a boundary value, or add a small number.
         0 => (one_byte, vec![old_byte ^ (1 << random.u8(..8))]),
         1 => (one_byte, vec![random.u8(..)]),
-        2 => (
-            one_byte,
-            vec![BOUNDARY_BYTES[random.usize(..BOUNDARY_BYTES.len())]],
-        ),
-        3 => (
-            one_byte,
-            vec![old_byte.wrapping_add_signed(random.i8(-4..=4))],
-        ),
+        2 => (one_byte, vec![BOUNDARY_BYTES[random.usize(..BOUNDARY_BYTES.len())]]),
+        3 => (one_byte, vec![old_byte.wrapping_add_signed(random.i8(-4..=4))]),
         // Delete a range, or the whole tail.
         4 => (own_range, Vec::new()),
         5 => (offset..input.len(), Vec::new()),
@@ -51,10 +44,7 @@ pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut
         8 => (offset..offset, other[other_range].to_vec()),
         9 => (offset..offset, input[own_range].repeat(1 << random.u8(..9))),
         // Overwrite a range, a word or the tail.
-        10 => (
-            offset..input.len().min(offset + other_range.len()),
-            other[other_range].to_vec(),
-        ),
+        10 => (offset..input.len().min(offset + other_range.len()), other[other_range].to_vec()),
         11 => (token_range_at(input, offset), token.to_vec()),
         12 => (
             token_range_at(input, offset),
@@ -76,10 +66,6 @@ fn random_byte_range(bytes: &[u8], random: &mut Rng) -> Range<usize> {
 /// Returns the range of the word or number around `offset`.
 fn token_range_at(bytes: &[u8], offset: usize) -> Range<usize> {
     let is_token_byte = |byte: &&u8| byte.is_ascii_alphanumeric();
-    let before = bytes[..offset]
-        .iter()
-        .rev()
-        .take_while(is_token_byte)
-        .count();
+    let before = bytes[..offset].iter().rev().take_while(is_token_byte).count();
     offset - before..offset + bytes[offset..].iter().take_while(is_token_byte).count()
 }

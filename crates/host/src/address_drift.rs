@@ -40,17 +40,8 @@ pub(super) fn plan_missing_subnet_routes(
         route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
     let missing_routes = route::missing_connected_routes(recorded_ips, &current_routes);
 
-    let add_route_step = |route| {
-        Step::Lan(HostIpConfigStep::AddRoute {
-            dev: dev.clone(),
-            route,
-        })
-    };
-    Ok(missing_routes
-        .iter()
-        .map(RawRoute::from_connected_route)
-        .map(add_route_step)
-        .collect())
+    let add_route_step = |route| Step::Lan(HostIpConfigStep::AddRoute { dev: dev.clone(), route });
+    Ok(missing_routes.iter().map(RawRoute::from_connected_route).map(add_route_step).collect())
 }
 
 /// Describes each recorded address that the link has but cannot use, because duplicate address

@@ -188,10 +188,8 @@ pub(crate) fn require_same_host_netns(
     host_cookie: u64,
 ) -> Result<()> {
     if ctx.is_other_host_netns(boot_id, host_cookie)? {
-        Err(
-            Error::failed("it was created in another network namespace of this boot")
-                .with_hint("run netpipe there, or pass another --state-dir here"),
-        )
+        Err(Error::failed("it was created in another network namespace of this boot")
+            .with_hint("run netpipe there, or pass another --state-dir here"))
     } else {
         Ok(())
     }
@@ -279,11 +277,7 @@ pub(crate) fn create_reserved<T: RecordedPortRouteOrTunnel>(
     steps: &[Step],
     prepare: impl FnOnce() -> Result<()>,
 ) -> Result<T> {
-    let installation = Installation {
-        ctx,
-        previous,
-        record,
-    };
+    let installation = Installation { ctx, previous, record };
     let target_netns = None;
     let mut executor = Executor::new(netlink, target_netns, &ctx.interrupt);
     match prepare().and_then(|()| installation.create_and_activate(&mut executor, steps)) {
@@ -349,8 +343,7 @@ fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -
     // A tunnel's record survives a reboot even while it is pending, so losing this write in a power
     // failure does no harm, and waiting for the disk is unnecessary.
     if T::REUSES_RECORD_AFTER_REBOOT {
-        ctx.registry()?
-            .update_record_without_sync(record, &active)?;
+        ctx.registry()?.update_record_without_sync(record, &active)?;
     } else {
         ctx.registry()?.update_record(record, &active)?;
     }
@@ -435,9 +428,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     // are removed.
     if is_complete_in_kernel(ctx, netlink, record)? {
         vlan_notrack::sync_nft_table_or_warn(netlink);
-        return Ok(CrashRecoveryOutcome::Completed(mark_record_active(
-            ctx, record,
-        )?));
+        return Ok(CrashRecoveryOutcome::Completed(mark_record_active(ctx, record)?));
     }
     let _removal_lock = record.lock_for_removal(ctx)?;
     delete_from_kernel_and_store(ctx, netlink, record)?;
@@ -581,10 +572,7 @@ pub fn describe_kernel_drift_from_record(
     let mut netlink = ctx.open_host_netlink()?;
     let missing_links = record.missing_links(&mut netlink)?;
     if !missing_links.is_empty() {
-        return Ok(missing_links
-            .iter()
-            .map(|name| format!("`{name}` no longer exists"))
-            .collect());
+        return Ok(missing_links.iter().map(|name| format!("`{name}` no longer exists")).collect());
     }
 
     // Whatever would have to be done to create the object is what the kernel lacks. If planning

@@ -97,11 +97,7 @@ pub(crate) enum LoopCheck {
 
 impl LoopCheck {
     pub(crate) fn probe_if(may_close_loop: bool) -> Self {
-        if may_close_loop {
-            Self::Probe
-        } else {
-            Self::Skip
-        }
+        if may_close_loop { Self::Probe } else { Self::Skip }
     }
 }
 
@@ -192,11 +188,7 @@ impl PortWithVlansAndIsolation {
     /// up. An Open vSwitch port always counts.
     pub(crate) fn may_forward(&self) -> bool {
         let is_forwarding = |link: &Link| {
-            link.up
-                && matches!(
-                    link.port_state,
-                    Some(BR_STATE_FORWARDING | BR_STATE_DISABLED)
-                )
+            link.up && matches!(link.port_state, Some(BR_STATE_FORWARDING | BR_STATE_DISABLED))
         };
         self.link.as_ref().is_none_or(is_forwarding)
     }
@@ -239,10 +231,8 @@ impl LiveBridge {
         host_links: &[Link],
         names: &BTreeSet<&IfName>,
     ) -> BTreeMap<IfName, Self> {
-        let links_by_name: HashMap<_, _> = host_links
-            .iter()
-            .map(|link| (link.name.as_str(), link))
-            .collect();
+        let links_by_name: HashMap<_, _> =
+            host_links.iter().map(|link| (link.name.as_str(), link)).collect();
         let mut ports_by_master = HashMap::<_, Vec<_>>::new();
         for port in host_links {
             ports_by_master.entry(port.master).or_default().push(port);
@@ -251,9 +241,7 @@ impl LiveBridge {
             LazyCell::new(|| read_vlans_by_port(&mut ctx.open_host_netlink().ok()?));
         let ovs_bridges = LazyCell::new(|| {
             let rows = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
-            Some(BTreeMap::from_iter(
-                rows.into_iter().map(|row| (row.name.clone(), row)),
-            ))
+            Some(BTreeMap::from_iter(rows.into_iter().map(|row| (row.name.clone(), row))))
         });
 
         let read_bridge = |name: &IfName| {
@@ -264,16 +252,9 @@ impl LiveBridge {
             }
             let ports = ports_by_master.get(&Some(link.index)).into_iter().flatten();
             let ports = ports.map(|port| (*port).clone()).collect();
-            Some(Self::from_linux_bridge(
-                link,
-                ports,
-                (*vlans_by_port).as_ref()?,
-            ))
+            Some(Self::from_linux_bridge(link, ports, (*vlans_by_port).as_ref()?))
         };
-        names
-            .iter()
-            .filter_map(|name| Some(((*name).clone(), read_bridge(name)?)))
-            .collect()
+        names.iter().filter_map(|name| Some(((*name).clone(), read_bridge(name)?))).collect()
     }
 
     /// An Open vSwitch bridge appears in the kernel as a plain interface. Its ports and STP setting
@@ -283,10 +264,7 @@ impl LiveBridge {
         let local_port = row.ports.iter().find(|port| port.name == row.name);
         Self {
             link,
-            ports: row
-                .ports_except_local()
-                .map(PortWithVlansAndIsolation::from_ovs_port)
-                .collect(),
+            ports: row.ports_except_local().map(PortWithVlansAndIsolation::from_ovs_port).collect(),
             local_port_vlans: local_port.and_then(ovsdb::OvsPortRow::to_linux_bridge_vlans),
         }
     }
@@ -298,16 +276,10 @@ impl LiveBridge {
     ) -> Self {
         // The ports' VLANs matter only if the bridge filters VLANs.
         let with_vlans = |port: Link| {
-            let vlans = vlans_by_port
-                .get(&port.index)
-                .filter(|_| link.vlan_filtering);
+            let vlans = vlans_by_port.get(&port.index).filter(|_| link.vlan_filtering);
             PortWithVlansAndIsolation::from_linux_port(port, vlans.cloned())
         };
-        Self {
-            ports: ports.into_iter().map(with_vlans).collect(),
-            link,
-            local_port_vlans: None,
-        }
+        Self { ports: ports.into_iter().map(with_vlans).collect(), link, local_port_vlans: None }
     }
 
     pub fn uplinks(&self) -> impl Iterator<Item = &PortWithVlansAndIsolation> + Clone {
@@ -319,8 +291,7 @@ impl LiveBridge {
         &self,
         vlan: Option<VlanId>,
     ) -> impl Iterator<Item = &PortWithVlansAndIsolation> {
-        self.uplinks()
-            .filter(move |port| port.may_forward() && port.carries_vlan(vlan))
+        self.uplinks().filter(move |port| port.may_forward() && port.carries_vlan(vlan))
     }
 
     /// Returns the ports that can be part of a loop in `vlan`.
@@ -347,11 +318,7 @@ impl LiveBridge {
 
     fn note_fabric_port(&mut self, network: &NetworkName) {
         let name = names::vlan_link_ifname(network);
-        if let Some(port) = self
-            .ports
-            .iter_mut()
-            .find(|port| port.name == name.as_str())
-        {
+        if let Some(port) = self.ports.iter_mut().find(|port| port.name == name.as_str()) {
             port.fabric_network = Some(network.clone());
         }
     }
@@ -453,11 +420,8 @@ impl LiveBridge {
         probes.sort_by_key(|probe| probe.vlan);
         probes.dedup_by_key(|probe| (egress_link_index(probe), probe.vlan));
 
-        let egresses = Vec::from_iter(
-            probes
-                .iter()
-                .map(|probe| self.probe_egress(probe.port, probe.vlan)),
-        );
+        let egresses =
+            Vec::from_iter(probes.iter().map(|probe| self.probe_egress(probe.port, probe.vlan)));
         let looping_index =
             segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?;
         Some(self.describe_loop(probes[looping_index]))
@@ -510,27 +474,16 @@ mod tests {
     /// Returns the VLANs that would be probed on a bridge whose ports have these trunks and
     /// isolation flags.
     fn list_probed_vlans(ports: &[(&str, bool)]) -> Vec<u16> {
-        let ports = ports
-            .iter()
-            .enumerate()
-            .map(|(index, (trunk, is_isolated))| PortWithVlansAndIsolation {
+        let ports = ports.iter().enumerate().map(|(index, (trunk, is_isolated))| {
+            PortWithVlansAndIsolation {
                 name: index.to_string(),
-                vlans: Some(PortVlans {
-                    tagged: trunk.parse().unwrap(),
-                    ..PortVlans::default()
-                }),
+                vlans: Some(PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() }),
                 is_isolated: *is_isolated,
                 ..PortWithVlansAndIsolation::default()
-            });
-        let bridge = LiveBridge {
-            ports: ports.collect(),
-            ..LiveBridge::default()
-        };
-        bridge
-            .list_probes()
-            .iter()
-            .map(|probe| probe.vlan.unwrap().get())
-            .collect()
+            }
+        });
+        let bridge = LiveBridge { ports: ports.collect(), ..LiveBridge::default() };
+        bridge.list_probes().iter().map(|probe| probe.vlan.unwrap().get()).collect()
     }
 
     #[test]
@@ -538,10 +491,7 @@ mod tests {
         // Each port is given as its trunk and whether it is isolated.
         assert!(list_probed_vlans(&[("10", false), ("20", false)]).is_empty());
         assert!(list_probed_vlans(&[("10", true), ("10", true)]).is_empty());
-        assert_eq!(
-            list_probed_vlans(&[("10,20", true), ("20,30", false)]),
-            [20, 20]
-        );
+        assert_eq!(list_probed_vlans(&[("10,20", true), ("20,30", false)]), [20, 20]);
         // The two wide trunks reach the limit, and the third port has one VLAN.
         let wide = list_probed_vlans(&[("1-4094", false), ("1-4094", false), ("3000", false)]);
         assert_eq!(wide.len(), 2 * MAX_PROBED_VLANS + 1);

@@ -72,19 +72,14 @@ impl NatUndoState {
         let empty = Self::empty(ctx)?;
         let parsed = serde_json::from_slice::<Self>(&text).ok();
         Ok(Some(
-            parsed
-                .filter(|state| state.boot_and_netns == empty.boot_and_netns)
-                .unwrap_or(empty),
+            parsed.filter(|state| state.boot_and_netns == empty.boot_and_netns).unwrap_or(empty),
         ))
     }
 
     /// Returns a state without changes, valid for the current boot and network namespace.
     pub fn empty(ctx: &Context) -> Result<Self> {
         let boot_and_netns = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
-        Ok(Self {
-            boot_and_netns,
-            ..Self::default()
-        })
+        Ok(Self { boot_and_netns, ..Self::default() })
     }
 
     /// Returns the union of two states, which is stored while the host changes from one to the

@@ -37,21 +37,15 @@ fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
     let target = Target::Netns(name.to_owned());
     let _lock = ctx.lock_target(&target)?;
     if !named_netns::exists(name) {
-        return Err(
-            Error::not_found(format!("no such namespace: {NETNS_DIR}/{name}"))
-                .with_hint("`netpipe netns list` shows the existing ones"),
-        );
+        return Err(Error::not_found(format!("no such namespace: {NETNS_DIR}/{name}"))
+            .with_hint("`netpipe netns list` shows the existing ones"));
     }
 
     let attachments = ctx.registry()?.attachments_of_target(&target)?;
     if !attachments.is_empty() {
         let names = join_with_commas(attachments.iter().map(|record| &record.owner.ifname));
-        return Err(
-            Error::conflict(format!("netpipe has attached {names} to it")).with_hint(format!(
-                "detach first: {}",
-                command!("netpipe detach", target, "--all")
-            )),
-        );
+        return Err(Error::conflict(format!("netpipe has attached {names} to it"))
+            .with_hint(format!("detach first: {}", command!("netpipe detach", target, "--all"))));
     }
 
     let step = Step::DelNetns { name: name.into() };
@@ -64,15 +58,9 @@ pub fn list(ctx: &Context) -> Result<Vec<NamedNetns>> {
     let mut namespaces = Vec::new();
     for name in named_netns::list_names()? {
         let target = Target::Netns(name.clone());
-        let attachments = records
-            .extract_if(.., |record| record.owner.target == target)
-            .collect();
+        let attachments = records.extract_if(.., |record| record.owner.target == target).collect();
         let is_valid = Netns::open(&Path::new(NETNS_DIR).join(&name)).is_ok();
-        namespaces.push(NamedNetns {
-            name,
-            is_valid,
-            attachments,
-        });
+        namespaces.push(NamedNetns { name, is_valid, attachments });
     }
     Ok(namespaces)
 }

@@ -17,26 +17,18 @@ const USERSPACE_DATAPATH_LINK: &str = "ovs-netdev";
 /// Fails if a userspace bridge of Open vSwitch has the NIC, as a port or in a bond. Such a port has no master.
 pub fn reject_userspace_ovs_port(ctx: &Context, nic: &IfName) -> Result<()> {
     if !ctx.has_ovs()
-        || links::find(
-            &mut ctx.open_host_netlink()?,
-            &USERSPACE_DATAPATH_LINK.parse()?,
-        )?
-        .is_none()
+        || links::find(&mut ctx.open_host_netlink()?, &USERSPACE_DATAPATH_LINK.parse()?)?.is_none()
     {
         return Ok(());
     }
 
-    let bridges = ctx
-        .connect_ovsdb()
-        .and_then(|mut client| ovsdb::list_bridges(&mut client))
-        .map_err(|error| {
-            error.with_prefix(&format!("cannot tell whether Open vSwitch uses `{nic}`"))
-        })?;
+    let bridges =
+        ctx.connect_ovsdb().and_then(|mut client| ovsdb::list_bridges(&mut client)).map_err(
+            |error| error.with_prefix(&format!("cannot tell whether Open vSwitch uses `{nic}`")),
+        )?;
     for bridge in &bridges {
         let has_nic = |port: &&ovsdb::OvsPortRow| {
-            port.interfaces
-                .iter()
-                .any(|interface| interface.name == nic.as_str())
+            port.interfaces.iter().any(|interface| interface.name == nic.as_str())
         };
         let Some(port) = bridge.ports_except_local().find(has_nic) else {
             continue;
@@ -50,9 +42,7 @@ pub fn reject_userspace_ovs_port(ctx: &Context, nic: &IfName) -> Result<()> {
         return Err(Error::conflict(format!(
             "`{nic}` is a port of the Open vSwitch bridge `{bridge_name}`"
         ))
-        .with_hint(format!(
-            "if the bridge can do without it, remove it first: {removal}"
-        )));
+        .with_hint(format!("if the bridge can do without it, remove it first: {removal}")));
     }
     Ok(())
 }
@@ -61,9 +51,8 @@ fn is_listed_port(ctx: &Context, bridge: &str, nic: &IfName) -> Result<bool> {
     let Ok(bridge) = bridge.parse() else {
         return Ok(false);
     };
-    let record: Option<BridgeRecord> = ctx
-        .registry()?
-        .get_record(&keys::bridge_key(&ctx.host, &bridge))?;
+    let record: Option<BridgeRecord> =
+        ctx.registry()?.get_record(&keys::bridge_key(&ctx.host, &bridge))?;
     let config = record.and_then(|record| record.config);
     Ok(config.is_some_and(|config| config.ports.contains(nic)))
 }
@@ -90,9 +79,7 @@ pub(crate) fn check_rules_follow_addresses(
             return Err(Error::conflict(format!(
                 "{rule_text} would miss the packets, which then arrive on `{bridge}`"
             ))
-            .with_hint(format!(
-                "first add the same rule for `{bridge}`; see `{listing}`"
-            )));
+            .with_hint(format!("first add the same rule for `{bridge}`; see `{listing}`")));
         }
         ctx.warn_once(format!(
             "{rule_text} does not follow its addresses to `{bridge}`; see `{listing}`"
@@ -118,17 +105,11 @@ fn list_rules(ctx: &Context) -> Result<Vec<RoutingRule>> {
 }
 
 fn names_link(rule: &RoutingRule, link: &IfName) -> bool {
-    [&rule.input, &rule.output]
-        .into_iter()
-        .flatten()
-        .any(|name| name == link.as_str())
+    [&rule.input, &rule.output].into_iter().flatten().any(|name| name == link.as_str())
 }
 
 fn describe_rule(rule: &RoutingRule, nic: &IfName) -> String {
-    format!(
-        "the routing rule {} for `{nic}`",
-        rule.priority.unwrap_or(0)
-    )
+    format!("the routing rule {} for `{nic}`", rule.priority.unwrap_or(0))
 }
 
 /// Returns whether `other` is `rule` with `bridge` in place of `nic`, at any priority.

@@ -45,10 +45,7 @@ impl OvsPortOwner {
         }
 
         let external_id = |key: &str| {
-            port.interfaces
-                .iter()
-                .find_map(|interface| interface.external_ids.get(key))
-                .cloned()
+            port.interfaces.iter().find_map(|interface| interface.external_ids.get(key)).cloned()
         };
         if let (Some(container), Some(ifname)) =
             (external_id("container_id"), external_id("container_iface"))
@@ -77,10 +74,7 @@ fn parse_pipework_port_name(name: &str) -> Option<OvsPortOwner> {
     if !is_numeric || ifname.is_empty() {
         return None;
     }
-    Some(OvsPortOwner::Pipework {
-        pid: pid.parse().ok()?,
-        ifname: ifname.to_owned(),
-    })
+    Some(OvsPortOwner::Pipework { pid: pid.parse().ok()?, ifname: ifname.to_owned() })
 }
 
 impl fmt::Display for OvsPortOwner {
@@ -95,11 +89,7 @@ impl fmt::Display for OvsPortOwner {
                 escape_and_truncate(container)
             ),
             Self::Pipework { pid, ifname } => {
-                write!(
-                    f,
-                    "pipework: {} of process {pid}",
-                    escape_and_truncate(ifname)
-                )
+                write!(f, "pipework: {} of process {pid}", escape_and_truncate(ifname))
             }
             Self::Unknown => f.write_str("-"),
         }
@@ -135,27 +125,12 @@ mod tests {
     fn each_tool_is_known_by_what_it_leaves() {
         let docker_ids = [("container_id", "web"), ("container_iface", "eth1")];
         for (port, expected) in [
-            (
-                sample_port("x", Some("netpipe:0123abcd/h1/web/eth1"), &[]),
-                "netpipe: h1/web/eth1",
-            ),
-            (
-                sample_port("x", Some("netpipe:h1/web/eth1"), &[]),
-                "netpipe: h1/web/eth1",
-            ),
-            (
-                sample_port("x", Some("netpipe:port"), &docker_ids),
-                "netpipe",
-            ),
-            (
-                sample_port("ab12_l", None, &docker_ids),
-                "ovs-docker: eth1 of container web",
-            ),
+            (sample_port("x", Some("netpipe:0123abcd/h1/web/eth1"), &[]), "netpipe: h1/web/eth1"),
+            (sample_port("x", Some("netpipe:h1/web/eth1"), &[]), "netpipe: h1/web/eth1"),
+            (sample_port("x", Some("netpipe:port"), &docker_ids), "netpipe"),
+            (sample_port("ab12_l", None, &docker_ids), "ovs-docker: eth1 of container web"),
             (sample_port("ab12_l", None, &docker_ids[..1]), "-"),
-            (
-                sample_port("veth1pl4242", None, &[]),
-                "pipework: eth1 of process 4242",
-            ),
+            (sample_port("veth1pl4242", None, &[]), "pipework: eth1 of process 4242"),
             (sample_port("veth1pl", None, &[]), "-"),
             (sample_port("vpl12", None, &[]), "-"),
             (sample_port("veth1", Some("somebody"), &[]), "-"),

@@ -29,11 +29,7 @@ pub(crate) fn plan_ports_down(
     let nic_records: Vec<Result<NicPortRecord>> =
         registry.list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
     ports.extend(
-        nic_records
-            .into_iter()
-            .flatten()
-            .filter(|record| !record.nic_up)
-            .map(|record| record.nic),
+        nic_records.into_iter().flatten().filter(|record| !record.nic_up).map(|record| record.nic),
     );
     ports.retain(|port| leaving.contains(port));
     if ports.is_empty() {
@@ -49,14 +45,10 @@ pub(crate) fn plan_ports_down(
             link.is_port_or_upper_of(nic.index) && link.kind.as_deref() != Some("veth")
         };
         !host_links.iter().any(is_on_top)
-            && addresses
-                .iter()
-                .all(|address| address.link != nic.index || address.link_scope)
+            && addresses.iter().all(|address| address.link != nic.index || address.link_scope)
     };
     ports.retain(|port| {
-        host_links
-            .iter()
-            .any(|link| link.name == port.as_str() && link.up && is_idle(link))
+        host_links.iter().any(|link| link.name == port.as_str() && link.up && is_idle(link))
     });
     let to_step = |name| Step::Lan(HostIpConfigStep::SetAdmin { name, up: false });
     Ok(ports.into_iter().map(to_step).collect())

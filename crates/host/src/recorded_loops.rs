@@ -48,13 +48,7 @@ fn may_have_way_back(ctx: &Context) -> Result<bool> {
     let after_own =
         RangeRequest::for_range(prefix_range_end(&own_prefix), prefix_range_end(&prefix));
     for others in [RangeRequest::for_range(prefix, own_prefix), after_own] {
-        if !ctx
-            .records
-            .kv()?
-            .range(&others.with_limit(1))?
-            .kvs
-            .is_empty()
-        {
+        if !ctx.records.kv()?.range(&others.with_limit(1))?.kvs.is_empty() {
             return Ok(true);
         }
     }
@@ -192,9 +186,7 @@ pub fn check_tunnel_beside_networks(
 /// last word, because VLANs or STP that were set by hand may keep that loop open.
 pub(crate) fn check_repaired_tunnel(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     if let Some(bridge) = &record.bridge
-        && list_own_loops(ctx)?
-            .iter()
-            .any(|found| found.bridge == bridge.as_str())
+        && list_own_loops(ctx)?.iter().any(|found| found.bridge == bridge.as_str())
     {
         send_probe_and_reject_loop(ctx, bridge)?;
     }
@@ -240,19 +232,14 @@ fn reject_ports_beyond_probe(
         return Ok(());
     };
 
-    let records = ctx
-        .registry()?
-        .list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
+    let records = ctx.registry()?.list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
     let mut ports = Vec::new();
     for record in records.iter().flatten() {
         if record.name == bridge
             && other_hosts.contains(&&record.host)
             && let Some(port) = record.find_port_in_vlan(vlan)
         {
-            ports.push(format!(
-                "`{port}` on `{}`",
-                escape_and_truncate(&record.host)
-            ));
+            ports.push(format!("`{port}` on `{}`", escape_and_truncate(&record.host)));
         }
     }
     if ports.len() < 2 {
@@ -349,9 +336,7 @@ fn reject_new_loop(before: &RecordedPaths, after: &RecordedPaths, host: &str) ->
 
 fn loop_error(found: &Loop<'_>) -> Error {
     let error = Error::conflict(format!("it would close a loop: {found}"));
-    list_remedies(found)
-        .into_iter()
-        .fold(error, Error::with_hint)
+    list_remedies(found).into_iter().fold(error, Error::with_hint)
 }
 
 /// Returns the error for a tunnel that has yet to get the looping VLAN.
@@ -368,12 +353,7 @@ fn tunnel_loop_error(found: &Loop<'_>) -> Error {
 }
 
 fn list_remedies(found: &Loop<'_>) -> Vec<String> {
-    let Loop {
-        bridge,
-        vlan,
-        tunnel,
-        ..
-    } = *found;
+    let Loop { bridge, vlan, tunnel, .. } = *found;
     let Path::Fabric(network) = found.other else {
         return vec![LOOP_FIX_HINT.to_owned()];
     };

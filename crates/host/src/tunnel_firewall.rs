@@ -76,13 +76,7 @@ fn follow_moved_addresses(ctx: &Context) -> Result<()> {
             record.filter(|record| !record.is_unfinished() && record.replaces.is_none())
         {
             let paths = find_current_paths(netlink, &record)?.paths;
-            registry.update_record(
-                &record,
-                &TunnelRecord {
-                    paths,
-                    ..record.clone()
-                },
-            )?;
+            registry.update_record(&record, &TunnelRecord { paths, ..record.clone() })?;
             has_changed = true;
         }
     }
@@ -98,20 +92,17 @@ pub(crate) fn plan_table_change(ctx: &Context) -> Result<Option<TableChange>> {
     let owner = format_owner_mark(Some(ctx.store_id()?), &ctx.host);
     let desired = build_tunnel_table(name, owner.clone(), &list_records_with_paths(ctx)?);
 
-    Ok(
-        match (read_table(ctx, NftReadScope::ChainsAndSets)?, desired) {
-            (None, desired) => desired.map(TableChange::Create),
-            // The tunnels may be recorded under another host name.
-            (Some(existing), None) => {
-                (!existing.has_other_owner(&owner)).then_some(TableChange::Delete(name))
-            }
-            (Some(existing), Some(desired)) => {
-                let differs = existing.diff_against_desired(&desired).is_some();
-                (differs || existing.has_other_owner(&owner))
-                    .then_some(TableChange::Replace(desired))
-            }
-        },
-    )
+    Ok(match (read_table(ctx, NftReadScope::ChainsAndSets)?, desired) {
+        (None, desired) => desired.map(TableChange::Create),
+        // The tunnels may be recorded under another host name.
+        (Some(existing), None) => {
+            (!existing.has_other_owner(&owner)).then_some(TableChange::Delete(name))
+        }
+        (Some(existing), Some(desired)) => {
+            let differs = existing.diff_against_desired(&desired).is_some();
+            (differs || existing.has_other_owner(&owner)).then_some(TableChange::Replace(desired))
+        }
+    })
 }
 
 /// Lists the records and those that they replace. A record of 0.6.0 has no paths until its first

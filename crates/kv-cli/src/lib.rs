@@ -72,16 +72,9 @@ fn add_kv_subcommands_to_clap(command: clap::Command) -> clap::Command {
     }
 
     command.mut_subcommand("serve", |serve| {
-        let is_defined = |id| {
-            serve
-                .get_arguments()
-                .any(|argument| argument.get_id() == id)
-        };
-        let hidden: Vec<_> = globals
-            .iter()
-            .filter(|global| !is_defined(global.get_id()))
-            .cloned()
-            .collect();
+        let is_defined = |id| serve.get_arguments().any(|argument| argument.get_id() == id);
+        let hidden: Vec<_> =
+            globals.iter().filter(|global| !is_defined(global.get_id())).cloned().collect();
         serve.args(hidden)
     })
 }

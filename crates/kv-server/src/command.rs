@@ -43,10 +43,7 @@ pub enum StateMachineOperation {
 impl RaftCommand {
     /// Creates a command that the server itself issues, and that passes all permission checks.
     pub fn with_internal_identity(change: StateMachineOperation) -> Self {
-        Self {
-            identity: UserIdentity::internal(),
-            change: Arc::new(change),
-        }
+        Self { identity: UserIdentity::internal(), change: Arc::new(change) }
     }
 }
 
@@ -75,10 +72,7 @@ pub struct ApplyOutcome {
 impl ApplyOutcome {
     /// Returns the outcome for a log entry that is not a command, such as a membership change.
     pub fn empty() -> Self {
-        Self {
-            revision: 0,
-            result: Ok(ApplyResponse::Done),
-        }
+        Self { revision: 0, result: Ok(ApplyResponse::Done) }
     }
 }
 

@@ -28,28 +28,21 @@ impl ConnectionThreads {
     pub fn start() -> Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let thread_count = (processors - 1).min(MAX_THREADS);
-        (0..thread_count)
-            .map(|_| ConnectionThread::start())
-            .collect::<Result<_>>()
-            .map(Self)
+        (0..thread_count).map(|_| ConnectionThread::start()).collect::<Result<_>>().map(Self)
     }
 
     /// Returns the caller's runtime, followed by the runtime of each connection thread.
     pub fn runtimes(&self) -> Vec<Handle> {
         let thread_runtimes = self.0.iter().map(|thread| thread.runtime.clone());
-        std::iter::once(Handle::current())
-            .chain(thread_runtimes)
-            .collect()
+        std::iter::once(Handle::current()).chain(thread_runtimes).collect()
     }
 }
 
 impl ConnectionThread {
     fn start() -> Result<Self> {
         let error_message = || "cannot start a thread for connections".into();
-        let runtime = Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .or_fail_with(error_message)?;
+        let runtime =
+            Builder::new_current_thread().enable_all().build().or_fail_with(error_message)?;
         let handle = runtime.handle().clone();
 
         let (stop, stopped) = oneshot::channel();
@@ -60,11 +53,7 @@ impl ConnectionThread {
             .spawn(run_until_stopped)
             .or_fail_with(error_message)?;
 
-        Ok(Self {
-            runtime: handle,
-            stop: Some(stop),
-            join_handle: Some(join_handle),
-        })
+        Ok(Self { runtime: handle, stop: Some(stop), join_handle: Some(join_handle) })
     }
 }
 

@@ -139,10 +139,7 @@ define_etcd_errors! {
 
 impl EtcdError {
     pub fn new(code: Code, text: impl Into<String>) -> Self {
-        Self::Other {
-            code: code.into(),
-            text: text.into(),
-        }
+        Self::Other { code: code.into(), text: text.into() }
     }
 
     /// Creates an error with the gRPC code `Unknown`, which etcd uses for messages outside its
@@ -197,10 +194,7 @@ mod tests {
     #[test]
     fn errors_round_trip_through_their_message_and_status() {
         for error in EtcdError::all() {
-            assert_eq!(
-                EtcdError::from_etcd_message(error.text()),
-                Some(error.clone())
-            );
+            assert_eq!(EtcdError::from_etcd_message(error.text()), Some(error.clone()));
             let status = Status::from(error.clone());
             assert_eq!(status.code(), error.code());
             assert_eq!(status.message(), error.to_string());

@@ -16,11 +16,7 @@ pub fn raise_fd_limit_for_clients() -> Result<usize> {
     let resource = Resource::RLIMIT_NOFILE;
     let (soft, hard) =
         getrlimit(resource).or_fail_with(|| "cannot read the open file limit".into())?;
-    let limit = if setrlimit(resource, hard, hard).is_ok() {
-        hard
-    } else {
-        soft
-    };
+    let limit = if setrlimit(resource, hard, hard).is_ok() { hard } else { soft };
 
     let client_fds = limit.saturating_sub(RESERVED_FDS);
     if client_fds == 0 {

@@ -68,10 +68,7 @@ mod tests {
             derive_id(["http://a:1", "http://b:2"]),
             derive_id(["http://b:2", "http://a:1"])
         );
-        assert_eq!(
-            hash_member_ids_to_cluster_id([1, 2]),
-            hash_member_ids_to_cluster_id([2, 1])
-        );
+        assert_eq!(hash_member_ids_to_cluster_id([1, 2]), hash_member_ids_to_cluster_id([2, 1]));
     }
 
     #[test]

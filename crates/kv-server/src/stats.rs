@@ -87,9 +87,8 @@ impl LatencyHistogram {
     }
 
     pub fn snapshot(&self) -> HistogramSnapshot {
-        let buckets = self
-            .buckets()
-            .map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
+        let buckets =
+            self.buckets().map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
         let sum = Duration::from_nanos(self.total_nanoseconds.load(Relaxed));
         HistogramSnapshot {
             buckets: buckets.collect(),
@@ -158,10 +157,7 @@ static PEER_ROUND_TRIP_TIMES: Mutex<BTreeMap<MemberId, LatencyHistogram>> =
 pub fn record_peer_round_trip(peer: MemberId, time: Duration) {
     if let Ok(mut histograms) = PEER_ROUND_TRIP_TIMES.lock() {
         let new_histogram = || LatencyHistogram::new(Duration::from_micros(100), MAX_BUCKETS);
-        histograms
-            .entry(peer)
-            .or_insert_with(new_histogram)
-            .observe(time);
+        histograms.entry(peer).or_insert_with(new_histogram).observe(time);
     }
 }
 

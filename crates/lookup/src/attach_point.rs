@@ -147,11 +147,8 @@ fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<Atta
         }
         (Some(link), Some(LinkKind::Bridge)) => {
             let kind = link.kind.unwrap_or_else(|| "network interface".into());
-            Err(
-                Error::conflict(format!("`{name}` is a {kind}, not a bridge")).with_hint(
-                    "specify a bridge, or a new name that starts with `br` to create one",
-                ),
-            )
+            Err(Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
+                .with_hint("specify a bridge, or a new name that starts with `br` to create one"))
         }
         (Some(link), kind) => {
             let default_kind = match link.hardware {
@@ -160,21 +157,19 @@ fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<Atta
             };
             nic_to_attach_point(link, kind.unwrap_or(default_kind))
         }
-        (None, Some(LinkKind::Bridge)) => Ok(AttachPoint::Bridge(
-            ExistingOrMissingBridge::Missing(name.clone()),
-        )),
-        (None, None) if name.as_str().starts_with("br") => Ok(AttachPoint::Bridge(
-            ExistingOrMissingBridge::Missing(name.clone()),
-        )),
+        (None, Some(LinkKind::Bridge)) => {
+            Ok(AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name.clone())))
+        }
+        (None, None) if name.as_str().starts_with("br") => {
+            Ok(AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name.clone())))
+        }
         (None, _) => Err(link_not_found_error(spec)),
     }
 }
 
 fn link_not_found_error(LinkSpec { kind, name }: &LinkSpec) -> Error {
     let error = Error::not_found(format!("no such link on this host: {name}"));
-    let is_nic = NIC_NAME_PREFIXES
-        .iter()
-        .any(|prefix| name.as_str().starts_with(prefix));
+    let is_nic = NIC_NAME_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix));
     match kind {
         None if !is_nic => {
             error.with_hint(format!("to create a Linux bridge, write `bridge:{name}`"))
@@ -185,16 +180,12 @@ fn link_not_found_error(LinkSpec { kind, name }: &LinkSpec) -> Error {
 
 fn nic_to_attach_point(link: Link, kind: LinkKind) -> Result<AttachPoint> {
     if link.is_loopback() {
-        return Err(
-            Error::usage(format!("`{}` is the loopback interface", link.name))
-                .with_hint("specify a network interface of the host; see `ip link`"),
-        );
+        return Err(Error::usage(format!("`{}` is the loopback interface", link.name))
+            .with_hint("specify a network interface of the host; see `ip link`"));
     }
     if kind == LinkKind::Ipoib && link.hardware != libc::ARPHRD_INFINIBAND {
-        return Err(
-            Error::conflict(format!("`{}` is not an InfiniBand interface", link.name))
-                .with_hint("`ip -d link` shows those with `link/infiniband`"),
-        );
+        return Err(Error::conflict(format!("`{}` is not an InfiniBand interface", link.name))
+            .with_hint("`ip -d link` shows those with `link/infiniband`"));
     }
 
     Ok(match kind {
@@ -216,24 +207,18 @@ pub fn find_nic_by_mac(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> 
         let mut others = links.iter();
         link.is_bridge() && others.any(|other| other.master == Some(link.index))
     };
-    let nics: Vec<&Link> = links
-        .iter()
-        .filter(|link| !is_stacked(link) && !is_bridge_over_nic(link))
-        .collect();
+    let nics: Vec<&Link> =
+        links.iter().filter(|link| !is_stacked(link) && !is_bridge_over_nic(link)).collect();
 
     match nics.as_slice() {
-        [] => Err(Error::not_found(format!(
-            "no network interface of this host has the MAC {mac}"
-        ))
-        .with_hint("see `ip link` for the existing links")),
+        [] => Err(Error::not_found(format!("no network interface of this host has the MAC {mac}"))
+            .with_hint("see `ip link` for the existing links")),
         [nic] => nic.name.parse(),
         several => {
             let mut names: Vec<_> = several.iter().map(|link| link.name.as_str()).collect();
             names.sort_unstable();
-            Err(
-                Error::conflict(format!("{} have the address {mac}", names.join(", ")))
-                    .with_hint("specify one by name"),
-            )
+            Err(Error::conflict(format!("{} have the address {mac}", names.join(", ")))
+                .with_hint("specify one by name"))
         }
     }
 }

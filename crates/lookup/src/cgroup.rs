@@ -51,19 +51,13 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
         if let Some((process, netns)) = find_first_process_in_subtree(&path)
             && !matches.iter().any(|other| other.netns.is_same(&netns))
         {
-            matches.push(ContainerCgroup {
-                path,
-                process,
-                netns,
-            });
+            matches.push(ContainerCgroup { path, process, netns });
         }
     }
 
     match matches.len() {
-        0 => Err(
-            Error::failed(format!("no process is in the control group `{name}`"))
-                .with_hint("start the container"),
-        ),
+        0 => Err(Error::failed(format!("no process is in the control group `{name}`"))
+            .with_hint("start the container")),
         1 => {
             let group = matches.remove(0);
             Ok((group.process, group.netns))
@@ -71,10 +65,8 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
         _ => {
             let groups = matches.iter().map(|group| group.path.display());
             let paths = join_with_commas(groups.map(|path| format!("`{path}`")));
-            Err(Error::conflict(format!(
-                "several control groups are named `{name}`: {paths}"
-            ))
-            .with_hint("specify more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
+            Err(Error::conflict(format!("several control groups are named `{name}`: {paths}"))
+                .with_hint("specify more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
         }
     }
 }
@@ -138,10 +130,7 @@ mod tests {
             ("user.slice/lxc.payload.web", "web"),
             ("machine.slice/web.scope", "web.scope"),
         ] {
-            assert!(
-                is_cgroup_of_named_container(Path::new(path), name),
-                "{path} is {name}"
-            );
+            assert!(is_cgroup_of_named_container(Path::new(path), name), "{path} is {name}");
         }
 
         for (path, name) in [
@@ -154,10 +143,7 @@ mod tests {
             ("xlxc/web", "lxc/web"),
             ("lxc.payload.web2", "web"),
         ] {
-            assert!(
-                !is_cgroup_of_named_container(Path::new(path), name),
-                "{path} is not {name}"
-            );
+            assert!(!is_cgroup_of_named_container(Path::new(path), name), "{path} is not {name}");
         }
     }
 }

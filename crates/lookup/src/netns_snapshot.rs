@@ -92,9 +92,7 @@ impl NetnsSnapshot {
         let link_exists = |index: u32| index == 0 || links.contains(&index);
         self.addresses.retain(|address| link_exists(address.link));
         self.routes.retain(|route| link_exists(route.link));
-        self.policy
-            .routes
-            .retain(|entry| link_exists(entry.route.link));
+        self.policy.routes.retain(|entry| link_exists(entry.route.link));
     }
 
     pub fn remove_link(&mut self, name: &IfName) {
@@ -123,10 +121,7 @@ impl NetnsSnapshot {
         for name in (0..count).map(IfName::eth_numbered) {
             if self.link(&name).is_none() {
                 let name = name.to_string();
-                self.links.push(Link {
-                    name,
-                    ..Link::default()
-                });
+                self.links.push(Link { name, ..Link::default() });
             }
         }
     }
@@ -173,9 +168,7 @@ impl NetnsSnapshot {
 
     /// Returns the link's addresses, except those with link scope.
     pub fn addresses_on_link(&self, index: u32) -> impl Iterator<Item = &InterfaceAddress> {
-        self.addresses
-            .iter()
-            .filter(move |address| address.link == index && !address.link_scope)
+        self.addresses.iter().filter(move |address| address.link == index && !address.link_scope)
     }
 
     /// Returns the first default interface name that is neither in use nor in `taken`: `eth1` and
@@ -217,9 +210,7 @@ impl NetnsSnapshot {
         let duplicate = addresses
             .find(|existing| existing.ip.ip() == address.ip() && is_other_link(existing.link));
         if let Some(duplicate) = duplicate {
-            let other_ifname = self
-                .link_name(duplicate.link)
-                .unwrap_or("another interface");
+            let other_ifname = self.link_name(duplicate.link).unwrap_or("another interface");
             return Err(Error::conflict(format!(
                 "`{}` is already on `{other_ifname}`",
                 address.ip()

@@ -51,21 +51,12 @@ pub struct HostShimKernelState {
 
 impl ParentNic {
     pub fn new(kind: LinkKind, link: Link) -> Self {
-        Self {
-            kind,
-            link,
-            vlans: Vec::new(),
-            shim: None,
-        }
+        Self { kind, link, vlans: Vec::new(), shim: None }
     }
 
     /// Returns the innermost VLAN link that exists, or else the NIC.
     pub fn topmost_existing_link(&self) -> &Link {
-        let vlan_link = self
-            .vlans
-            .iter()
-            .rev()
-            .find_map(|vlan| vlan.existing_link.as_ref());
+        let vlan_link = self.vlans.iter().rev().find_map(|vlan| vlan.existing_link.as_ref());
         vlan_link.unwrap_or(&self.link)
     }
 
@@ -166,10 +157,8 @@ fn describe_link_kind(link: &Link, links: &[Link]) -> String {
     };
 
     let lower = links.iter().find(|other| Some(other.index) == link.peer);
-    let lower = lower.map_or_else(
-        || "another network interface".into(),
-        |lower| format!("`{}`", lower.name),
-    );
+    let lower = lower
+        .map_or_else(|| "another network interface".into(), |lower| format!("`{}`", lower.name));
     format!("VLAN {id} ({protocol}) of {lower}")
 }
 
@@ -199,14 +188,10 @@ impl HostShimKernelState {
 
         // Compare the shim's parent by interface index: the NIC may have been renamed, and another
         // NIC may have its name now.
-        let is_on_parent = |link: &Link| {
-            parent
-                .as_ref()
-                .is_none_or(|parent| link.peer == Some(parent.index))
-        };
-        let complete = existing
-            .as_ref()
-            .filter(|link| shim.matches_link_alias(link) && is_on_parent(link));
+        let is_on_parent =
+            |link: &Link| parent.as_ref().is_none_or(|parent| link.peer == Some(parent.index));
+        let complete =
+            existing.as_ref().filter(|link| shim.matches_link_alias(link) && is_on_parent(link));
         let is_fully_configured = complete.is_some();
         let routes = match complete {
             None => Vec::new(),
@@ -244,14 +229,10 @@ impl HostShimKernelState {
     /// Returns the host's source address for reaching `ip`: an address in the same subnet, or else
     /// any address of the same family.
     pub fn source_address_for(&self, ip: IpAddr) -> Option<IpAddr> {
-        let mut same_family = self
-            .nic_addresses
-            .iter()
-            .filter(|address| address.is_ipv4() == ip.is_ipv4());
+        let mut same_family =
+            self.nic_addresses.iter().filter(|address| address.is_ipv4() == ip.is_ipv4());
         let same_subnet = same_family.clone().find(|address| address.contains(ip));
-        same_subnet
-            .or_else(|| same_family.next())
-            .map(IpNetwork::ip)
+        same_subnet.or_else(|| same_family.next()).map(IpNetwork::ip)
     }
 }
 
@@ -267,9 +248,8 @@ fn list_nic_addresses(netlink: &mut NetlinkSocket, nic: Option<&Link>) -> Result
     let addresses =
         addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())?;
     let is_nic = |index: u32| nic.is_some_and(|nic| nic.index == index);
-    let nic_addresses = addresses
-        .iter()
-        .filter(|address| is_nic(address.link) && !address.is_ipv6_link_local());
+    let nic_addresses =
+        addresses.iter().filter(|address| is_nic(address.link) && !address.is_ipv6_link_local());
     Ok(nic_addresses.map(|address| address.ip).collect())
 }
 
@@ -288,10 +268,7 @@ mod tests {
         assert_eq!(name("eth0", 10).as_str(), "eth0.10");
         assert_eq!(name("enp0s31f6.10", 20).as_str(), "enp0s31f6.10.20");
         let shortened = name("enp0s31f6u1u2", 100);
-        assert_eq!(
-            (shortened.as_str().len(), &shortened.as_str()[..7]),
-            (15, "enp0s3.")
-        );
+        assert_eq!((shortened.as_str().len(), &shortened.as_str()[..7]), (15, "enp0s3."));
         assert_ne!(shortened, name("enp0s31f6u1u3", 100));
     }
 }

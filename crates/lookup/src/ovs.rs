@@ -117,10 +117,8 @@ pub fn resolve_link_spec_as_bridge(
             return Ok(None);
         }
         let kind = link.kind.as_deref().unwrap_or("network interface");
-        return Err(
-            Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
-                .with_hint("specify an Open vSwitch bridge, or a new name to create one"),
-        );
+        return Err(Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
+            .with_hint("specify an Open vSwitch bridge, or a new name to create one"));
     }
 
     let link_mtu = host_link.map(|link| link.mtu);
@@ -151,9 +149,7 @@ fn find_min_tunnel_mtu(
     let interfaces = matching_bridges
         .flat_map(|bridge| bridge.ports_except_local())
         .flat_map(|port| &port.interfaces);
-    Ok(interfaces
-        .filter_map(|interface| compute_tunnel_mtu(netlink, interface))
-        .min())
+    Ok(interfaces.filter_map(|interface| compute_tunnel_mtu(netlink, interface)).min())
 }
 
 /// Returns a tunnel interface's MTU in bytes, leaving room for a VLAN tag. Returns `None` if the
@@ -201,12 +197,8 @@ pub fn choose_datapath_type(
     facts: &OvsBridgeAndDatapathTypes,
     requested: Option<OvsDatapath>,
 ) -> Result<Option<String>> {
-    let is_supported = |kind: OvsDatapath| {
-        facts
-            .datapath_types
-            .iter()
-            .any(|name| name == kind.as_str())
-    };
+    let is_supported =
+        |kind: OvsDatapath| facts.datapath_types.iter().any(|name| name == kind.as_str());
     match requested {
         // If ovs-vswitchd has never run, it has not reported its datapath types, so accept the
         // request unchecked.

@@ -39,11 +39,7 @@ pub fn find_current_paths(
         return Ok(current);
     }
 
-    let mut host = HostView {
-        netlink,
-        links: BTreeMap::new(),
-        addresses: None,
-    };
+    let mut host = HostView { netlink, links: BTreeMap::new(), addresses: None };
     for peer in record.remotes() {
         let recorded = record.path_to(peer);
         let Some((links, source)) = host.find_route(record, peer)? else {
@@ -90,11 +86,7 @@ struct PeerRoute {
 }
 
 fn choose_path(peer: IpAddr, recorded: Option<&PeerPath>, route: &PeerRoute) -> Option<PeerPath> {
-    let mut routed_path = PeerPath {
-        peer,
-        links: route.links.clone(),
-        address: route.address,
-    };
+    let mut routed_path = PeerPath { peer, links: route.links.clone(), address: route.address };
     if route.is_unbound {
         routed_path.links.clear();
     }
@@ -112,11 +104,7 @@ fn choose_path(peer: IpAddr, recorded: Option<&PeerPath>, route: &PeerRoute) -> 
         // An address moves when its interface is renamed, or joins or leaves a bridge.
         recorded.address.is_some() && recorded.address == route.address
     };
-    Some(if may_follow {
-        routed_path
-    } else {
-        recorded.clone()
-    })
+    Some(if may_follow { routed_path } else { recorded.clone() })
 }
 
 /// The host's links and addresses, each read at most once.
@@ -186,15 +174,11 @@ impl HostView<'_> {
         };
         let local = record.encap.local;
         let on_link = || {
-            addresses
-                .iter()
-                .filter(|address| links.iter().any(|link| link.index == address.link))
+            addresses.iter().filter(|address| links.iter().any(|link| link.index == address.link))
         };
         let address = source.filter(|ip| on_link().any(|address| address.ip.ip() == *ip));
         let is_in_subnet = local.is_none_or(|ip| on_link().any(|address| address.ip.contains(ip)));
-        let local_address = addresses
-            .iter()
-            .find(|address| Some(address.ip.ip()) == local);
+        let local_address = addresses.iter().find(|address| Some(address.ip.ip()) == local);
 
         let local_link = match local_address.map(|address| address.link) {
             Some(index) => self.find_link(index)?,
@@ -280,21 +264,14 @@ mod tests {
     #[test]
     fn a_path_changes_its_link_only_with_its_address() {
         let addresses = [None, Some(1), Some(9)];
-        for (old, new) in addresses
-            .into_iter()
-            .flat_map(|old| addresses.map(|new| (old, new)))
-        {
+        for (old, new) in addresses.into_iter().flat_map(|old| addresses.map(|new| (old, new))) {
             for is_at_home in [false, true] {
                 let recorded = path("vpn0", old);
                 let choose =
                     |link| choose_path(ip(2), Some(&recorded), &route(link, new, is_at_home));
 
                 assert_eq!(choose("vpn0"), Some(path("vpn0", new)));
-                let link = if old.is_some() && old == new {
-                    "eth0"
-                } else {
-                    "vpn0"
-                };
+                let link = if old.is_some() && old == new { "eth0" } else { "vpn0" };
                 assert_eq!(choose("eth0"), Some(path(link, old)));
             }
         }
@@ -308,10 +285,7 @@ mod tests {
             ("vpn0", "eth0 eth1", false, "vpn0"),
             ("vpn0", "eth0 vpn0", true, "vpn0"),
         ] {
-            let route = PeerRoute {
-                mixes_vpn_and_uplink,
-                ..route(links, None, true)
-            };
+            let route = PeerRoute { mixes_vpn_and_uplink, ..route(links, None, true) };
             let chosen = choose_path(ip(2), Some(&path(recorded, Some(1))), &route);
             assert_eq!(chosen.unwrap().links, path(expected, None).links);
         }

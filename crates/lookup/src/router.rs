@@ -107,9 +107,7 @@ impl RouterNetnsHandle {
 
     pub fn read_snapshot(&mut self) -> Result<RouterNetlinkDump> {
         let error_message = || "cannot read the router".to_owned();
-        let links = link::list(&mut self.netlink)
-            .or_fail_with(error_message)?
-            .into_iter();
+        let links = link::list(&mut self.netlink).or_fail_with(error_message)?.into_iter();
         let mut dump = RouterNetlinkDump {
             links: links.map(|link| (link.index, link)).collect(),
             addresses: addr::list(&mut self.netlink).or_fail_with(error_message)?,
@@ -124,12 +122,8 @@ impl RouterNetnsHandle {
         let is_tunnel =
             |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
         if dump.links.values().any(is_tunnel) {
-            let tunnels = tunnel::list(&mut self.netlink)
-                .or_fail_with(error_message)?
-                .into_iter();
-            dump.encaps = tunnels
-                .map(|tunnel| (tunnel.link.index, tunnel.encap))
-                .collect();
+            let tunnels = tunnel::list(&mut self.netlink).or_fail_with(error_message)?.into_iter();
+            dump.encaps = tunnels.map(|tunnel| (tunnel.link.index, tunnel.encap)).collect();
             dump.fdb =
                 fdb::list_permanent_vxlan_entries(&mut self.netlink).or_fail_with(error_message)?;
             dump.marked = fwmark_route::list(&mut self.netlink).or_fail_with(error_message)?;

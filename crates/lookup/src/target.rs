@@ -95,10 +95,7 @@ impl ResolvedTarget {
             Target::Path(path) => (Netns::open(path)?, None),
         };
 
-        let resolved_target = Self {
-            process,
-            ..Self::from_netns(target, netns)
-        };
+        let resolved_target = Self { process, ..Self::from_netns(target, netns) };
         resolved_target.reject_host_netns()?;
         Ok(resolved_target)
     }
@@ -133,11 +130,7 @@ impl ResolvedTarget {
         let no_engine = || Err(Error::failed("a sandbox is not a container"));
         let do_nothing_while_waiting = || ();
         let resolved = Self::resolve(sandbox, &no_engine, wait, &do_nothing_while_waiting)?;
-        Ok(Self {
-            target: target.clone(),
-            sandbox: Some(resolved.target),
-            ..resolved
-        })
+        Ok(Self { target: target.clone(), sandbox: Some(resolved.target), ..resolved })
     }
 
     /// Resolves a container by its namespace's cookie, through that namespace's name or its first
@@ -191,10 +184,8 @@ impl ResolvedTarget {
         interrupt: &Interrupt,
     ) -> Result<Self> {
         let Some(pid) = container.pid else {
-            return Err(
-                Error::failed(format!("container `{}` is not running", container.name))
-                    .with_hint("start it; `netpipe attach --wait` waits for it"),
-            );
+            return Err(Error::failed(format!("container `{}` is not running", container.name))
+                .with_hint("start it; `netpipe attach --wait` waits for it"));
         };
 
         let process = pin_container_process(engine, &container, pid, interrupt)?;
@@ -239,10 +230,8 @@ impl ResolvedTarget {
             Some(_) => "it runs with the host's network; start it with a network of its own",
             None => "specify the namespace of a container",
         };
-        Err(
-            Error::usage(format!("`{target}` is in the host's own network namespace"))
-                .with_hint(hint),
-        )
+        Err(Error::usage(format!("`{target}` is in the host's own network namespace"))
+            .with_hint(hint))
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -257,11 +246,7 @@ impl ResolvedTarget {
             netns_inode,
             // A process found through `sandbox` may be any process in the namespace, so it does not
             // count as the main process.
-            main_pid: if self.sandbox.is_none() {
-                self.pid()
-            } else {
-                None
-            },
+            main_pid: if self.sandbox.is_none() { self.pid() } else { None },
         })
     }
 
@@ -406,9 +391,7 @@ fn is_default_hostname(hostname: &str, container_id: &str) -> bool {
 fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
     if is_unknown && Path::new(NETNS_DIR).join(name).exists() {
-        error.replace_hints(format!(
-            "for the network namespace of that name, write `netns:{name}`"
-        ))
+        error.replace_hints(format!("for the network namespace of that name, write `netns:{name}`"))
     } else {
         error
     }
@@ -456,10 +439,8 @@ fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<(
         .split(|c: char| !c.is_ascii_hexdigit())
         .any(|part| part.len() == FULL_CONTAINER_ID_LEN);
     if names_other_container {
-        return Err(
-            Error::failed(format!("container `{}` has just exited", container.name))
-                .with_hint("start it; `netpipe attach --wait` waits for it"),
-        );
+        return Err(Error::failed(format!("container `{}` has just exited", container.name))
+            .with_hint("start it; `netpipe attach --wait` waits for it"));
     }
     Ok(())
 }

@@ -52,10 +52,7 @@ pub fn resolve_for_tunnel_spec(
 ) -> Result<UnderlayInterface> {
     let error_message = || "cannot look up the underlay".to_owned();
     // The links and addresses that the user has named with `--dev` and `--local` have to exist.
-    let dev = spec
-        .dev
-        .as_ref()
-        .map(|dev| require_underlay_link(netlink, dev));
+    let dev = spec.dev.as_ref().map(|dev| require_underlay_link(netlink, dev));
     let dev = dev.transpose()?;
 
     let addresses = match spec.local {
@@ -66,10 +63,8 @@ pub fn resolve_for_tunnel_spec(
     if let Some(local) = spec.local
         && find_address(local).is_none()
     {
-        return Err(
-            Error::not_found(format!("--local `{local}` is not an address of this host"))
-                .with_hint("see `ip address`"),
-        );
+        return Err(Error::not_found(format!("--local `{local}` is not an address of this host"))
+            .with_hint("see `ip address`"));
     }
 
     let dev_index = dev.as_ref().map(|dev| dev.index);
@@ -81,10 +76,8 @@ pub fn resolve_for_tunnel_spec(
         (None, None) => None,
     };
 
-    let link_index_of_local = spec
-        .local
-        .and_then(find_address)
-        .map(|address: &InterfaceAddress| address.link);
+    let link_index_of_local =
+        spec.local.and_then(find_address).map(|address: &InterfaceAddress| address.link);
 
     let link = if dev.is_some() {
         dev
@@ -109,19 +102,11 @@ pub fn resolve_for_tunnel_peer(
     record: &TunnelRecord,
     remote_host: IpAddr,
 ) -> Result<UnderlayInterface> {
-    let dev = record
-        .dev
-        .as_ref()
-        .map(|dev| require_underlay_link(netlink, dev))
-        .transpose()?;
+    let dev = record.dev.as_ref().map(|dev| require_underlay_link(netlink, dev)).transpose()?;
     let route = find_route_to_remote(netlink, remote_host, dev.as_ref())?;
     let link = link::get_by_index(netlink, route.link).ok().flatten();
     let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
-    Ok(UnderlayInterface {
-        local: route.source,
-        link: link.name,
-        mtu: route.path_mtu(link.mtu),
-    })
+    Ok(UnderlayInterface { local: route.source, link: link.name, mtu: route.path_mtu(link.mtu) })
 }
 
 fn require_underlay_link(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Link> {
@@ -151,10 +136,8 @@ fn find_route_to_remote(
         })?;
 
     if route.is_local {
-        Err(Error::usage(format!(
-            "the remote end {remote} is an address of this host"
-        ))
-        .with_hint("specify the other host's address"))
+        Err(Error::usage(format!("the remote end {remote} is an address of this host"))
+            .with_hint("specify the other host's address"))
     } else {
         Ok(route)
     }
@@ -220,9 +203,8 @@ pub fn read_first_tunnel_link_state(
     }
     if let Some(bridge) = &record.bridge {
         let host_link = link::find(netlink, bridge.as_str()).or_fail_with(error_message)?;
-        state.bridge = host_link
-            .map(|host_link| require_link_is_bridge(bridge, host_link))
-            .transpose()?;
+        state.bridge =
+            host_link.map(|host_link| require_link_is_bridge(bridge, host_link)).transpose()?;
     }
 
     // A missing tunnel link is no error, and leaves `state.tunnel` as `None`. A link of that name
@@ -309,27 +291,16 @@ pub fn detect_moved_or_lost_source_ip(
 
     let error_message = || "cannot look up the underlay".to_owned();
     let host_addresses = addr::list(netlink).or_fail_with(error_message)?;
-    let host_ips: Vec<IpAddr> = host_addresses
-        .iter()
-        .map(|address| address.ip.ip())
-        .collect();
+    let host_ips: Vec<IpAddr> = host_addresses.iter().map(|address| address.ip.ip()).collect();
 
     let route_source = find_route_source_ip(netlink, record);
-    Ok(decide_source_address_change(
-        local,
-        record.chosen_local,
-        &host_ips,
-        route_source,
-    ))
+    Ok(decide_source_address_change(local, record.chosen_local, &host_ips, route_source))
 }
 
 /// Returns the source address of the host's route to the remote end, unless that route is local or
 /// leaves the tunnel's path.
 fn find_route_source_ip(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Option<IpAddr> {
-    let dev_index = record
-        .dev
-        .as_ref()
-        .and_then(|dev| find_link_index(netlink, dev));
+    let dev_index = record.dev.as_ref().and_then(|dev| find_link_index(netlink, dev));
     let remote = record.encap.remote?;
     let route = route_get::lookup_route_to_ip(netlink, remote, dev_index).ok()?;
     let link = link::get_by_index(netlink, route.link).ok()??;
@@ -359,15 +330,9 @@ fn decide_source_address_change(
     route_source: Option<IpAddr>,
 ) -> SourceAddressStatus {
     let is_user_specified = first_chosen.is_none();
-    let replacement = if is_user_specified {
-        None
-    } else {
-        route_source
-    };
+    let replacement = if is_user_specified { None } else { route_source };
 
-    let mut candidates = [first_chosen, Some(current), replacement]
-        .into_iter()
-        .flatten();
+    let mut candidates = [first_chosen, Some(current), replacement].into_iter().flatten();
     match candidates.find(|ip| host_ips.contains(ip)) {
         Some(to) if to == current => SourceAddressStatus::Recorded,
         Some(to) => SourceAddressStatus::Moved { from: current, to },

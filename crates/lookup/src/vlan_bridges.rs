@@ -43,19 +43,12 @@ pub struct VlanBridgeNotrackSnapshot {
 
 impl VlanBridgeNotrackSnapshot {
     pub fn read(host: &mut NetlinkSocket) -> Result<Self> {
-        let table = NftTableSnapshot::read(
-            NftFamily::Bridge,
-            NOTRACK_TABLE,
-            NftReadScope::ChainsAndSets,
-        )
-        .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
+        let table =
+            NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, NftReadScope::ChainsAndSets)
+                .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
         let links = link::list(host).or_fail_with(|| "cannot list the host's links".into())?;
         let bridges = read_bridges_and_notrack_ports(host, &links)?;
-        Ok(Self {
-            links,
-            bridges,
-            table,
-        })
+        Ok(Self { links, bridges, table })
     }
 }
 
@@ -139,9 +132,7 @@ impl BridgeVlanUsage {
     /// itself.
     fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
         let has_netpipe_mark = |link: &&Link| {
-            link.alias
-                .as_ref()
-                .is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
+            link.alias.as_ref().is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
         };
         let netpipe_link_indexes =
             BTreeSet::from_iter(links.iter().filter(has_netpipe_mark).map(|link| link.index));
@@ -168,9 +159,7 @@ impl BridgeVlanUsage {
         }
         // The host is in this VLAN, so unfragmented frames stay tracked. Fragments need an
         // exemption only if some port sends them on with a tag.
-        self.tagged
-            .contains(vlan)
-            .then_some(NotrackAllOrFragments::Fragments)
+        self.tagged.contains(vlan).then_some(NotrackAllOrFragments::Fragments)
     }
 }
 
@@ -182,11 +171,7 @@ impl VlanFilteringBridge {
         links: &[Link],
         members: &[BridgePortWithVlans],
     ) -> Option<Self> {
-        let members = Vec::from_iter(
-            members
-                .iter()
-                .filter(|member| member.bridge == bridge.index),
-        );
+        let members = Vec::from_iter(members.iter().filter(|member| member.bridge == bridge.index));
         let usage = BridgeVlanUsage::collect(bridge, links, &members);
         if !bridge.vlan_filtering || usage.netpipe.is_empty() {
             return None;
@@ -255,12 +240,9 @@ fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
     // For a stacked link, such as a VLAN link or a macvlan, `peer` is the index of the link
     // underneath. A `peer` in another namespace is skipped, because its index could equal that of
     // `lower` by chance.
-    let uppers = links
-        .iter()
-        .filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);
-    uppers
-        .flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac))
-        .collect()
+    let uppers =
+        links.iter().filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);
+    uppers.flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac)).collect()
 }
 
 /// Returns whether br_netfilter also handles tagged frames. If so, the administrator wants VLAN
@@ -286,31 +268,13 @@ mod tests {
     /// - `p2`, `p3` and `p4`: foreign access ports in VLANs 1, 10 and 20.
     /// - `p5`: netpipe's tunnel, a trunk with the VLANs `trunk`.
     fn list_untracked(trunk: &str) -> Vec<(String, NotrackAllOrFragments)> {
-        let bridge = Link {
-            index: 1,
-            vlan_filtering: true,
-            ..Link::default()
-        };
-        let tunnel = Link {
-            index: 5,
-            alias: Some(OWNER_MARK_PREFIX.into()),
-            ..Link::default()
-        };
+        let bridge = Link { index: 1, vlan_filtering: true, ..Link::default() };
+        let tunnel = Link { index: 5, alias: Some(OWNER_MARK_PREFIX.into()), ..Link::default() };
         let access = [1, 1, 10, 20].map(|id| PortVlans::for_access_port(VlanId::new(id).unwrap()));
-        let trunk = PortVlans {
-            tagged: trunk.parse().unwrap(),
-            ..PortVlans::default()
-        };
-        let members = access
-            .into_iter()
-            .chain([trunk])
-            .zip(1..)
-            .map(|(vlans, index)| BridgePortWithVlans {
-                index,
-                name: format!("p{index}"),
-                bridge: 1,
-                vlans,
-            });
+        let trunk = PortVlans { tagged: trunk.parse().unwrap(), ..PortVlans::default() };
+        let members = access.into_iter().chain([trunk]).zip(1..).map(|(vlans, index)| {
+            BridgePortWithVlans { index, name: format!("p{index}"), bridge: 1, vlans }
+        });
 
         let filtering_bridge = VlanFilteringBridge::from_vlan_memberships(
             &bridge,
@@ -323,9 +287,6 @@ mod tests {
     #[test]
     fn only_netpipes_vlans_are_exempt_and_in_the_hosts_vlan_only_fragments() {
         assert_eq!(list_untracked("10"), [("p3".into(), All)]);
-        assert_eq!(
-            list_untracked("1,20"),
-            [("p2".into(), Fragments), ("p4".into(), All)]
-        );
+        assert_eq!(list_untracked("1,20"), [("p2".into(), Fragments), ("p4".into(), All)]);
     }
 }

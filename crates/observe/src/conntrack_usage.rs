@@ -23,12 +23,7 @@ pub(super) struct RouterConntrackCounters {
 impl RouterConntrackCounters {
     /// Reads the counters in a router's namespace. Returns `None` if the rules cannot be read.
     pub fn read(router: &Netns) -> Option<Self> {
-        let read_counters = || {
-            (
-                firewall::list_counted_drop_rules(),
-                conntrack::read_table_usage(),
-            )
-        };
+        let read_counters = || (firewall::list_counted_drop_rules(), conntrack::read_table_usage());
         let (rules, usage) = router.run_inside(read_counters).ok()?;
         let rules = rules.ok()?;
 
@@ -42,10 +37,7 @@ impl RouterConntrackCounters {
 }
 
 pub(super) fn raise_tenant_limit_hint(tenant: &str) -> String {
-    format!(
-        "if it needs more: {}",
-        command!("netpipe tenant set", tenant, "--max-connections N")
-    )
+    format!("if it needs more: {}", command!("netpipe tenant set", tenant, "--max-connections N"))
 }
 
 pub(super) fn table_full_message(ConntrackUsage { entries, size }: ConntrackUsage) -> String {
@@ -60,9 +52,6 @@ pub(super) fn enlarge_table_hint(usage: ConntrackUsage) -> String {
     let size = usage.size;
     format!(
         "{}, or more",
-        command!(
-            "sysctl -w",
-            format!("{key}={}", size.saturating_mul(2).max(65_536))
-        )
+        command!("sysctl -w", format!("{key}={}", size.saturating_mul(2).max(65_536)))
     )
 }

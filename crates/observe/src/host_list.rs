@@ -11,15 +11,9 @@ use netpipe_tenants::drain;
 /// maps to the record of the host's agent, or to `None` if no agent runs there.
 pub fn list_with_agents(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
     let kv = ctx.records.kv()?;
-    let mut hosts: BTreeMap<_, _> = host::list_host_names(kv)?
-        .into_iter()
-        .map(|name| (name, None))
-        .collect();
-    hosts.extend(
-        drain::list_drained_hosts(ctx)?
-            .into_keys()
-            .map(|name| (name, None)),
-    );
+    let mut hosts: BTreeMap<_, _> =
+        host::list_host_names(kv)?.into_iter().map(|name| (name, None)).collect();
+    hosts.extend(drain::list_drained_hosts(ctx)?.into_keys().map(|name| (name, None)));
 
     let agents = host::list_running_agents(kv)?;
     hosts.extend(agents.into_iter().map(|(name, agent)| (name, Some(agent))));

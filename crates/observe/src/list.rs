@@ -72,9 +72,7 @@ pub fn local_attachments(ctx: &Context, target: Option<&Target>) -> Result<Vec<L
             let mut listing = registry.attachment_list_of_target(&name)?;
             // A veth pair between two containers is recorded under one of them, so the target may
             // appear only as the peer in another record.
-            listing
-                .records
-                .extend(registry.attachments_with_peer_in(&name)?);
+            listing.records.extend(registry.attachments_with_peer_in(&name)?);
             listing
         }
         None => registry.attachments()?,
@@ -112,9 +110,7 @@ pub fn remote_attachments(
     remote_attachments::warn_of_missing_agents(ctx, &hosts);
 
     let to_listed = |record: AttachmentRecord| ListedAttachment {
-        peer: record
-            .peer_view()
-            .map(|peer| (peer, KernelLinkState::Unknown)),
+        peer: record.peer_view().map(|peer| (peer, KernelLinkState::Unknown)),
         kernel: KernelLinkState::Unknown,
         record,
     };
@@ -149,11 +145,7 @@ pub fn read_attachment_link_states(
             let peer_state = read_link_state_in_target(ctx, &peer);
             (peer, peer_state)
         });
-        listed.push(ListedAttachment {
-            record,
-            kernel,
-            peer,
-        });
+        listed.push(ListedAttachment { record, kernel, peer });
     }
     Ok(listed)
 }
@@ -183,11 +175,8 @@ impl RouterLinkCache {
             links.ok()?.ok()
         };
 
-        let links = self
-            .links_by_tenant
-            .entry(tenant.clone())
-            .or_insert_with(read_links)
-            .as_ref()?;
+        let links =
+            self.links_by_tenant.entry(tenant.clone()).or_insert_with(read_links).as_ref()?;
         let port_link = links.iter().find(|link| link.name == port.as_str());
         Some(KernelLinkState::from_link(port_link))
     }
@@ -203,10 +192,7 @@ pub fn attach_point_name(record: &AttachmentRecord) -> String {
 }
 
 pub fn index_links_by_name(links: &[Link]) -> HashMap<&str, &Link> {
-    links
-        .iter()
-        .map(|link| (link.name.as_str(), link))
-        .collect()
+    links.iter().map(|link| (link.name.as_str(), link)).collect()
 }
 
 /// Returns whether an attachment's host end exists but is not a port of its Linux bridge.
@@ -214,13 +200,8 @@ pub fn is_detached_from_bridge(
     record: &AttachmentRecord,
     host_links: &HashMap<&str, &Link>,
 ) -> bool {
-    let host_end = record
-        .host_ifname
-        .as_ref()
-        .and_then(|name| host_links.get(name.as_str()));
-    let bridge_index = host_links
-        .get(record.link.as_str())
-        .map(|bridge| bridge.index);
+    let host_end = record.host_ifname.as_ref().and_then(|name| host_links.get(name.as_str()));
+    let bridge_index = host_links.get(record.link.as_str()).map(|bridge| bridge.index);
     let Some(host_end) = host_end else {
         return false;
     };
@@ -249,9 +230,6 @@ fn find_link_in_target(ctx: &Context, record: &AttachmentRecord) -> Result<Optio
     let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, record)? else {
         return Ok(None);
     };
-    link::find(
-        &mut resolved_target.open_netlink()?,
-        record.owner.ifname.as_str(),
-    )
-    .or_fail_with(|| "cannot look up the link".into())
+    link::find(&mut resolved_target.open_netlink()?, record.owner.ifname.as_str())
+        .or_fail_with(|| "cannot look up the link".into())
 }

@@ -22,15 +22,9 @@ pub(super) struct TenantAndNatNetworkList(pub Vec<TenantOrNatNetwork>);
 
 impl TenantAndNatNetworkList {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let ManagedNetworks {
-            networks, tenants, ..
-        } = lookup::read_managed_networks(ctx)?;
+        let ManagedNetworks { networks, tenants, .. } = lookup::read_managed_networks(ctx)?;
         let managed = networks.into_iter().map(|(name, spec)| TenantOrNatNetwork {
-            tenant_number: spec
-                .tenant
-                .as_ref()
-                .and_then(|tenant| tenants.get(tenant))
-                .copied(),
+            tenant_number: spec.tenant.as_ref().and_then(|tenant| tenants.get(tenant)).copied(),
             name,
             spec,
         });
@@ -42,31 +36,21 @@ impl TenantAndNatNetworkList {
     }
 
     pub fn tenants(&self) -> BTreeSet<&TenantName> {
-        self.0
-            .iter()
-            .filter_map(|network| network.spec.tenant.as_ref())
-            .collect()
+        self.0.iter().filter_map(|network| network.spec.tenant.as_ref()).collect()
     }
 
     pub fn networks_of_tenant(&self, tenant: &TenantName) -> Vec<&TenantOrNatNetwork> {
-        self.0
-            .iter()
-            .filter(|network| network.spec.tenant.as_ref() == Some(tenant))
-            .collect()
+        self.0.iter().filter(|network| network.spec.tenant.as_ref() == Some(tenant)).collect()
     }
 
     pub fn find_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&TenantOrNatNetwork> {
-        self.networks_of_tenant(tenant)
-            .into_iter()
-            .find(|network| network.contains_ip(ip))
+        self.networks_of_tenant(tenant).into_iter().find(|network| network.contains_ip(ip))
     }
 
     /// Returns the host-side name of the tenant's uplink, or `None` if all of its networks are
     /// internal.
     pub fn tenant_uplink_name(&self, tenant: &TenantName) -> Option<IfName> {
-        self.networks_of_tenant(tenant)
-            .into_iter()
-            .find_map(TenantOrNatNetwork::uplink_name)
+        self.networks_of_tenant(tenant).into_iter().find_map(TenantOrNatNetwork::uplink_name)
     }
 }
 

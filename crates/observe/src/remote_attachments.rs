@@ -49,10 +49,7 @@ pub fn list_by_host(
 
     let mut by_host: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for record in listing.records.into_iter().filter(filter) {
-        by_host
-            .entry(record.owner.host.clone())
-            .or_default()
-            .push(record);
+        by_host.entry(record.owner.host.clone()).or_default().push(record);
     }
     if by_host.is_empty() {
         return Ok(Vec::new());

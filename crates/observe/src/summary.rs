@@ -94,13 +94,7 @@ impl StatusSummary {
         let mut hosts = Vec::new();
         for name in list_host_names(ctx, fabric_status, is_online) {
             let fabric_host = fabric_hosts.iter().find(|host| host.name == name);
-            hosts.push(summarise_host(
-                name,
-                fabric_host,
-                health,
-                &attachments,
-                &problems,
-            ));
+            hosts.push(summarise_host(name, fabric_host, health, &attachments, &problems));
         }
         let networks = match &registry {
             Some(registry) if is_online => summarise_networks(registry, &attachments),
@@ -147,11 +141,7 @@ fn list_host_names(
     if let Some(status) = fabric_status {
         names.extend(status.hosts.iter().map(|host| host.name.clone()));
     } else if is_online && ctx.records.is_shared() {
-        names.extend(
-            host_list::list_with_agents(ctx)
-                .unwrap_or_default()
-                .into_keys(),
-        );
+        names.extend(host_list::list_with_agents(ctx).unwrap_or_default().into_keys());
     }
     names
 }
@@ -172,10 +162,7 @@ fn summarise_host(
         // `small` says whether a small ping returned.
         reachable: probe.map(|probe| probe.small),
         containers: count_containers(attachments, |record| record.owner.host == name),
-        problems: problems
-            .iter()
-            .filter(|problem| problem.host.as_ref() == Some(&name))
-            .count(),
+        problems: problems.iter().filter(|problem| problem.host.as_ref() == Some(&name)).count(),
         name,
     }
 }
@@ -185,10 +172,8 @@ fn summarise_networks(
     attachments: &[AttachmentRecord],
 ) -> Vec<NetworkContainerCount> {
     // An attachment's network need not be registered, and then has no tenant.
-    let mut tenants_by_network: BTreeMap<_, _> = attachments
-        .iter()
-        .filter_map(|record| Some((record.network.clone()?, None)))
-        .collect();
+    let mut tenants_by_network: BTreeMap<_, _> =
+        attachments.iter().filter_map(|record| Some((record.network.clone()?, None))).collect();
     for (name, spec) in registry.readable_networks().unwrap_or_default() {
         tenants_by_network.insert(name, spec.tenant);
     }
@@ -197,11 +182,7 @@ fn summarise_networks(
     for (name, tenant) in tenants_by_network {
         let containers =
             count_containers(attachments, |record| record.network.as_ref() == Some(&name));
-        networks.push(NetworkContainerCount {
-            name,
-            tenant,
-            containers,
-        });
+        networks.push(NetworkContainerCount { name, tenant, containers });
     }
     networks
 }

@@ -51,12 +51,7 @@ pub fn ip_config_steps(
 
     let addresses: Vec<IpAddr> = desired.addresses.iter().map(|ip| ip.ip()).collect();
     if desired.announce && !addresses.is_empty() {
-        steps.push(Step::Announce {
-            dev: dev.clone(),
-            port: None,
-            mac: desired.mac,
-            addresses,
-        });
+        steps.push(Step::Announce { dev: dev.clone(), port: None, mac: desired.mac, addresses });
     }
     Ok(steps)
 }
@@ -115,11 +110,8 @@ impl DefaultRouteNextHop {
     /// not known yet.
     pub fn to_route(self, metrics: DefaultRouteMetrics) -> Result<Route> {
         let metric = if self.is_v4() { metrics.v4 } else { metrics.v6 };
-        let unspecified: IpAddr = if self.is_v4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
+        let unspecified: IpAddr =
+            if self.is_v4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let destination = IpNetwork::new(unspecified, 0)
             .or_fail_with(|| "cannot create a default route".into())?;
 
@@ -139,10 +131,7 @@ pub struct IpFamilySet {
 
 impl IpFamilySet {
     pub fn from_lease_requests(record: &AttachmentRecord) -> Self {
-        Self {
-            v4: record.leasing.requests_ipv4(),
-            v6: record.leasing.requests_ipv6(),
-        }
+        Self { v4: record.leasing.requests_ipv4(), v6: record.leasing.requests_ipv6() }
     }
 
     pub fn from_addresses(addresses: impl Iterator<Item = IpNetwork>) -> Self {
@@ -157,10 +146,7 @@ impl std::ops::BitOr for IpFamilySet {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
-        Self {
-            v4: self.v4 || other.v4,
-            v6: self.v6 || other.v6,
-        }
+        Self { v4: self.v4 || other.v4, v6: self.v6 || other.v6 }
     }
 }
 
@@ -190,10 +176,7 @@ impl SysctlPlanner<'_> {
     /// Returns the value that the sysctl `key` has, or will have once the link is created.
     fn current_value(&self, key: &str) -> Option<&str> {
         let current_key = sysctl_key_for_link_or_default(key, self.desired.dev, self.presence);
-        self.netns_state
-            .sysctls
-            .get(&current_key)
-            .map(String::as_str)
+        self.netns_state.sysctls.get(&current_key).map(String::as_str)
     }
 
     /// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and
@@ -220,10 +203,7 @@ impl SysctlPlanner<'_> {
     fn enable_ipv6_steps(&self) -> Vec<Step> {
         let dev = self.desired.dev;
         let mut steps = Vec::new();
-        for key in [
-            format!("net/ipv6/conf/{dev}/disable_ipv6"),
-            LO_DISABLE_IPV6_SYSCTL.into(),
-        ] {
+        for key in [format!("net/ipv6/conf/{dev}/disable_ipv6"), LO_DISABLE_IPV6_SYSCTL.into()] {
             if let Some(before) = self.current_value(&key)
                 && before != "0"
             {
@@ -255,11 +235,7 @@ impl SysctlPlanner<'_> {
                     .with_hint("see /proc/sys/net for the available ones")
             })?;
             if !sysctl_values_equal(before, &setting.value) {
-                steps.push(Step::new_set_sysctl(
-                    NetnsSide::Target,
-                    setting.clone(),
-                    before,
-                ));
+                steps.push(Step::new_set_sysctl(NetnsSide::Target, setting.clone(), before));
             }
         }
         Ok(steps)
@@ -277,10 +253,7 @@ fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Re
     let (on_link, via_gateway): (Vec<_>, Vec<_>) =
         main_table_routes.partition(|spec| spec.via.is_none());
     let add_route_step = |spec: &RouteSpec| {
-        Step::AddRoute(RouteWithIfName {
-            dev: desired.dev.clone(),
-            route: Route::from(*spec),
-        })
+        Step::AddRoute(RouteWithIfName { dev: desired.dev.clone(), route: Route::from(*spec) })
     };
 
     let mut steps = Vec::from_iter(on_link.into_iter().map(add_route_step));
@@ -312,10 +285,7 @@ fn default_route_steps(
 
         let replaced_routes = default_routes_to_replace(&route, desired, netns_state)?;
         steps.extend(replaced_routes.into_iter().map(Step::DelRoute));
-        steps.push(Step::AddRoute(RouteWithIfName {
-            dev: desired.dev.clone(),
-            route,
-        }));
+        steps.push(Step::AddRoute(RouteWithIfName { dev: desired.dev.clone(), route }));
     }
     Ok(steps)
 }
@@ -359,14 +329,11 @@ fn default_routes_to_replace(
 
         // A replaced route has to be put back at the detach. That is impossible for a route with
         // several next hops, or without a usable link name.
-        let dev = netns_state
-            .link_name(other_route.link)
-            .and_then(|name| name.parse().ok());
+        let dev = netns_state.link_name(other_route.link).and_then(|name| name.parse().ok());
         match dev {
-            Some(dev) if !other_route.multipath => replaced.push(RouteWithIfName {
-                dev,
-                route: other_route.clone(),
-            }),
+            Some(dev) if !other_route.multipath => {
+                replaced.push(RouteWithIfName { dev, route: other_route.clone() })
+            }
             _ => return Err(unrestorable_default_route_error(other_route)),
         }
     }
@@ -407,9 +374,7 @@ pub fn sysctl_keys_to_read(
         keys.push("net/ipv4/conf/all/rp_filter".into());
     }
     keys.extend(
-        sysctls
-            .iter()
-            .map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, presence)),
+        sysctls.iter().map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, presence)),
     );
     keys
 }

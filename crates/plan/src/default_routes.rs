@@ -22,10 +22,7 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
     // `CONTAINER_METRIC_V4` and `CONTAINER_METRIC_V6` avoid clashes with a container engine. A
     // plain namespace has no engine.
     if record.container.is_none() {
-        return DefaultRouteMetrics {
-            v4: requested,
-            v6: requested,
-        };
+        return DefaultRouteMetrics { v4: requested, v6: requested };
     }
 
     DefaultRouteMetrics {
@@ -73,20 +70,14 @@ pub fn find_overriding_engine_route<'a>(
     // Nothing can override a route that the attachment does not have, so find that route first.
     let desired = next_hop.to_route(metrics_for_attachment(record)).ok()?;
     let own_link = netns_state.link(&record.owner.ifname)?.index;
-    let default_routes = || {
-        netns_state
-            .routes
-            .iter()
-            .filter(|route| route.destination == desired.destination)
-    };
+    let default_routes =
+        || netns_state.routes.iter().filter(|route| route.destination == desired.destination);
     let own_route = default_routes()
         .find(|route| route.link == own_link && route.gateway == desired.gateway)?;
 
     let is_attachment_link = |link| {
         let name = netns_state.link_name(link);
-        others
-            .iter()
-            .any(|other| Some(other.owner.ifname.as_str()) == name)
+        others.iter().any(|other| Some(other.owner.ifname.as_str()) == name)
     };
     default_routes().find(|route| {
         route.link != own_link && route.metric < own_route.metric && !is_attachment_link(route.link)
@@ -136,9 +127,7 @@ pub fn is_not_displaced_by_other_attachment(
     let Ok(route) = next_hop.to_route(metrics_for_attachment(record)) else {
         return false;
     };
-    !others
-        .iter()
-        .any(|other| has_displaced(other, record, &route))
+    !others.iter().any(|other| has_displaced(other, record, &route))
 }
 
 /// Returns whether `other` has deleted `route` of the attachment `record`, and saved it to restore

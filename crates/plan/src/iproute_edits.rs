@@ -29,9 +29,7 @@ pub fn compute_edits(
     };
 
     for expected in list_managed_routes(record) {
-        let RouteSpec {
-            table, destination, ..
-        } = expected;
+        let RouteSpec { table, destination, .. } = expected;
         let [old, new] = [before, after].map(|state| list_routes_to(state, table, destination));
         let [was_overridden, is_overridden] =
             [before, after].map(|state| is_overridden(record, others, expected, state));
@@ -42,9 +40,7 @@ pub fn compute_edits(
             continue;
         }
 
-        edits
-            .routes
-            .retain(|edit| (edit.table, edit.destination) != (table, destination));
+        edits.routes.retain(|edit| (edit.table, edit.destination) != (table, destination));
         let own_route = new.iter().filter(on_link).min_by_key(|route| route.metric);
         let now = match own_route {
             _ if is_overridden => EditedNextHop::OtherLink,
@@ -53,19 +49,12 @@ pub fn compute_edits(
             None if new.is_empty() => EditedNextHop::Deleted,
             None => EditedNextHop::OtherLink,
         };
-        edits.routes.push(RouteEdit {
-            destination,
-            table,
-            now,
-        });
+        edits.routes.push(RouteEdit { destination, table, now });
     }
 
     let sources = record.addresses.iter().map(IpNetwork::ip);
     for rule in policy_routing_step::desired_source_ip_rules(record, sources) {
-        let deleted = DeletedRule {
-            source: rule.source,
-            table: rule.table,
-        };
+        let deleted = DeletedRule { source: rule.source, table: rule.table };
         if after.policy.rules.contains(&rule) {
             edits.deleted_rules.retain(|other| *other != deleted);
         } else if before.policy.rules.contains(&rule) && !edits.deleted_rules.contains(&deleted) {
@@ -80,16 +69,10 @@ fn list_managed_routes(record: &AttachmentRecord) -> Vec<RouteSpec> {
     let leases = &record.leasing.leases;
     let mut defaults = default_routes::list_in_attachment_record(record);
     let offered_routers = leases.iter().filter_map(|lease| lease.default_via);
-    defaults.extend(
-        offered_routers
-            .filter(IpAddr::is_ipv4)
-            .map(DefaultRouteNextHop::Via),
-    );
+    defaults.extend(offered_routers.filter(IpAddr::is_ipv4).map(DefaultRouteNextHop::Via));
 
     let metrics = default_routes::metrics_for_attachment(record);
-    let defaults = defaults
-        .into_iter()
-        .filter_map(|next_hop| next_hop.to_route(metrics).ok());
+    let defaults = defaults.into_iter().filter_map(|next_hop| next_hop.to_route(metrics).ok());
     let connected = route::missing_connected_routes(record.addresses.iter().copied(), &[]);
     let to_spec = |route: Route| RouteSpec::new(route.destination, route.gateway);
 
@@ -97,10 +80,7 @@ fn list_managed_routes(record: &AttachmentRecord) -> Vec<RouteSpec> {
     routes.extend(leases.iter().flat_map(|lease| &lease.routes));
     routes.extend(record.routes.iter().filter(|route| route.table.is_none()));
     for entry in policy_routing_step::desired_non_main_table_routes(record) {
-        routes.push(RouteSpec {
-            table: Some(entry.table),
-            ..to_spec(entry.route)
-        });
+        routes.push(RouteSpec { table: Some(entry.table), ..to_spec(entry.route) });
     }
     routes
 }
@@ -113,11 +93,7 @@ fn list_routes_to(
     let mut routes: Vec<&Route> = match table {
         None => state.routes.iter().collect(),
         Some(table) => {
-            let entries = state
-                .policy
-                .routes
-                .iter()
-                .filter(|entry| entry.table == table);
+            let entries = state.policy.routes.iter().filter(|entry| entry.table == table);
             entries.map(|entry| &entry.route).collect()
         }
     };
@@ -165,11 +141,9 @@ pub fn apply_to_steps(record: &AttachmentRecord, state: &NetnsSnapshot, steps: &
     }
 
     let dev = &record.owner.ifname;
-    let is_new_link = state.link(dev).is_none_or(|link| {
-        state
-            .addresses_on_link(link.index)
-            .all(|address| address.link_scope)
-    });
+    let is_new_link = state
+        .link(dev)
+        .is_none_or(|link| state.addresses_on_link(link.index).all(|address| address.link_scope));
     steps.retain_mut(|step| match step {
         Step::AddRoute(new) => edit_new_route(record, None, &mut new.route, state),
         // The engine's default route would open the way out that the edit has closed or moved.
@@ -205,10 +179,7 @@ pub(crate) fn apply_to_policy_steps(
             edit_new_route(record, Some(new.table), &mut new.route, state)
         }
         PolicyRoutingStep::AddRule(rule) => {
-            let deleted = DeletedRule {
-                source: rule.source,
-                table: rule.table,
-            };
+            let deleted = DeletedRule { source: rule.source, table: rule.table };
             !record.iproute_edits.deleted_rules.contains(&deleted)
         }
         _ => true,
@@ -230,10 +201,7 @@ fn edit_new_route(
         // The user may have reached this gateway by a route that is not recorded.
         let needs_onlink = |gateway: IpAddr| match gateway {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
-            _ => !record
-                .static_and_leased_addresses()
-                .iter()
-                .any(|ip| ip.contains(gateway)),
+            _ => !record.static_and_leased_addresses().iter().any(|ip| ip.contains(gateway)),
         };
         *route = Route {
             onlink: via.is_some_and(needs_onlink),

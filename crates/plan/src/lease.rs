@@ -35,13 +35,10 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
 
     let target_hostname = match &owner.target {
         Target::Container(name) | Target::Netns(name) => DhcpHostname::from_text_lossy(name),
-        Target::Cgroup(name) => name
-            .rsplit('/')
-            .next()
-            .and_then(DhcpHostname::from_text_lossy),
-        Target::Path(path) => path
-            .file_name()
-            .and_then(|name| DhcpHostname::from_text_lossy(&name.to_string_lossy())),
+        Target::Cgroup(name) => name.rsplit('/').next().and_then(DhcpHostname::from_text_lossy),
+        Target::Path(path) => {
+            path.file_name().and_then(|name| DhcpHostname::from_text_lossy(&name.to_string_lossy()))
+        }
         Target::Pid(_) | Target::Host => None,
     };
 
@@ -85,10 +82,7 @@ fn accepts_offered_default_route(
     netns_state: &NetnsSnapshot,
     family: IpFamily,
 ) -> bool {
-    let has_explicit_gateway = record
-        .gateways
-        .iter()
-        .any(|ip| IpFamily::from_ip(*ip) == family);
+    let has_explicit_gateway = record.gateways.iter().any(|ip| IpFamily::from_ip(*ip) == family);
     if has_explicit_gateway {
         return false;
     }
@@ -104,9 +98,7 @@ fn accepts_offered_default_route(
     }
 
     // A default route that nobody asked for must not compete with that of another link.
-    let attachment_link_index = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
+    let attachment_link_index = netns_state.link(&record.owner.ifname).map(|link| link.index);
     let has_other_default = netns_state.routes.iter().any(|route| {
         route.is_default()
             && IpFamily::from_ip(route.destination.ip()) == family
@@ -116,11 +108,7 @@ fn accepts_offered_default_route(
 }
 
 pub(super) fn lease_family(lease: &AddressLease) -> IpFamily {
-    if lease.kind.is_v4() {
-        IpFamily::V4
-    } else {
-        IpFamily::V6
-    }
+    if lease.kind.is_v4() { IpFamily::V4 } else { IpFamily::V6 }
 }
 
 /// The kernel itself handles SLAAC addresses, so they need no steps.
@@ -158,11 +146,8 @@ pub fn build_dhcp_or_slaac_request(
     previous_lease: Option<AddressLease>,
 ) -> DhcpOrSlaacRequest {
     let timeout = record.leasing.options.timeout;
-    let bridge_port = if record.kind == LinkKind::Bridge {
-        record.host_ifname.clone()
-    } else {
-        None
-    };
+    let bridge_port =
+        if record.kind == LinkKind::Bridge { record.host_ifname.clone() } else { None };
     DhcpOrSlaacRequest {
         kind,
         client: dhcp_client_identity(record),
@@ -252,12 +237,7 @@ impl OldAndNewLeases<'_> {
             let mut addresses = self.netns_state.addresses.iter();
             let address = addresses.find(|address| address.ip == lease.address)?;
             let dev = self.netns_state.link_name(address.link)?.parse().ok()?;
-            Some(Step::Dhcp(set_address_step(
-                &dev,
-                lease,
-                LeaseAddressAction::Extend,
-                now_secs,
-            )))
+            Some(Step::Dhcp(set_address_step(&dev, lease, LeaseAddressAction::Extend, now_secs)))
         };
         let leased = self.new.iter().filter(|lease| is_dhcp_lease(lease));
         leased.filter_map(extend_step).collect()
@@ -278,10 +258,7 @@ impl OldAndNewLeases<'_> {
             None if offered_mtu(self.old).is_some() => recorded_mtu,
             None => return None,
         };
-        let current_mtu = self
-            .netns_state
-            .link(dev)
-            .map_or(recorded_mtu, |link| link.mtu);
+        let current_mtu = self.netns_state.link(dev).map_or(recorded_mtu, |link| link.mtu);
         (current_mtu != desired_mtu)
             .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
@@ -295,11 +272,7 @@ impl OldAndNewLeases<'_> {
         // its subnet (`__inet_del_ifa` in net/ipv4/devinet.c).
         let old_leases = self.old.iter().filter(|lease| is_dhcp_lease(lease));
         for lease in old_leases.filter(|lease| !has_address(self.new, lease.address)) {
-            steps.extend(remove_lease_from_link_steps(
-                self.record,
-                lease,
-                self.netns_state,
-            )?);
+            steps.extend(remove_lease_from_link_steps(self.record, lease, self.netns_state)?);
         }
 
         for lease in self.new.iter().filter(|lease| is_dhcp_lease(lease)) {
@@ -330,22 +303,15 @@ impl OldAndNewLeases<'_> {
             netns_state,
         )?;
 
-        let LeaseDependentRoutes {
-            routes: user_routes,
-            mut defaults,
-        } = lease_dependent_routes::user_routes_enabled_by_new_leases(
-            record,
-            self.old,
-            self.new,
-            netns_state,
-        );
+        let LeaseDependentRoutes { routes: user_routes, mut defaults } =
+            lease_dependent_routes::user_routes_enabled_by_new_leases(
+                record,
+                self.old,
+                self.new,
+                netns_state,
+            );
         defaults.extend(ipv4_default_routes_from_leases(self.new));
-        steps.extend(add_or_replace_route_steps(
-            record,
-            &user_routes,
-            &defaults,
-            netns_state,
-        )?);
+        steps.extend(add_or_replace_route_steps(record, &user_routes, &defaults, netns_state)?);
         Ok(steps)
     }
 
@@ -387,10 +353,7 @@ impl OldAndNewLeases<'_> {
 
         let stale_routes = self.netns_state.routes.iter().filter(is_stale);
         stale_routes
-            .map(|route| RouteWithIfName {
-                dev: dev.clone(),
-                route: route.clone(),
-            })
+            .map(|route| RouteWithIfName { dev: dev.clone(), route: route.clone() })
             .collect()
     }
 }
@@ -401,10 +364,7 @@ fn delete_route_step(dev: &IfName, route: Route) -> Step {
 }
 
 fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
-    leases
-        .iter()
-        .flat_map(|lease| lease.routes.iter().copied())
-        .collect()
+    leases.iter().flat_map(|lease| lease.routes.iter().copied()).collect()
 }
 
 fn ipv4_default_routes_from_leases(leases: &[AddressLease]) -> Vec<DefaultRouteNextHop> {
@@ -426,12 +386,7 @@ pub fn dry_run_user_route_steps(
     for family in IpFamily::ALL {
         let LeaseDependentRoutes { routes, defaults } =
             lease_dependent_routes::list_for_family(record, family);
-        steps.extend(add_or_replace_route_steps(
-            record,
-            &routes,
-            &defaults,
-            netns_state,
-        )?);
+        steps.extend(add_or_replace_route_steps(record, &routes, &defaults, netns_state)?);
     }
     Ok(steps)
 }
@@ -449,9 +404,7 @@ fn set_address_step(
     now_secs: u64,
 ) -> DhcpStep {
     let valid_secs = lease.remaining_secs(now_secs);
-    let preferred_secs = lease
-        .preferred
-        .map(|length| lease.remaining_secs_of(length, now_secs));
+    let preferred_secs = lease.preferred.map(|length| lease.remaining_secs_of(length, now_secs));
     DhcpStep::SetAddress(AddressWithLifetimes {
         dev: dev.clone(),
         ip: lease.address,
@@ -506,11 +459,7 @@ fn remove_lease_from_link_steps(
     }
 
     if is_leased_address_on_link(record, lease, netns_state) {
-        steps.push(Step::new_delete_address(
-            NetnsSide::Target,
-            dev,
-            lease.address,
-        ));
+        steps.push(Step::new_delete_address(NetnsSide::Target, dev, lease.address));
     }
     Ok(steps)
 }
@@ -561,11 +510,7 @@ pub fn release_and_delete_address_steps(
         }
         let client_and_lease = Box::new((dhcp_client_identity(record), lease.clone()));
         steps.push(Step::Dhcp(DhcpStep::Release(client_and_lease)));
-        steps.push(Step::new_delete_address(
-            NetnsSide::Target,
-            dev,
-            lease.address,
-        ));
+        steps.push(Step::new_delete_address(NetnsSide::Target, dev, lease.address));
     }
     steps
 }
@@ -578,11 +523,8 @@ pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     // `Ignore` makes the link stop accepting router advertisements. The link still needs them if it
     // used DHCPv6 or SLAAC before the interrupted request.
     let was_adding_ipv6 = adding.iter().any(|kind| !kind.is_v4());
-    let keeps_ipv6 = record
-        .leasing
-        .requested_kinds
-        .iter()
-        .any(|kind| !kind.is_v4() && !adding.contains(kind));
+    let keeps_ipv6 =
+        record.leasing.requested_kinds.iter().any(|kind| !kind.is_v4() && !adding.contains(kind));
     if was_adding_ipv6 && !keeps_ipv6 {
         steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(record))));
     }

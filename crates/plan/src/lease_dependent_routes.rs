@@ -40,10 +40,8 @@ fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
         return false;
     }
 
-    let is_in_static_subnet = record
-        .addresses
-        .iter()
-        .any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
+    let is_in_static_subnet =
+        record.addresses.iter().any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
     if is_in_static_subnet {
         return false;
     }
@@ -157,9 +155,7 @@ pub(super) fn user_routes_enabled_by_new_leases(
     netns_state: &NetnsSnapshot,
 ) -> LeaseDependentRoutes {
     let lease_stays = |lease: &AddressLease| {
-        let is_renewed = new_leases
-            .iter()
-            .any(|other| other.address == lease.address);
+        let is_renewed = new_leases.iter().any(|other| other.address == lease.address);
         let is_ending = old_leases.contains(lease) && !is_renewed;
         !is_ending && is_leased_address_on_link(record, lease, netns_state)
     };

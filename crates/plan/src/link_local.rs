@@ -134,17 +134,8 @@ pub fn find_affected_link(step: &Step) -> Option<&str> {
         }
         // A link whose MTU allows IPv6 again has the host's default settings. Where the kernel has
         // raised the MTU by itself, the step for `accept_ra` is the only sign of that.
-        Step::SetMtu {
-            side: NetnsSide::Host,
-            name,
-            before,
-            ..
-        } if *before < IPV6_MIN_MTU => name,
-        Step::SetSysctl {
-            side: NetnsSide::Host,
-            setting,
-            ..
-        } => {
+        Step::SetMtu { side: NetnsSide::Host, name, before, .. } if *before < IPV6_MIN_MTU => name,
+        Step::SetSysctl { side: NetnsSide::Host, setting, .. } => {
             let rest = setting.key.strip_prefix("net/ipv6/conf/")?;
             return rest.strip_suffix("/accept_ra");
         }

@@ -57,16 +57,9 @@ impl PlaceholderAddressesAndRoutes {
     }
 
     pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
-        if self
-            .routes
-            .iter()
-            .all(|existing| existing.route.destination != route.destination)
-        {
+        if self.routes.iter().all(|existing| existing.route.destination != route.destination) {
             route.metric = PLACEHOLDER_ROUTE_METRIC;
-            self.routes.push(RouteWithIfName {
-                dev: dev.clone(),
-                route,
-            });
+            self.routes.push(RouteWithIfName { dev: dev.clone(), route });
         }
     }
 
@@ -95,10 +88,7 @@ impl PlaceholderAddressesAndRoutes {
         let mut delete_steps = Vec::new();
         for route in leftover_routes.into_iter().cloned() {
             if let Some(route_dev) = find_link_name(route.link, netns_state) {
-                delete_steps.push(Step::DelRoute(RouteWithIfName {
-                    dev: route_dev,
-                    route,
-                }));
+                delete_steps.push(Step::DelRoute(RouteWithIfName { dev: route_dev, route }));
             }
         }
         delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));
@@ -135,9 +125,7 @@ impl PlaceholderAddressesAndRoutes {
     fn into_add_route_steps(self, leftover_routes: &[&Route]) -> Vec<Step> {
         let mut routes = self.routes;
         routes.retain(|placeholder| {
-            leftover_routes
-                .iter()
-                .all(|route| route.destination != placeholder.route.destination)
+            leftover_routes.iter().all(|route| route.destination != placeholder.route.destination)
         });
 
         // Add the most specific routes first, so that a wide route never takes the traffic of a
@@ -165,11 +153,7 @@ fn delete_leftover_address_steps(link_index: u32, netns_state: &NetnsSnapshot) -
 /// Returns the index of the link that holds the placeholder of `ip`. IPv6 placeholders go on the
 /// loopback, because a link cannot have the same IPv6 address twice.
 fn choose_placeholder_link(ip: IpAddr, link_index: u32) -> u32 {
-    if ip.is_ipv4() {
-        link_index
-    } else {
-        LOOPBACK_IFINDEX
-    }
+    if ip.is_ipv4() { link_index } else { LOOPBACK_IFINDEX }
 }
 
 fn find_link_name(index: u32, netns_state: &NetnsSnapshot) -> Option<IfName> {

@@ -106,10 +106,7 @@ impl SecuredPort {
 
         Some(Self {
             name,
-            is_chained: record
-                .engine_network
-                .iter()
-                .any(|network| network.allows_cni_chaining()),
+            is_chained: record.engine_network.iter().any(|network| network.allows_cni_chaining()),
             mac,
             addresses,
         })
@@ -137,12 +134,7 @@ impl SecuredPort {
             NftChain::new_regular("from-ipv6", self.build_ipv6_rules()),
             // In a netdev table, the number of `Prerouting` (0) means the ingress hook. Priority
             // -500 puts the chain ahead of flowtables, which forward at that hook.
-            NftChain::new_base(
-                "sources",
-                NfHook::Prerouting,
-                -500,
-                self.build_source_rules(),
-            ),
+            NftChain::new_base("sources", NfHook::Prerouting, -500, self.build_source_rules()),
         ]
     }
 
@@ -176,27 +168,12 @@ impl SecuredPort {
         ];
         let mut rules = vec![
             self.accept_arp_from(Ipv4Addr::UNSPECIFIED),
-            [
-                self.match_ipv4_source(Ipv4Addr::UNSPECIFIED),
-                accept_dhcp_request,
-            ]
-            .concat(),
+            [self.match_ipv4_source(Ipv4Addr::UNSPECIFIED), accept_dhcp_request].concat(),
         ];
 
-        for message_type in [
-            MLD_REPORT,
-            ND_ROUTER_SOLICIT,
-            ND_NEIGHBOUR_SOLICIT,
-            MLD2_REPORT,
-        ] {
+        for message_type in [MLD_REPORT, ND_ROUTER_SOLICIT, ND_NEIGHBOUR_SOLICIT, MLD2_REPORT] {
             let accept_message = message_rule(IPPROTO_ICMPV6, message_type, &[Accept]);
-            rules.push(
-                [
-                    self.match_ipv6_source(Ipv6Addr::UNSPECIFIED),
-                    accept_message,
-                ]
-                .concat(),
-            );
+            rules.push([self.match_ipv6_source(Ipv6Addr::UNSPECIFIED), accept_message].concat());
         }
         rules
     }
@@ -204,24 +181,15 @@ impl SecuredPort {
     /// Matches the port's source MAC, and the EtherType that follows it in the frame.
     fn match_own_mac(&self, ethertype: u16) -> NftExpr {
         let Mac(mac) = self.mac;
-        Frame(
-            ETHERNET_SOURCE,
-            [&mac[..], &ethertype.to_be_bytes()].concat(),
-        )
+        Frame(ETHERNET_SOURCE, [&mac[..], &ethertype.to_be_bytes()].concat())
     }
 
     fn match_ipv4_source(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
-        vec![
-            self.match_own_mac(ETHERTYPE_IPV4),
-            Header(IPV4_SOURCE, ip.octets().into()),
-        ]
+        vec![self.match_own_mac(ETHERTYPE_IPV4), Header(IPV4_SOURCE, ip.octets().into())]
     }
 
     fn match_ipv6_source(&self, ip: Ipv6Addr) -> Vec<NftExpr> {
-        vec![
-            self.match_own_mac(ETHERTYPE_IPV6),
-            Header(IPV6_SOURCE, ip.octets().into()),
-        ]
+        vec![self.match_own_mac(ETHERTYPE_IPV6), Header(IPV6_SOURCE, ip.octets().into())]
     }
 
     fn accept_arp_from(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
@@ -231,12 +199,7 @@ impl SecuredPort {
         let Mac(mac) = self.mac;
         // The sender's MAC and IP address are adjacent fields, so one match covers both.
         let sender = Header(ARP_SENDER, [&mac[..], &ip.octets()].concat());
-        vec![
-            self.match_own_mac(ETHERTYPE_ARP),
-            is_for_ipv4,
-            sender,
-            Accept,
-        ]
+        vec![self.match_own_mac(ETHERTYPE_ARP), is_for_ipv4, sender, Accept]
     }
 
     /// Builds the rules for IPv6 packets from one of the port's addresses.
@@ -245,10 +208,7 @@ impl SecuredPort {
         let mut rules = vec![vec![Header(IPV6_NEXT_HEADER, vec![IPPROTO_TCP]), Accept]];
         rules.extend(build_ipv6_extension_header_rules());
         rules.extend(self.build_icmpv6_rules());
-        rules.extend(drop_dhcp_replies_and_accept_rest(
-            DHCPV6_SERVER_PORT,
-            DHCPV6_CLIENT_PORT,
-        ));
+        rules.extend(drop_dhcp_replies_and_accept_rest(DHCPV6_SERVER_PORT, DHCPV6_CLIENT_PORT));
         rules
     }
 
@@ -304,20 +264,12 @@ fn build_ipv6_extension_header_rules() -> Vec<Vec<NftExpr>> {
         vec![NftExpr::Protocol(IPPROTO_AH), Drop],
         // Drop a first fragment that has no data. This matches two adjacent fields: a payload length
         // of 8, and a next header that is the 8-byte fragment header.
-        vec![
-            Header(IPV6_PAYLOAD_LENGTH, vec![0, 8, IPPROTO_FRAGMENT]),
-            Drop,
-        ],
+        vec![Header(IPV6_PAYLOAD_LENGTH, vec![0, 8, IPPROTO_FRAGMENT]), Drop],
     ];
 
     // Drop fragments with further extension headers. Those could push the transport header into a
     // later fragment (RFC 7113), and nftables would then mistake the frame's padding for it.
-    for next_header in [
-        IPPROTO_HOPOPTS,
-        IPPROTO_ROUTING,
-        IPPROTO_FRAGMENT,
-        IPPROTO_DSTOPTS,
-    ] {
+    for next_header in [IPPROTO_HOPOPTS, IPPROTO_ROUTING, IPPROTO_FRAGMENT, IPPROTO_DSTOPTS] {
         rules.push(vec![NftExpr::FragmentOf(next_header), Drop]);
     }
     rules
@@ -328,30 +280,21 @@ fn build_ipv4_rules() -> Vec<Vec<NftExpr>> {
     let mut rules = vec![
         vec![Header(IPV4_PROTOCOL, vec![IPPROTO_TCP]), Accept],
         // Accept later fragments: they have no ports or types, and are useless without the first.
-        vec![
-            AnyHeaderBit(IPV4_FRAGMENT_OFFSET, IPV4_FRAGMENT_OFFSET_MASK),
-            Accept,
-        ],
+        vec![AnyHeaderBit(IPV4_FRAGMENT_OFFSET, IPV4_FRAGMENT_OFFSET_MASK), Accept],
         // Drop the messages that only a router may send.
         message_rule(IPPROTO_IGMP, IGMP_QUERY, &[Drop]),
         message_rule(IPPROTO_IGMP, IGMP_MULTICAST_ROUTER_ADVERT, &[Drop]),
         message_rule(IPPROTO_ICMP, ICMP_REDIRECT, &[Drop]),
         message_rule(IPPROTO_ICMP, ICMP_ROUTER_ADVERT, &[Drop]),
     ];
-    rules.extend(drop_dhcp_replies_and_accept_rest(
-        DHCP_SERVER_PORT,
-        DHCP_CLIENT_PORT,
-    ));
+    rules.extend(drop_dhcp_replies_and_accept_rest(DHCP_SERVER_PORT, DHCP_CLIENT_PORT));
     rules
 }
 
 /// Builds a rule that matches IGMP, ICMP or ICMPv6 messages of one type, and continues with `rest`.
 fn message_rule(protocol: u8, message_type: u8, rest: &[NftExpr]) -> Vec<NftExpr> {
     // The message type is the first byte of the transport header.
-    let mut rule = vec![
-        NftExpr::Protocol(protocol),
-        Bits(0, vec![0xff], vec![message_type]),
-    ];
+    let mut rule = vec![NftExpr::Protocol(protocol), Bits(0, vec![0xff], vec![message_type])];
     rule.extend_from_slice(rest);
     rule
 }
@@ -389,9 +332,7 @@ pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Re
 pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
     let link_up_step =
         SecuredPort::from_record(record).map(|port| Step::new_link_up(NetnsSide::Host, &port.name));
-    write_nft_table_step(record, None)
-        .into_iter()
-        .chain(link_up_step)
+    write_nft_table_step(record, None).into_iter().chain(link_up_step)
 }
 
 /// Plans writing the port's nftables table. Returns `None` if the port has no port security, or if
@@ -402,10 +343,8 @@ pub fn write_nft_table_step(
 ) -> Option<Step> {
     let port = SecuredPort::from_record(record)?;
     let previous_port = before.and_then(SecuredPort::from_record);
-    (previous_port.as_ref() != Some(&port)).then_some(Step::SecurePort {
-        port,
-        before: previous_port,
-    })
+    (previous_port.as_ref() != Some(&port))
+        .then_some(Step::SecurePort { port, before: previous_port })
 }
 
 /// Plans deleting the port's nftables table, after the port has been deleted.

@@ -90,13 +90,8 @@ pub(crate) fn format_rate_limit_commands(dev: &IfName, limit: Option<&SharedRate
 
 pub fn shape_to_qdiscs(shape: &TrafficShape, mtu: u32) -> Result<ShapingQdiscs> {
     Ok(ShapingQdiscs {
-        netem: shape
-            .needs_netem()
-            .then(|| compute_netem_params(shape, mtu)),
-        tbf: shape
-            .rate
-            .map(|rate| compute_tbf_params(shape, rate, mtu))
-            .transpose()?,
+        netem: shape.needs_netem().then(|| compute_netem_params(shape, mtu)),
+        tbf: shape.rate.map(|rate| compute_tbf_params(shape, rate, mtu)).transpose()?,
     })
 }
 
@@ -137,10 +132,8 @@ fn compute_netem_queue_packets(
 
     // Allow 50% more packets, because not all packets are full-sized.
     let needed_packets = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
-    let limit = needed_packets.clamp(
-        MIN_NETEM_QUEUE_PACKETS.into(),
-        MAX_NETEM_QUEUE_PACKETS.into(),
-    );
+    let limit =
+        needed_packets.clamp(MIN_NETEM_QUEUE_PACKETS.into(), MAX_NETEM_QUEUE_PACKETS.into());
     u32::try_from(limit).unwrap_or(u32::MAX)
 }
 
@@ -176,20 +169,14 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
 
 /// The bucket holds one timer tick's worth of traffic, and at least one frame.
 fn default_burst(rate: BytesPerSecond, frame_bytes: u32) -> u32 {
-    u32::try_from(rate.0 / MIN_KERNEL_HZ)
-        .unwrap_or(u32::MAX)
-        .max(frame_bytes)
+    u32::try_from(rate.0 / MIN_KERNEL_HZ).unwrap_or(u32::MAX).max(frame_bytes)
 }
 
 /// The queue holds the burst, plus what the link can send within the latency.
 fn build_tbf(rate: BytesPerSecond, burst: u32, latency: Nanoseconds) -> Tbf {
     let queued_bytes = u128::from(rate.0) * u128::from(latency.0) / u128::from(NANOS_PER_SEC);
     let limit = queued_bytes + u128::from(burst);
-    Tbf {
-        rate: rate.0,
-        burst,
-        limit: u32::try_from(limit).unwrap_or(u32::MAX),
-    }
+    Tbf { rate: rate.0, burst, limit: u32::try_from(limit).unwrap_or(u32::MAX) }
 }
 
 /// Returns the qdiscs for the shape in an attachment's record. Empty if it has no shape.
@@ -217,11 +204,7 @@ pub fn find_qdisc_mismatch(
 }
 
 pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdiscs) -> Step {
-    Step::Shape(Box::new(ShapingStep {
-        dev: name.clone(),
-        desired,
-        before,
-    }))
+    Step::Shape(Box::new(ShapingStep { dev: name.clone(), desired, before }))
 }
 
 /// Plans shaping a new link, and with `enter_peer` also the other end of its veth pair.
@@ -247,11 +230,7 @@ fn initial_qdisc_step(record: &AttachmentRecord) -> Result<Option<Step>> {
     if desired.is_empty() {
         return Ok(None);
     }
-    Ok(Some(set_qdiscs_step(
-        &record.owner.ifname,
-        desired,
-        ShapingQdiscs::default(),
-    )))
+    Ok(Some(set_qdiscs_step(&record.owner.ifname, desired, ShapingQdiscs::default())))
 }
 
 /// A step that replaces a link's qdiscs, with up to three netlink messages. The current root qdisc
@@ -265,11 +244,7 @@ pub struct ShapingStep {
 
 impl ShapingStep {
     pub fn inverse(&self) -> Self {
-        Self {
-            dev: self.dev.clone(),
-            desired: self.before,
-            before: self.desired,
-        }
+        Self { dev: self.dev.clone(), desired: self.before, before: self.desired }
     }
 
     /// Returns the equivalent `tc` commands.
@@ -281,11 +256,7 @@ impl ShapingStep {
     /// - The burst shrinks: the root is deleted first, with the packets that no longer fit.
     /// - The rate ends and netem stays: only the tbf below netem is deleted.
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
-        let Self {
-            dev,
-            desired,
-            before,
-        } = self;
+        let Self { dev, desired, before } = self;
         let tc = |verb: &str, arguments: String| {
             let arguments = split_words(&arguments);
             run_in(enter, &command!("tc qdisc", verb, "dev", dev, ..arguments))
@@ -339,10 +310,7 @@ fn format_netem_args(netem: &Netem) -> String {
     ];
     for (name, probability) in probabilities {
         if probability != 0 {
-            arguments.push(format!(
-                "{name} {}",
-                Percent::from_netem_probability(probability)
-            ));
+            arguments.push(format!("{name} {}", Percent::from_netem_probability(probability)));
         }
     }
     arguments.join(" ")
@@ -368,19 +336,12 @@ mod tests {
 
     #[test]
     fn omitted_burst_and_latency_get_defaults() {
-        let tbf = |text: &str, mtu| {
-            shape_to_qdiscs(&parse_shape_json(text), mtu)
-                .unwrap()
-                .tbf
-                .unwrap()
-        };
+        let tbf =
+            |text: &str, mtu| shape_to_qdiscs(&parse_shape_json(text), mtu).unwrap().tbf.unwrap();
 
         // The burst is a hundredth of a second of traffic, and another 50 ms of traffic may queue.
         let params = tbf(r#"{"rate":"10mbit"}"#, 1500);
-        assert_eq!(
-            (params.rate, params.burst, params.limit),
-            (1_250_000, 12_500, 75_000)
-        );
+        assert_eq!((params.rate, params.burst, params.limit), (1_250_000, 12_500, 75_000));
 
         // The burst is never less than one frame.
         assert_eq!(tbf(r#"{"rate":"100kbit"}"#, 1500).burst, 1522);
@@ -414,11 +375,7 @@ mod tests {
     #[test]
     fn the_netem_queue_holds_all_packets_in_flight() {
         let limit = |text: &str| {
-            shape_to_qdiscs(&parse_shape_json(text), 1500)
-                .unwrap()
-                .netem
-                .unwrap()
-                .limit
+            shape_to_qdiscs(&parse_shape_json(text), 1500).unwrap().netem.unwrap().limit
         };
         assert_eq!(limit(r#"{"loss":"1%"}"#), 1000);
         assert_eq!(limit(r#"{"delay":"1ms"}"#), 1250);
@@ -430,15 +387,10 @@ mod tests {
     #[test]
     fn too_small_or_too_long_bursts_are_rejected() {
         let error_message = |text: &str, mtu| {
-            shape_to_qdiscs(&parse_shape_json(text), mtu)
-                .unwrap_err()
-                .to_string()
+            shape_to_qdiscs(&parse_shape_json(text), mtu).unwrap_err().to_string()
         };
         let message = error_message(r#"{"rate":"10mbit","burst":"1500"}"#, 1500);
-        assert!(
-            message.contains("is smaller than the link's MTU"),
-            "{message}"
-        );
+        assert!(message.contains("is smaller than the link's MTU"), "{message}");
         let message = error_message(r#"{"rate":"1kbit"}"#, 65535);
         assert!(message.contains("274 seconds"), "{message}");
     }
@@ -471,11 +423,7 @@ mod tests {
             ("", RATE_ONLY_SHAPE, format!("replace dev eth1 root {tbf}")),
             ("", DELAY_JITTER_REORDER_SHAPE, jitter_commands),
             (RATE_ONLY_SHAPE, "", "del dev eth1 root".into()),
-            (
-                RATE_ONLY_SHAPE,
-                RATE_AND_DELAY_SHAPE,
-                rate_and_delay_commands,
-            ),
+            (RATE_ONLY_SHAPE, RATE_AND_DELAY_SHAPE, rate_and_delay_commands),
             (RATE_AND_DELAY_SHAPE, DELAY_ONLY_SHAPE, delay_commands),
         ] {
             let step = ShapingStep {
@@ -483,9 +431,7 @@ mod tests {
                 desired: json_to_qdiscs(desired),
                 before: json_to_qdiscs(before),
             };
-            let commands = commands
-                .lines()
-                .map(|line| format!("nsenter --net=/n tc qdisc {line}"));
+            let commands = commands.lines().map(|line| format!("nsenter --net=/n tc qdisc {line}"));
             let enter = super::NsenterPrefix::for_path("/n");
             assert_eq!(step.to_shell_command(&enter), join_lines(commands));
             assert_eq!(step.inverse().inverse(), step);

@@ -21,12 +21,7 @@ use netpipe_sys::link::Link;
 /// Plans deleting the attachment's link, which also deletes its addresses and routes.
 pub fn delete_link_step(record: &AttachmentRecord) -> Step {
     let (side, name, mac) = record.primary_link();
-    Step::DelLink {
-        side,
-        name: name.clone(),
-        mac,
-        mark: Some(record.owner_mark()),
-    }
+    Step::DelLink { side, name: name.clone(), mac, mark: Some(record.owner_mark()) }
 }
 
 /// Plans removing the attachment's link. An Open vSwitch port is deleted first, so that the switch
@@ -34,9 +29,9 @@ pub fn delete_link_step(record: &AttachmentRecord) -> Step {
 pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
         LinkKind::Phys => link_kind::physical_nic::return_to_host_steps(record)?,
-        LinkKind::Ipoib => vec![Step::Ipoib(IpoibStep::Del(
-            link_kind::record_to_ipoib_child(record),
-        ))],
+        LinkKind::Ipoib => {
+            vec![Step::Ipoib(IpoibStep::Del(link_kind::record_to_ipoib_child(record)))]
+        }
         _ => {
             let mut steps: Vec<_> = ovs::delete_port_step(record).into_iter().collect();
             steps.push(delete_link_step(record));
@@ -97,11 +92,7 @@ fn restore_sysctl_step(
     {
         return None;
     }
-    Some(Step::new_set_sysctl(
-        NetnsSide::Target,
-        saved.clone(),
-        current,
-    ))
+    Some(Step::new_set_sysctl(NetnsSide::Target, saved.clone(), current))
 }
 
 /// Plans the cleanup after the last attachment leaves a bridge: deletes the bridge's firewall
@@ -150,12 +141,8 @@ fn has_dependents_or_addresses(
     links: &[Link],
     addresses: &[InterfaceAddress],
 ) -> bool {
-    let mut link_addresses = addresses
-        .iter()
-        .filter(|address| address.link == link.index);
-    links
-        .iter()
-        .any(|other| other.is_port_or_upper_of(link.index))
+    let mut link_addresses = addresses.iter().filter(|address| address.link == link.index);
+    links.iter().any(|other| other.is_port_or_upper_of(link.index))
         || link_addresses.any(|address| !address.is_ipv6_link_local())
 }
 
@@ -180,10 +167,7 @@ pub fn is_unused_auto_vlan(
 pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
     let mut steps = lease::undo_interrupted_request_steps(record);
-    steps.extend(policy_routing_step::delete_rule_steps(
-        record,
-        &record.adding,
-    ));
+    steps.extend(policy_routing_step::delete_rule_steps(record, &record.adding));
     let adding = record.adding.iter();
     steps.extend(adding.map(|ip| Step::new_delete_address(NetnsSide::Target, dev, *ip)));
     steps

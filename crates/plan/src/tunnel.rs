@@ -41,9 +41,7 @@ pub fn converge_all_links_steps(
 ) -> Vec<Step> {
     // A link that has to be created copies the VLANs of another link of the tunnel, which may
     // include some that were added by hand.
-    let sibling_vlans = links
-        .iter()
-        .find_map(|kernel_state| kernel_state.vlans.as_ref());
+    let sibling_vlans = links.iter().find_map(|kernel_state| kernel_state.vlans.as_ref());
     let mut steps = Vec::new();
     for (link_record, kernel_state) in record.per_link_records().into_iter().zip(links) {
         // Keep the port's `isolated` flag if someone else has set it, but not if netpipe set it
@@ -93,17 +91,11 @@ fn desired_port_vlans(
 /// Returns the VLAN in which a new port of the bridge starts. A bridge that has yet to be created
 /// will have the kernel's default.
 fn bridge_default_pvid(kernel_state: &TunnelKernelState) -> Option<VlanId> {
-    kernel_state
-        .bridge
-        .as_ref()
-        .map_or(Some(VlanId::DEFAULT), |bridge| bridge.default_pvid)
+    kernel_state.bridge.as_ref().map_or(Some(VlanId::DEFAULT), |bridge| bridge.default_pvid)
 }
 
 fn is_port_currently_isolated(kernel_state: &TunnelKernelState) -> bool {
-    kernel_state
-        .tunnel
-        .iter()
-        .any(|tunnel| tunnel.link.flags.contains(&BridgeOrPortFlag::Isolated))
+    kernel_state.tunnel.iter().any(|tunnel| tunnel.link.flags.contains(&BridgeOrPortFlag::Isolated))
 }
 
 /// Plans making one link of the tunnel match `record`, which describes that link alone.
@@ -128,13 +120,7 @@ fn converge_one_link_steps(
     }
 
     if let Some(bridge_name) = &record.bridge {
-        steps.extend(join_bridge_steps(
-            record,
-            bridge_name,
-            kernel_state,
-            existing,
-            port,
-        ));
+        steps.extend(join_bridge_steps(record, bridge_name, kernel_state, existing, port));
     } else if gains_ipv6(record, existing) {
         // Ignore router advertisements: the remote end may be in a container, which could pose as a
         // router.
@@ -148,11 +134,7 @@ fn converge_one_link_steps(
         steps.push(Step::new_link_up(NetnsSide::Host, &record.name));
     }
     let link_exists = existing.is_some();
-    steps.extend(address_route_and_peer_steps(
-        record,
-        kernel_state,
-        link_exists,
-    ));
+    steps.extend(address_route_and_peer_steps(record, kernel_state, link_exists));
     steps
 }
 
@@ -162,21 +144,13 @@ fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
         steps.push(mark_link_step(record));
     }
     if link.mtu != record.port_mtu() {
-        steps.push(Step::new_set_mtu(
-            NetnsSide::Host,
-            &record.name,
-            record.port_mtu(),
-            link.mtu,
-        ));
+        steps.push(Step::new_set_mtu(NetnsSide::Host, &record.name, record.port_mtu(), link.mtu));
     }
     steps
 }
 
 fn mark_link_step(record: &TunnelRecord) -> Step {
-    Step::Tunnel(TunnelStep::Mark {
-        name: record.name.clone(),
-        alias: record.owner_mark(),
-    })
+    Step::Tunnel(TunnelStep::Mark { name: record.name.clone(), alias: record.owner_mark() })
 }
 
 /// Returns whether the link gets IPv6, because it is created or its MTU becomes large enough.
@@ -238,21 +212,10 @@ fn join_bridge_steps(
         && let Some(current_vlans) = &kernel_state.vlans
     {
         let is_isolated = is_port_currently_isolated(kernel_state);
-        steps.extend(configure_port_steps(
-            &record.name,
-            port,
-            is_isolated,
-            current_vlans.clone(),
-        ));
+        steps.extend(configure_port_steps(&record.name, port, is_isolated, current_vlans.clone()));
     } else {
         let is_up = existing.is_some_and(|tunnel| tunnel.link.up);
-        steps.extend(add_port_steps(
-            record,
-            bridge_name,
-            kernel_state,
-            port,
-            is_up,
-        ));
+        steps.extend(add_port_steps(record, bridge_name, kernel_state, port, is_up));
     }
 
     // Set the bridge's MTU only after the link has joined: a bridge whose MTU was never set follows
@@ -281,34 +244,19 @@ fn add_port_steps(
     is_up: bool,
 ) -> Vec<Step> {
     let old_master = None;
-    let mut steps = vec![Step::new_set_master(
-        &record.name,
-        Some(bridge_name),
-        old_master,
-    )];
+    let mut steps = vec![Step::new_set_master(&record.name, Some(bridge_name), old_master)];
     let starts_isolated = false;
     let initial_vlans = PortVlans::from_default_pvid(bridge_default_pvid(kernel_state));
-    steps.extend(configure_port_steps(
-        &record.name,
-        port,
-        starts_isolated,
-        initial_vlans,
-    ));
+    steps.extend(configure_port_steps(&record.name, port, starts_isolated, initial_vlans));
 
     // A link that is up would forward as soon as it joins, so set it down before these steps and up
     // after them.
     if is_up && (record.port_vlans().is_some() || port.is_isolated) {
         steps.insert(
             0,
-            Step::Lan(HostIpConfigStep::SetAdmin {
-                name: record.name.clone(),
-                up: false,
-            }),
+            Step::Lan(HostIpConfigStep::SetAdmin { name: record.name.clone(), up: false }),
         );
-        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
-            name: record.name.clone(),
-            up: true,
-        }));
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name: record.name.clone(), up: true }));
     }
     steps
 }

@@ -65,13 +65,9 @@ impl TunnelEnd {
     }
 
     pub fn vlan_ids(&self) -> impl Iterator<Item = u16> {
-        self.vlans.iter().flat_map(|vlans| {
-            vlans
-                .untagged
-                .ids()
-                .chain(vlans.tagged.ids())
-                .map(VlanId::get)
-        })
+        self.vlans
+            .iter()
+            .flat_map(|vlans| vlans.untagged.ids().chain(vlans.tagged.ids()).map(VlanId::get))
     }
 
     /// Returns whether the tunnel's port passes frames of `vlan`. A port without VLAN settings
@@ -93,14 +89,10 @@ impl TunnelEnd {
 
         // A port without VLAN settings passes frames as they are, so those of any VLAN but the
         // default one leave with their tag.
-        let is_tagged = self
-            .vlans
-            .as_ref()
-            .map_or(vlan != DEFAULT_VLAN, |vlans| vlans.tagged.contains(id));
+        let is_tagged =
+            self.vlans.as_ref().map_or(vlan != DEFAULT_VLAN, |vlans| vlans.tagged.contains(id));
         if is_tagged {
-            return other
-                .carries_vlan(vlan)
-                .then(|| other.host_bridge_vlan(vlan));
+            return other.carries_vlan(vlan).then(|| other.host_bridge_vlan(vlan));
         }
 
         // Untagged frames enter the other port's PVID.

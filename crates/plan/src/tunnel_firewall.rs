@@ -65,10 +65,9 @@ impl PacketSelector {
                 Port(Udp, Destination, port),
                 Bits(VNI_OFFSET, vec![0xff; VNI_BYTES], id[1..].into()),
             ],
-            (None, Some(_)) => vec![
-                Protocol(IPPROTO_GRE),
-                Bits(GRE_KEY_OFFSET, vec![0xff; id.len()], id.into()),
-            ],
+            (None, Some(_)) => {
+                vec![Protocol(IPPROTO_GRE), Bits(GRE_KEY_OFFSET, vec![0xff; id.len()], id.into())]
+            }
             // In the other order, nft 1.0.6 aborts when it lists the rule.
             (None, None) => vec![Bits(0, vec![GRE_KEY_FLAG], vec![0]), Protocol(IPPROTO_GRE)],
         };
@@ -117,10 +116,7 @@ pub fn build_tunnel_table(
         let peers_set = selector.format_set_name(PEERS_SET);
         let paths_set = selector.format_set_name(PATHS_SET);
         let peer_key = |side: PacketSide| {
-            vec![
-                SetKeyField::Number(number),
-                SetKeyField::Address(selector.family, side),
-            ]
+            vec![SetKeyField::Number(number), SetKeyField::Address(selector.family, side)]
         };
         let path_key = [peer_key(Destination), vec![SetKeyField::Link(Destination)]].concat();
         sets.insert(declare_set(&peers_set, &peer_key(Source)));
@@ -128,16 +124,12 @@ pub fn build_tunnel_table(
 
         for peer in &allowed.peers {
             let key = [NftValue::Number(number), NftValue::Address(*peer)];
-            table
-                .elements
-                .insert(SetElement::new(&peers_set, &key, &[]));
+            table.elements.insert(SetElement::new(&peers_set, &key, &[]));
         }
         for (peer, link) in &allowed.paths {
             let link = NftValue::Link((*link).into());
             let key = [NftValue::Number(number), NftValue::Address(*peer), link];
-            table
-                .elements
-                .insert(SetElement::new(&paths_set, &key, &[]));
+            table.elements.insert(SetElement::new(&paths_set, &key, &[]));
         }
 
         // A VXLAN link takes packets at all of its host's addresses.
@@ -155,17 +147,12 @@ pub fn build_tunnel_table(
             let unbound_set = selector.format_set_name(UNBOUND_SET);
             for peer in &allowed.unbound_peers {
                 let key = [NftValue::Number(number), NftValue::Address(*peer)];
-                table
-                    .elements
-                    .insert(SetElement::new(&unbound_set, &key, &[]));
+                table.elements.insert(SetElement::new(&unbound_set, &key, &[]));
             }
             for source in &allowed.unbound_sources {
                 sets.insert(declare_set(&unbound_set, &peer_key(Destination)));
                 let mut terms = Vec::from_iter(source.map(|ip| NftExpr::Within(Source, ip.into())));
-                terms.extend([
-                    NftExpr::In(unbound_set.clone(), peer_key(Destination)),
-                    Accept,
-                ]);
+                terms.extend([NftExpr::In(unbound_set.clone(), peer_key(Destination)), Accept]);
                 output.push(selector.build_rule("by any interface", terms));
             }
 
@@ -181,38 +168,22 @@ pub fn build_tunnel_table(
     input.extend(build_short_fragment_rules(&allowed_by_selector));
 
     table.sets = Vec::from_iter(sets);
-    let skip_tcp = || NftRule {
-        description: "no tunnel",
-        terms: vec![Protocol(Tcp as u8), Accept],
-    };
+    let skip_tcp =
+        || NftRule { description: "no tunnel", terms: vec![Protocol(Tcp as u8), Accept] };
     // The tunnel's own packets have its link as their input link (`ip_output` in net/ipv4/ip_output.c).
     let from_containers = ["bridge", "veth"].map(|kind| NftRule {
         description: "containers",
         terms: vec![NftExpr::LinkKind(Source, kind), NftExpr::Jump(FORGED_CHAIN)],
     });
-    table.chains.push(NftChain {
-        name: FORGED_CHAIN,
-        hook: None,
-        is_nat: false,
-        rules: after_nat,
-    });
+    table.chains.push(NftChain { name: FORGED_CHAIN, hook: None, is_nat: false, rules: after_nat });
     for (name, hook, mut rules) in [
         ("input", (NfHook::Input, FILTER_PRIORITY), input),
         ("output", (NfHook::Output, FILTER_PRIORITY), output),
-        (
-            "postrouting",
-            (NfHook::Postrouting, AFTER_SNAT_PRIORITY),
-            from_containers.into(),
-        ),
+        ("postrouting", (NfHook::Postrouting, AFTER_SNAT_PRIORITY), from_containers.into()),
     ] {
         if !rules.is_empty() {
             rules.insert(0, skip_tcp());
-            table.chains.push(NftChain {
-                name,
-                hook: Some(hook),
-                is_nat: false,
-                rules,
-            });
+            table.chains.push(NftChain { name, hook: Some(hook), is_nat: false, rules });
         }
     }
     Some(table)
@@ -221,9 +192,7 @@ pub fn build_tunnel_table(
 fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, AllowedPeers<'_>> {
     let mut allowed_by_selector = BTreeMap::<_, AllowedPeers<'_>>::new();
     for record in records.iter().filter(|record| record.has_listed_peers()) {
-        let allowed = allowed_by_selector
-            .entry(PacketSelector::of(record))
-            .or_default();
+        let allowed = allowed_by_selector.entry(PacketSelector::of(record)).or_default();
         allowed.is_vxlan_link |= record.encap.kind == TunnelKind::Vxlan && !record.ovs;
         allowed.peers.extend(record.remotes());
         for peer in record.remotes() {
@@ -234,9 +203,7 @@ fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, A
             } else {
                 allowed.has_bound_peer = true;
                 let links = path.into_iter().flat_map(|path| &path.links);
-                allowed
-                    .paths
-                    .extend(links.map(|link| (peer, link.as_str())));
+                allowed.paths.extend(links.map(|link| (peer, link.as_str())));
             }
         }
     }
@@ -244,11 +211,7 @@ fn collect_allowed_peers(records: &[TunnelRecord]) -> BTreeMap<PacketSelector, A
 }
 
 fn declare_set(name: &str, key: &[SetKeyField]) -> NftSet {
-    NftSet::new(
-        name,
-        &Vec::from_iter(key.iter().map(|field| field.key_type())),
-        &[],
-    )
+    NftSet::new(name, &Vec::from_iter(key.iter().map(|field| field.key_type())), &[])
 }
 
 /// Builds the rules that drop a first fragment which ends before the VNI. Unlike IPv4, IPv6 reassembles

@@ -47,10 +47,7 @@ const IPPROTO_FRAGMENT: u8 = 44;
 /// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
 /// if no port needs it.
 pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
-    let ExemptPorts {
-        elements,
-        host_macs,
-    } = collect_exempt_ports(bridges);
+    let ExemptPorts { elements, host_macs } = collect_exempt_ports(bridges);
     if elements.is_empty() {
         return None;
     }
@@ -70,11 +67,7 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
         family: NftFamily::Bridge,
         sets,
         elements,
-        ..NftTable::new(
-            NOTRACK_TABLE,
-            "bridged VLANs are not tracked".into(),
-            chains,
-        )
+        ..NftTable::new(NOTRACK_TABLE, "bridged VLANs are not tracked".into(), chains)
     })
 }
 
@@ -107,27 +100,19 @@ fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> ExemptPorts {
     for bridge in bridges {
         // `bridge.tracked` lists the IP families that the host's firewall needs tracked. Those get
         // no exemption.
-        let untracked_families = IpFamily::ALL
-            .into_iter()
-            .filter(|family| !bridge.tracked.contains(family));
+        let untracked_families =
+            IpFamily::ALL.into_iter().filter(|family| !bridge.tracked.contains(family));
         for family in untracked_families {
             for (port, exemption) in &bridge.ports {
                 let set_name = bridge_ports_nft_set_name(*exemption, family);
-                elements.insert(SetElement::new(
-                    set_name,
-                    &[NftValue::Link(port.clone())],
-                    &[],
-                ));
+                elements.insert(SetElement::new(set_name, &[NftValue::Link(port.clone())], &[]));
                 if *exemption == NotrackAllOrFragments::Fragments {
                     host_macs.extend(bridge.host_macs.iter().copied());
                 }
             }
         }
     }
-    ExemptPorts {
-        elements,
-        host_macs,
-    }
+    ExemptPorts { elements, host_macs }
 }
 
 /// Builds the chain that sends untagged IP frames to their family's chain. Frames to the host's own
@@ -166,18 +151,10 @@ fn build_family_chain(family: IpFamily, host_macs: &BTreeSet<Mac>) -> NftChain {
     };
 
     // Frames from a fully exempt port are untracked.
-    let mut rules = vec![vec![
-        is_from_port_with(NotrackAllOrFragments::All),
-        NoTrack,
-        Accept,
-    ]];
+    let mut rules = vec![vec![is_from_port_with(NotrackAllOrFragments::All), NoTrack, Accept]];
     // On the other ports, frames to the host stay tracked. `host_macs` has the host's MACs that the
     // base chain's `ToOwnMac` does not cover.
     rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
-    rules.push(vec![
-        is_fragment,
-        is_from_port_with(NotrackAllOrFragments::Fragments),
-        NoTrack,
-    ]);
+    rules.push(vec![is_fragment, is_from_port_with(NotrackAllOrFragments::Fragments), NoTrack]);
     NftChain::new_regular(family_chain_name(family), rules)
 }

@@ -29,11 +29,7 @@ pub fn create_if_missing(
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
     let bridge_config = DesiredBridgeConfig {
         addresses: addresses.to_vec(),
-        mtu: if addresses.is_empty() {
-            None
-        } else {
-            options.mtu.map(|mtu| mtu.0)
-        },
+        mtu: if addresses.is_empty() { None } else { options.mtu.map(|mtu| mtu.0) },
         vlans: has_vlans.then_some(VlanProtocol::Dot1q),
         ..DesiredBridgeConfig::with_defaults(name)
     };
@@ -58,10 +54,7 @@ pub fn is_in_use(ctx: &Context, name: &IfName, initial_addresses: &[IpNetwork]) 
     let bridge_info = bridge::find(ctx, name)?;
     let has_ports_or_addresses = bridge_info.is_some_and(|bridge_info| {
         !bridge_info.ports.is_empty()
-            || bridge_info
-                .addresses
-                .iter()
-                .any(|address| !initial_addresses.contains(&address.ip))
+            || bridge_info.addresses.iter().any(|address| !initial_addresses.contains(&address.ip))
     });
     Ok(has_ports_or_addresses || ctx.is_link_used(name)?)
 }

@@ -170,11 +170,8 @@ pub(super) fn take_option_with_one_allowed_value(
 }
 
 pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Error {
-    Error::usage(format!(
-        "netpipe does not support `{key}={}`",
-        escape_and_truncate(value)
-    ))
-    .with_hint(hint)
+    Error::usage(format!("netpipe does not support `{key}={}`", escape_and_truncate(value)))
+        .with_hint(hint)
 }
 
 /// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, so that netpipe creates the VLAN link for the
@@ -204,9 +201,7 @@ pub(super) fn split_vlan_from_parent_option(
     options.insert("parent".into(), parent.lower_name.as_str().into());
     options.insert("vlan".into(), parent.vlan_id.to_string().into());
     // Setting a mode makes the container's link a macvlan, even if the parent is a bridge.
-    options
-        .entry("mode".into())
-        .or_insert_with(|| "bridge".into());
+    options.entry("mode".into()).or_insert_with(|| "bridge".into());
     Ok(())
 }
 
@@ -258,18 +253,14 @@ pub(super) fn find_host_subnet_overlap(
     let host_addresses = links::list_addresses(&mut netlink)?;
 
     let overlap = subnets.iter().find_map(|subnet| {
-        let address = host_addresses
-            .iter()
-            .find(|address| subnets_overlap(address.ip, *subnet))?;
+        let address = host_addresses.iter().find(|address| subnets_overlap(address.ip, *subnet))?;
         Some((*subnet, address.link))
     });
     let Some((subnet, link_index)) = overlap else {
         return Ok(None);
     };
 
-    let link = links::list(&mut netlink)?
-        .into_iter()
-        .find(|link| link.index == link_index);
+    let link = links::list(&mut netlink)?.into_iter().find(|link| link.index == link_index);
     Ok(link.map(|link| (subnet, link)))
 }
 
@@ -298,10 +289,8 @@ pub(super) fn require_subnets_in_network(
         return Ok(());
     };
 
-    let subnet_args: Vec<_> = network_subnets
-        .iter()
-        .map(|subnet| format!("--subnet {subnet}"))
-        .collect();
+    let subnet_args: Vec<_> =
+        network_subnets.iter().map(|subnet| format!("--subnet {subnet}")).collect();
     let message = format!(
         "containers would get addresses of {outside_subnet}, which network `{name}` does not have"
     );
@@ -321,9 +310,8 @@ fn find_subnet_outside_network(
         return None;
     }
 
-    let any_subnet_fits = engine_subnets
-        .iter()
-        .any(|subnet| is_inside_any(*subnet, network_subnets));
+    let any_subnet_fits =
+        engine_subnets.iter().any(|subnet| is_inside_any(*subnet, network_subnets));
     for &subnet in engine_subnets {
         let is_extra_family = any_subnet_fits && !shares_family_with_any(subnet, network_subnets);
         if !is_inside_any(subnet, network_subnets) && !is_extra_family {
@@ -340,9 +328,7 @@ fn is_inside_any(subnet: IpNetwork, outer_subnets: &[IpNetwork]) -> bool {
 }
 
 fn shares_family_with_any(subnet: IpNetwork, others: &[IpNetwork]) -> bool {
-    others
-        .iter()
-        .any(|other| other.is_ipv4() == subnet.is_ipv4())
+    others.iter().any(|other| other.is_ipv4() == subnet.is_ipv4())
 }
 
 #[cfg(test)]
@@ -352,9 +338,7 @@ mod tests {
     #[test]
     fn an_engines_subnets_are_those_of_the_network() {
         let parse_subnets = |text: &str| -> Vec<IpNetwork> {
-            text.split_whitespace()
-                .map(|word| word.parse().unwrap())
-                .collect()
+            text.split_whitespace().map(|word| word.parse().unwrap()).collect()
         };
 
         // Each row has the network's subnets, the engine's subnets, and the subnet that must be
@@ -367,21 +351,13 @@ mod tests {
             ("10.7.0.0/24", "172.18.0.0/16", "172.18.0.0/16"),
             ("10.7.0.0/24", "10.7.0.0/16", "10.7.0.0/16"),
             ("fd07::/64", "172.18.0.0/16", "172.18.0.0/16"),
-            (
-                "10.7.0.0/24 fd07::/64",
-                "10.7.0.0/24 fd00::/64",
-                "fd00::/64",
-            ),
+            ("10.7.0.0/24 fd07::/64", "10.7.0.0/24 fd00::/64", "fd00::/64"),
         ] {
             let outside = super::find_subnet_outside_network(
                 &parse_subnets(network_subnets),
                 &parse_subnets(subnets),
             );
-            assert_eq!(
-                outside,
-                parse_subnets(stray).pop(),
-                "{subnets} in {network_subnets}"
-            );
+            assert_eq!(outside, parse_subnets(stray).pop(), "{subnets} in {network_subnets}");
         }
     }
 }

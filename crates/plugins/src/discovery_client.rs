@@ -54,10 +54,7 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
 }
 
 fn mark_as_discovery_user(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
-    let container = ContainerDescription {
-        id: id.to_owned(),
-        ..ContainerDescription::default()
-    };
+    let container = ContainerDescription { id: id.to_owned(), ..ContainerDescription::default() };
     let listing = ContainerDiscoveryRecord {
         container: Arc::new(container),
         health: BackendHealth::Starting,
@@ -74,9 +71,7 @@ fn wait_for_open_port(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let container_start_timeout = None;
     let container = ctx.resolve_target(&record.owner.target, container_start_timeout)?;
 
-    let retry_timer = ctx
-        .interrupt
-        .retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
+    let retry_timer = ctx.interrupt.retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
     let is_open =
         || listeners::list_bound_ports(L4Protocol::Tcp).contains(&DISCOVERY_API_ADDR.port());
     while !container.netns.run_inside(is_open)? {

@@ -17,12 +17,8 @@ use netpipe_spec::{
 
 /// The option keys that name the link, each with the prefix that turns its value into a `LINK`
 /// argument.
-const LINK_KEY_PREFIXES: [(&str, &str); 4] = [
-    ("bridge", "bridge:"),
-    ("link", ""),
-    ("ovs", "ovs:"),
-    ("parent", ""),
-];
+const LINK_KEY_PREFIXES: [(&str, &str); 4] =
+    [("bridge", "bridge:"), ("link", ""), ("ovs", "ovs:"), ("parent", "")];
 
 /// The options of `netpipe attach` that are valid only on the command line.
 pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
@@ -71,18 +67,12 @@ impl PluginNetworkOptions {
         let Some(link) = self.link.clone() else {
             return Err(Error::usage("the network specifies no link").with_hint(hint));
         };
-        Ok(AttachLinkArgs {
-            link,
-            addresses,
-            options: self.attach.clone(),
-        })
+        Ok(AttachLinkArgs { link, addresses, options: self.attach.clone() })
     }
 }
 
 pub(super) fn has_attach_point_option(options: &BTreeMap<String, Value>) -> bool {
-    LINK_KEY_PREFIXES
-        .iter()
-        .any(|(key, _)| options.contains_key(*key))
+    LINK_KEY_PREFIXES.iter().any(|(key, _)| options.contains_key(*key))
         || options.contains_key("network")
 }
 
@@ -92,9 +82,7 @@ pub(super) fn has_attach_point_option(options: &BTreeMap<String, Value>) -> bool
 /// `network` counts as the link only if no other key names one. For `parent`, the `mode` option
 /// selects macvlan or ipvlan.
 pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<String>> {
-    let mode = options
-        .peek_text("mode")
-        .and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
+    let mode = options.peek_text("mode").and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
 
     let mut link = None;
     for (key, prefix) in LINK_KEY_PREFIXES {
@@ -154,10 +142,8 @@ pub(super) fn cli_only_option_error(key: &str) -> Error {
 pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value: T) -> Result<()> {
     match option.replace(value) {
         None => Ok(()),
-        Some(_) => Err(
-            Error::usage(format!("the engine gives the container its `{key}`"))
-                .with_hint(format!("remove the option `{key}` from the network")),
-        ),
+        Some(_) => Err(Error::usage(format!("the engine gives the container its `{key}`"))
+            .with_hint(format!("remove the option `{key}` from the network"))),
     }
 }
 
@@ -169,10 +155,8 @@ pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, nam
         match name.parse::<DnsAlias>() {
             Ok(alias) if known.insert(alias.clone()) => aliases.push(alias),
             Ok(_) => {}
-            Err(_) => ctx.warn(format!(
-                "the alias `{}` is not a valid DNS name",
-                escape_and_truncate(name)
-            )),
+            Err(_) => ctx
+                .warn(format!("the alias `{}` is not a valid DNS name", escape_and_truncate(name))),
         }
     }
 }
@@ -224,26 +208,14 @@ mod tests {
     #[test]
     fn unknown_and_invalid_options_are_refused() {
         for (json, message) in [
-            (
-                json!({ "vlann": 1 }),
-                "unknown option `vlann`; did you mean `vlan`?",
-            ),
-            (
-                json!({ "vlan": {} }),
-                "the option `vlan` must be a string or a number; ",
-            ),
-            (
-                json!({ "default-route": 7 }),
-                "the option `default-route` must be true or false; ",
-            ),
+            (json!({ "vlann": 1 }), "unknown option `vlann`; did you mean `vlan`?"),
+            (json!({ "vlan": {} }), "the option `vlan` must be a string or a number; "),
+            (json!({ "default-route": 7 }), "the option `default-route` must be true or false; "),
             (
                 json!({ "bridge": "a", "parent": "b" }),
                 "`parent` specifies a second link in addition to `bridge:a`; use only one of them",
             ),
-            (
-                json!({ "vlan": [1, 2] }),
-                "the option `vlan` takes one value; ",
-            ),
+            (json!({ "vlan": [1, 2] }), "the option `vlan` takes one value; "),
             (
                 json!({ "vlan": 1, "trunk": 2 }),
                 "the option `vlan` cannot be used with `trunk`; use only one of them",
@@ -252,18 +224,12 @@ mod tests {
                 json!({ "mtu": 1 }),
                 "option `mtu`: `1` is not an MTU; it is a number of bytes from 68 to 65535, usually 1500",
             ),
-            (
-                json!({ "wait": 5 }),
-                "--wait cannot be used for a starting container; ",
-            ),
+            (json!({ "wait": 5 }), "--wait cannot be used for a starting container; "),
         ] {
             assert_eq!(parse_json_options(json).unwrap_err(), message);
         }
 
         let message = parse_json_options(json!({ "vni": 5 })).unwrap_err();
-        assert!(
-            message.starts_with("`vni` applies only to a tunnel"),
-            "{message}"
-        );
+        assert!(message.starts_with("`vni` applies only to a tunnel"), "{message}");
     }
 }

@@ -54,11 +54,7 @@ pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> Reconci
             "key": key,
         });
         let label = escape_and_truncate(&key);
-        objects.push(Box::new(UnreadableRecord {
-            label,
-            fields,
-            error,
-        }));
+        objects.push(Box::new(UnreadableRecord { label, fields, error }));
     }
     objects
 }
@@ -174,9 +170,7 @@ fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftReme
 }
 
 fn has_either_end_restarted(drift: &[Drift]) -> bool {
-    drift
-        .iter()
-        .any(|item| *drift_at_either_end(item) == Drift::NewNamespace)
+    drift.iter().any(|item| *drift_at_either_end(item) == Drift::NewNamespace)
 }
 
 /// Unwraps `Drift::Peer`, so that a difference counts alike at either end of a veth pair.
@@ -273,9 +267,7 @@ fn remove_attachment_without_peer(
     record: &AttachmentRecord,
 ) -> Result<PruneOutcome> {
     remove::remove_attachment(ctx, presence, record)?;
-    Ok(PruneOutcome::Released(
-        "the target of its other end no longer exists",
-    ))
+    Ok(PruneOutcome::Released("the target of its other end no longer exists"))
 }
 
 fn recover_unfinished_change(

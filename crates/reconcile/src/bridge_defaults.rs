@@ -40,9 +40,7 @@ impl SnoopingAndConntrackObject {
         if list_snooping_or_vlan_bridges(ctx)?.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Self {
-            kernel_defaults: KernelDefaults::ReportAsDrift,
-        }))
+        Ok(Some(Self { kernel_defaults: KernelDefaults::ReportAsDrift }))
     }
 
     fn has_snooping_drift(&self, link: &Link) -> bool {
@@ -115,10 +113,7 @@ impl ReconciledObject for SnoopingAndConntrackObject {
 fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
     let mut bridges = links::list(&mut ctx.open_host_netlink()?)?;
     bridges.retain(|link| link.vlan_filtering || must_disable_snooping(link));
-    Ok(bridges
-        .iter()
-        .filter_map(|link| link.name.parse().ok())
-        .collect())
+    Ok(bridges.iter().filter_map(|link| link.name.parse().ok()).collect())
 }
 
 /// Returns whether `link` is one of netpipe's bridges, on which multicast snooping is still on and

@@ -34,11 +34,7 @@ pub(super) fn list_ip_conflict_objects(
 
 impl ReconciledObject for DuplicateAddress {
     fn label(&self) -> String {
-        format!(
-            "address {} of {}",
-            self.ip,
-            self.segment.default_address_space()
-        )
+        format!("address {} of {}", self.ip, self.segment.default_address_space())
     }
 
     fn json_id_fields(&self) -> Value {

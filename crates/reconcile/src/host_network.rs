@@ -26,13 +26,9 @@ use netpipe_spec::{IfName, escape_and_truncate};
 /// bridge records. Other records only say who owns or uses the bridge, and have nothing to
 /// reconcile.
 pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    let mut records = ctx
-        .registry()?
-        .list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
+    let mut records = ctx.registry()?.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
     records.retain(|result| match result {
-        Ok(BridgeRecord {
-            config, port_vlans, ..
-        }) => config.is_some() || !port_vlans.is_empty(),
+        Ok(BridgeRecord { config, port_vlans, .. }) => config.is_some() || !port_vlans.is_empty(),
         Err(_) => true,
     });
     Ok(box_as_reconciled_objects(records))
@@ -237,11 +233,7 @@ impl ReconciledObject for DirectRouteRecord {
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
-        [
-            link_and_routing_watch_keys([&self.dev]),
-            vec![WatchKey::Firewall],
-        ]
-        .concat()
+        [link_and_routing_watch_keys([&self.dev]), vec![WatchKey::Firewall]].concat()
     }
 
     fn name(&self) -> Option<String> {

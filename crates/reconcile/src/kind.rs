@@ -184,9 +184,7 @@ impl ObjectKind {
 
 fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
-    objects.extend(crate::driver_bridges::DriverBridgesObject::new_if_in_use(
-        ctx,
-    )?);
+    objects.extend(crate::driver_bridges::DriverBridgesObject::new_if_in_use(ctx)?);
     if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
         objects.push(Box::new(bridge_settings));
     }
@@ -223,10 +221,8 @@ fn remove_orphan_links_rules_and_addresses(
 
 impl ObjectId {
     pub fn for_nat_and_router(tenant: Option<TenantName>) -> Vec<Self> {
-        let mut ids = vec![Self {
-            kind: ObjectKind::Nat,
-            key: ConvergeComponentId::Nat.unique_key(),
-        }];
+        let mut ids =
+            vec![Self { kind: ObjectKind::Nat, key: ConvergeComponentId::Nat.unique_key() }];
         if let Some(name) = tenant {
             ids.push(Self {
                 kind: ObjectKind::Router,
@@ -251,9 +247,7 @@ impl ObjectId {
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
         let candidates = match ParsedKey::parse(&self.key) {
             ParsedKey::Attachment(attachment_id) => {
-                let list = ctx
-                    .registry()?
-                    .attachment_list_of_target(&attachment_id.target)?;
+                let list = ctx.registry()?.attachment_list_of_target(&attachment_id.target)?;
                 attachment::attachments_to_reconciled_objects(list)
             }
             ParsedKey::StrayLink { netns_cookie } => {
@@ -264,9 +258,7 @@ impl ObjectId {
             ParsedKey::Other => self.kind.list_objects(ctx)?,
         };
 
-        Ok(candidates
-            .into_iter()
-            .find(|object| object.unique_key() == self.key))
+        Ok(candidates.into_iter().find(|object| object.unique_key() == self.key))
     }
 }
 

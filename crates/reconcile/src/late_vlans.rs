@@ -14,9 +14,7 @@ use netpipe_host::bridge::host_paths::host_vlans::{self, LateHostVlan};
 use netpipe_spec::escape_and_truncate;
 
 pub(super) fn list_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    Ok(box_as_reconciled_objects(
-        host_vlans::list_late_vlans(ctx)?.into_iter().map(Ok),
-    ))
+    Ok(box_as_reconciled_objects(host_vlans::list_late_vlans(ctx)?.into_iter().map(Ok)))
 }
 
 impl ReconciledObject for LateHostVlan {
@@ -32,10 +30,7 @@ impl ReconciledObject for LateHostVlan {
         if self.plan_repair(checker.ctx)?.is_empty() {
             return Ok(ObjectDiff::default());
         }
-        let line = format!(
-            "VLAN filtering on `{}` drops its VLAN {}",
-            self.bridge, self.vlan
-        );
+        let line = format!("VLAN filtering on `{}` drops its VLAN {}", self.bridge, self.vlan);
         Ok(ObjectDiff::from_lines(vec![line]))
     }
 
@@ -44,16 +39,10 @@ impl ReconciledObject for LateHostVlan {
     }
 
     fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(steps_to_shell_commands(
-            &self.plan_repair(ctx)?,
-            NsenterPrefix::NONE,
-        ))
+        Ok(steps_to_shell_commands(&self.plan_repair(ctx)?, NsenterPrefix::NONE))
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
-        vec![
-            WatchKey::Link(self.interface.clone()),
-            WatchKey::BridgePorts,
-        ]
+        vec![WatchKey::Link(self.interface.clone()), WatchKey::BridgePorts]
     }
 }

@@ -56,11 +56,7 @@ impl ReconciledObject for LinkLocalAddressesObject {
         for (link, _) in list_wrong_links(ctx)? {
             let name: IfName = link.name.parse()?;
             // A command may be adding an address to a bridge.
-            let _lock = if is_veth(&link) {
-                None
-            } else {
-                Some(ctx.lock_bridge(&name)?)
-            };
+            let _lock = if is_veth(&link) { None } else { Some(ctx.lock_bridge(&name)?) };
             if is_managed(&link) {
                 sync_link(&mut host, &link.name)?;
             } else {
@@ -148,8 +144,5 @@ fn list_bridges_with_host_addresses(ctx: &Context) -> Result<BTreeSet<String>> {
     let prefix = keys::host_nic_ports_prefix(&ctx.host);
     let ports = ctx.registry()?.list_records::<NicPortRecord>(&prefix)?;
     let ports = ports.into_iter().flatten();
-    Ok(ports
-        .filter(|port| port.moved.is_some())
-        .map(|port| port.bridge.to_string())
-        .collect())
+    Ok(ports.filter(|port| port.moved.is_some()).map(|port| port.bridge.to_string()).collect())
 }

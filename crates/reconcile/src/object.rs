@@ -144,10 +144,7 @@ pub enum WatchKey {
 
 impl WatchKey {
     pub(super) fn for_links<'n>(names: impl IntoIterator<Item = &'n IfName>) -> Vec<Self> {
-        names
-            .into_iter()
-            .map(|name| Self::Link(name.to_string()))
-            .collect()
+        names.into_iter().map(|name| Self::Link(name.to_string())).collect()
     }
 
     pub(super) fn for_ovsdb(database: OvsdbRemote) -> Vec<Self> {
@@ -229,11 +226,7 @@ impl ObjectDiff {
         lines.retain(|line| seen.insert(line.clone()));
 
         let remedy = (!lines.is_empty()).then_some(DriftRemedy::Repair);
-        Self {
-            lines,
-            remedy,
-            ..Self::default()
-        }
+        Self { lines, remedy, ..Self::default() }
     }
 
     pub(super) fn for_wait(awaited: AwaitedLink) -> Self {
@@ -300,8 +293,7 @@ impl ReconciledObject for UnreadableRecord {
     fn unique_key(&self) -> Vec<u8> {
         // Without a `key` field, use the error message, which names the record's key.
         let key = self.fields["key"].as_str();
-        key.map_or_else(|| self.error.to_string(), Into::into)
-            .into()
+        key.map_or_else(|| self.error.to_string(), Into::into).into()
     }
 
     fn json_id_fields(&self) -> Value {
@@ -317,9 +309,7 @@ impl ReconciledObject for UnreadableRecord {
     }
 
     fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        Err(Error::failed(
-            "a record that cannot be read is not repaired",
-        ))
+        Err(Error::failed("a record that cannot be read is not repaired"))
     }
 
     fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<PruneOutcome>> {
@@ -335,11 +325,9 @@ pub(super) fn box_as_reconciled_objects<T: ReconciledObject + 'static>(
     let to_object = |record: Result<T>| -> Box<dyn ReconciledObject> {
         match record {
             Ok(object) => Box::new(object),
-            Err(error) => Box::new(UnreadableRecord {
-                label: "record".into(),
-                fields: Value::Null,
-                error,
-            }),
+            Err(error) => {
+                Box::new(UnreadableRecord { label: "record".into(), fields: Value::Null, error })
+            }
         }
     };
     records.into_iter().map(to_object).collect()

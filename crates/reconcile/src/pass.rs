@@ -53,14 +53,10 @@ impl ObjectReconcileOutcome {
     /// or the record is unfinished, Docker is still working on it.
     pub fn is_docker_starting_or_stopping(&self) -> bool {
         // The remedy is `Start` if the container is stopped, and `Prune` if it is gone.
-        let is_absent = matches!(
-            self.diff.remedy,
-            Some(DriftRemedy::Start(_) | DriftRemedy::Prune)
-        );
-        let docker_record = self
-            .object
-            .attachment_record()
-            .filter(|record| record.is_docker_endpoint());
+        let is_absent =
+            matches!(self.diff.remedy, Some(DriftRemedy::Start(_) | DriftRemedy::Prune));
+        let docker_record =
+            self.object.attachment_record().filter(|record| record.is_docker_endpoint());
         docker_record.is_some_and(|record| is_absent || record.is_unfinished())
     }
 }
@@ -99,27 +95,16 @@ pub fn check_or_repair_scope(
     }
 
     let is_whole_host = !matches!(scope, ReconcileScope::Target(_));
-    let _snapshot = is_whole_host
-        .then(|| ctx.records.take_snapshot())
-        .transpose()?;
-    let mut pass = Pass {
-        ctx,
-        scope,
-        progress: &progress,
-        checker: DriftChecker::new(ctx),
-        outcomes,
-    };
+    let _snapshot = is_whole_host.then(|| ctx.records.take_snapshot()).transpose()?;
+    let mut pass =
+        Pass { ctx, scope, progress: &progress, checker: DriftChecker::new(ctx), outcomes };
     if is_whole_host {
         pass.check_or_repair_from_snapshot(should_repair)?;
     } else {
         pass.check_or_repair_all(should_repair, HashMap::new())?;
     }
 
-    let Pass {
-        mut checker,
-        outcomes,
-        ..
-    } = pass;
+    let Pass { mut checker, outcomes, .. } = pass;
     repair_ports_and_bridges_again(ctx, &mut checker, outcomes)?;
     if is_whole_host && let Some(object) = driver_bridges::DriverBridgesObject::new_if_in_use(ctx)?
     {
@@ -131,22 +116,12 @@ pub fn check_or_repair_scope(
     // The bridges' settings come last, because they depend on the other repairs. A signal is not
     // checked for here: all objects are done, and their outcomes must be reported.
     if is_whole_host {
-        outcomes.extend(check_or_repair_bridge_settings(
-            ctx,
-            &mut checker,
-            should_repair,
-        )?);
+        outcomes.extend(check_or_repair_bridge_settings(ctx, &mut checker, should_repair)?);
         // Like those settings, the link-local addresses of 0.6.0 fail no plain check.
         if should_repair && let Some(object) = LinkLocalAddressesObject::new_if_needed(ctx)? {
             let kind = ObjectKind::Rules;
             let object = Box::new(object);
-            outcomes.push(check_or_repair_object(
-                ctx,
-                &mut checker,
-                kind,
-                object,
-                should_repair,
-            )?);
+            outcomes.push(check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?);
         }
     }
     Ok(())
@@ -175,12 +150,7 @@ impl Pass<'_> {
             (self.progress)(index, total);
             let diff = compare_object_with_host(&mut self.checker, &*object)?;
             if diff.remedy.is_none() {
-                self.outcomes.push(ObjectReconcileOutcome {
-                    kind,
-                    object,
-                    diff,
-                    repair: None,
-                });
+                self.outcomes.push(ObjectReconcileOutcome { kind, object, diff, repair: None });
                 continue;
             }
             drifted.insert((kind.as_str(), object.label()));
@@ -256,22 +226,15 @@ pub fn check_or_repair_object(
 ) -> Result<ObjectReconcileOutcome> {
     let diff = compare_object_with_host(checker, &*object)?;
     // No remedy means that the object matches its record.
-    let is_repairable = !matches!(
-        diff.remedy,
-        None | Some(DriftRemedy::Unreadable | DriftRemedy::Wait(_))
-    );
+    let is_repairable =
+        !matches!(diff.remedy, None | Some(DriftRemedy::Unreadable | DriftRemedy::Wait(_)));
     if should_repair
         && let Err(error) = propagate_interrupt(suspend_waiting_object(ctx, &*object, &diff))?
     {
         ctx.warn(format!("{}: {error}", object.label()));
     }
 
-    let mut outcome = ObjectReconcileOutcome {
-        kind,
-        object,
-        diff,
-        repair: None,
-    };
+    let mut outcome = ObjectReconcileOutcome { kind, object, diff, repair: None };
     if should_repair && is_repairable {
         // The repair changes the host, so whatever the checker has cached becomes outdated.
         checker.clear_cache();
@@ -372,10 +335,8 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ObjectWi
         objects.extend(with_kind(ObjectKind::Nat, nat_objects));
     }
 
-    let tenants: Vec<_> = networks
-        .iter()
-        .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
-        .collect();
+    let tenants: Vec<_> =
+        networks.iter().filter_map(|spec| Some(spec.tenant.as_ref()?.to_string())).collect();
     let mut routers = ObjectKind::Router.list_objects(ctx)?;
     routers.retain(|object| object.name().is_some_and(|name| tenants.contains(&name)));
     objects.extend(with_kind(ObjectKind::Router, routers));
@@ -402,17 +363,11 @@ fn list_bridges_used_by(ctx: &Context, records: &[AttachmentRecord]) -> Result<R
 }
 
 fn with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ObjectWithKind> {
-    objects
-        .into_iter()
-        .map(|object| ObjectWithKind { kind, object })
-        .collect()
+    objects.into_iter().map(|object| ObjectWithKind { kind, object }).collect()
 }
 
 fn attachment_records_of(objects: &[ObjectWithKind]) -> Vec<&AttachmentRecord> {
-    objects
-        .iter()
-        .filter_map(|entry| entry.object.attachment_record())
-        .collect()
+    objects.iter().filter_map(|entry| entry.object.attachment_record()).collect()
 }
 
 /// Lists the duplicate addresses of the attachments in `records`. The `All` scope also covers those
@@ -478,11 +433,8 @@ fn check_or_repair_bridge_settings(
     checker: &mut DriftChecker<'_>,
     should_repair: bool,
 ) -> Result<Option<ObjectReconcileOutcome>> {
-    let kernel_defaults = if should_repair {
-        KernelDefaults::ReportAsDrift
-    } else {
-        KernelDefaults::Tolerate
-    };
+    let kernel_defaults =
+        if should_repair { KernelDefaults::ReportAsDrift } else { KernelDefaults::Tolerate };
     let settings = Box::new(SnoopingAndConntrackObject { kernel_defaults });
     let outcome = check_or_repair_object(ctx, checker, ObjectKind::Rules, settings, should_repair)?;
     Ok(outcome.diff.remedy.is_some().then_some(outcome))
@@ -511,9 +463,7 @@ pub fn prune_objects_and_remove_orphans(
         }
         clean_up_kind(ctx, kind, force, &progress, report)?;
     }
-    report
-        .errors
-        .extend(ownership::forget_unused_links(ctx).err());
+    report.errors.extend(ownership::forget_unused_links(ctx).err());
     Ok(())
 }
 
@@ -576,13 +526,9 @@ fn prune_object(
     report: &mut PruneReport,
 ) -> Result<()> {
     // Pruning consumes the object, so take what the report needs first.
-    let attachment_id = object
-        .attachment_record()
-        .map(|record| record.owner.clone());
+    let attachment_id = object.attachment_record().map(|record| record.owner.clone());
     let label = object.label();
-    let pruned = object
-        .prune(ctx)
-        .map_err(|error| error.with_prefix(&label))?;
+    let pruned = object.prune(ctx).map_err(|error| error.with_prefix(&label))?;
     let Some(outcome) = pruned else {
         return Ok(());
     };
@@ -608,9 +554,7 @@ struct ContainerEngine {
 fn container_engine_of(object: &dyn ReconciledObject) -> Option<ContainerEngine> {
     let record = object.attachment_record()?;
     match record.owner.target {
-        Target::Container(_) => Some(ContainerEngine {
-            socket: record.engine.clone(),
-        }),
+        Target::Container(_) => Some(ContainerEngine { socket: record.engine.clone() }),
         _ => None,
     }
 }

@@ -42,9 +42,7 @@ pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObje
     }
 
     let tunnel_names = tunnel::list_unrecorded(ctx)?;
-    let tunnels = tunnel_names
-        .iter()
-        .map(|name| UnrecordedTunnel::from_name(name));
+    let tunnels = tunnel_names.iter().map(|name| UnrecordedTunnel::from_name(name));
     let mut problems = box_as_reconciled_objects(tunnels);
     for stray in stray_links::find_all(ctx)? {
         problems.push(Box::new(stray));
@@ -68,9 +66,8 @@ fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     // The journal is this host's log of its own writes since boot. It also has addresses that no
     // attachment uses, such as reservations.
     let written_keys = ctx.records.journal_records().into_keys();
-    let written_address_keys = written_keys
-        .filter(|key| keys::parse_network_and_ip(key).is_some())
-        .collect();
+    let written_address_keys =
+        written_keys.filter(|key| keys::parse_network_and_ip(key).is_some()).collect();
     let records = registry.attachments()?.records;
 
     let mut disputes = Vec::new();
@@ -102,8 +99,7 @@ fn find_disputes_of_attachments(
     records: &[AttachmentRecord],
 ) -> Result<Vec<DisputedAddress>> {
     let no_other_keys = BTreeSet::new();
-    ctx.registry()?
-        .find_disputed_addresses(records, no_other_keys)
+    ctx.registry()?.find_disputed_addresses(records, no_other_keys)
 }
 
 /// The problem that the store has lost recent changes. Only a read-only command or a dry run
@@ -193,9 +189,7 @@ struct UnrecordedTunnel {
 
 impl UnrecordedTunnel {
     fn from_name(name: &str) -> Result<Self> {
-        Ok(Self {
-            name: name.parse()?,
-        })
+        Ok(Self { name: name.parse()? })
     }
 }
 
@@ -348,10 +342,7 @@ fn find_evictions<'d>(ctx: &Context, dispute: &'d DisputedAddress) -> Result<Vec
     let mut evictions = Vec::new();
     for attachment_id in attachments_among(rivals_of(dispute)).chain(&dispute.unlisted_owner) {
         if let Some(reason) = evict::explain_lost_address_or_network(ctx, attachment_id)? {
-            evictions.push(Eviction {
-                attachment_id,
-                reason,
-            });
+            evictions.push(Eviction { attachment_id, reason });
         }
     }
     Ok(evictions)
@@ -373,9 +364,8 @@ fn register_unlisted_owner(
 /// Returns whether a rival is a local engine's reservation, and the address is not in use. An
 /// engine finds its reservation only if that is the first owner, so it never frees a rival.
 fn has_unused_rival_reservation(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
-    let has_reservation = rivals_of(dispute)
-        .iter()
-        .any(|rival| is_local_engine_reservation(ctx, rival));
+    let has_reservation =
+        rivals_of(dispute).iter().any(|rival| is_local_engine_reservation(ctx, rival));
     Ok(has_reservation && !stray_links::is_address_in_use(ctx, &dispute.network, dispute.ip)?)
 }
 
@@ -404,9 +394,7 @@ fn rivals_of(dispute: &DisputedAddress) -> &[AddressRecord] {
 
 /// Returns the IDs of those `owners` that are attachments, not reservations or links of a host.
 fn attachments_among(owners: &[AddressRecord]) -> impl Iterator<Item = &AttachmentId> {
-    owners
-        .iter()
-        .filter_map(|address_record| address_record.owner.as_ref())
+    owners.iter().filter_map(|address_record| address_record.owner.as_ref())
 }
 
 /// Returns the recorded owners, followed by the unlisted owner if there is one.
@@ -429,10 +417,8 @@ fn fail_if_several_owners(dispute: &DisputedAddress) -> Result<()> {
 /// Describes the conflict for an address with several owners. Returns `None` if it has only one
 /// owner.
 fn describe_address_conflict(dispute: &DisputedAddress) -> Option<String> {
-    let owners: Vec<_> = recorded_and_unlisted_owners(dispute)
-        .iter()
-        .map(AddressRecord::describe_owner)
-        .collect();
+    let owners: Vec<_> =
+        recorded_and_unlisted_owners(dispute).iter().map(AddressRecord::describe_owner).collect();
     (owners.len() > 1).then(|| format!("conflict: it belongs to {}", owners.join(" and to ")))
 }
 

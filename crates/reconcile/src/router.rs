@@ -65,9 +65,7 @@ pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects
 /// Lists a router for each tenant that has a network, and leftover routers without a network.
 pub(super) fn list_router_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let tenants = lookup::tenant_names_with_network_or_router(ctx)?.into_iter();
-    Ok(box_as_reconciled_objects(
-        tenants.map(ConvergeComponentId::Router).map(Ok),
-    ))
+    Ok(box_as_reconciled_objects(tenants.map(ConvergeComponentId::Router).map(Ok)))
 }
 
 impl ReconciledObject for ConvergeComponentId {
@@ -186,9 +184,7 @@ fn nat_watch_keys(ctx: &Context) -> Vec<WatchKey> {
     let mut keys = WatchKey::for_links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
     keys.extend([WatchKey::Firewall, WatchKey::Routing]);
     let exits = managed_networks.exits.values();
-    keys.extend(WatchKey::for_links(
-        exits.filter_map(TenantExitSelector::link),
-    ));
+    keys.extend(WatchKey::for_links(exits.filter_map(TenantExitSelector::link)));
 
     keys.extend(nat::store_endpoints::find_members_file(ctx).map(WatchKey::File));
     if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
@@ -222,14 +218,9 @@ fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) ->
     if access::router_has_access_table(ctx, tenant).unwrap_or(true) {
         keys.push(WatchKey::Routes);
     }
-    keys.extend(WatchKey::for_links(
-        router.uplink.iter().map(|pair| &pair.outside),
-    ));
+    keys.extend(WatchKey::for_links(router.uplink.iter().map(|pair| &pair.outside)));
     for vlan_link in &router.vlan_links {
-        keys.extend(WatchKey::for_links([
-            &vlan_link.bridge,
-            &vlan_link.pair.outside,
-        ]));
+        keys.extend(WatchKey::for_links([&vlan_link.bridge, &vlan_link.pair.outside]));
         keys.push(WatchKey::Firewall);
         if ctx.has_ovs() {
             keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
@@ -241,9 +232,7 @@ fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) ->
 /// Returns the watch key for a router's namespace file, which fires when the router is created or
 /// deleted.
 pub(super) fn netns_file_watch_keys(ctx: &Context, tenant: &TenantName) -> Vec<WatchKey> {
-    let name = ctx
-        .store_id()
-        .map(|store| names::router_netns_name(tenant, store));
+    let name = ctx.store_id().map(|store| names::router_netns_name(tenant, store));
     Vec::from_iter(name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name))))
 }
 
@@ -303,9 +292,6 @@ pub(super) fn remove_unused_nat(ctx: &Context, report: &mut PruneReport) {
     {
         let result =
             netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Member));
-        report.add_outcome(
-            "table netpipe-host: removed, the host is no member".into(),
-            result,
-        );
+        report.add_outcome("table netpipe-host: removed, the host is no member".into(), result);
     }
 }

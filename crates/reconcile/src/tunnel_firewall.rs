@@ -31,9 +31,7 @@ impl ReconciledObject for TunnelFirewallObject {
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let line = "the nftables table that confines them to their peers is missing or outdated";
         let is_outdated = tunnel::is_table_outdated(checker.ctx)?;
-        Ok(ObjectDiff::from_lines(Vec::from_iter(
-            is_outdated.then(|| line.into()),
-        )))
+        Ok(ObjectDiff::from_lines(Vec::from_iter(is_outdated.then(|| line.into()))))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {

@@ -32,10 +32,7 @@ impl AttachmentRecord {
 
     /// Returns the attachment's own access lists, without the network's defaults.
     pub fn own_access_lists(&self) -> AccessLists {
-        AccessLists {
-            inbound: self.inbound.clone(),
-            outbound: self.outbound.clone(),
-        }
+        AccessLists { inbound: self.inbound.clone(), outbound: self.outbound.clone() }
     }
 
     /// Sets the attachment's own lists, and the version that they need. The tenant must be set.
@@ -102,9 +99,7 @@ impl AttachmentRecord {
 
     pub fn tenant_addresses(&self) -> impl Iterator<Item = (&TenantName, IpAddr)> {
         self.tenant.iter().flat_map(move |tenant| {
-            self.addresses
-                .iter()
-                .map(move |address| (tenant, address.ip()))
+            self.addresses.iter().map(move |address| (tenant, address.ip()))
         })
     }
 
@@ -127,9 +122,7 @@ impl AttachmentRecord {
 
     /// Returns whether the container is a one-off Compose container (`docker compose run`).
     pub fn is_compose_job(&self) -> bool {
-        self.compose
-            .iter()
-            .any(|identity| !identity.job_of.is_empty())
+        self.compose.iter().any(|identity| !identity.job_of.is_empty())
     }
 
     /// Returns the names by which an inbound list's entries match this attachment. The name `host`

@@ -47,9 +47,7 @@ impl AddressRecord {
     pub fn owner_host(&self) -> Option<&str> {
         let attachment_host = self.owner.as_ref().map(|owner| owner.host.as_str());
         let link_host = self.host_link.as_ref().map(|link| link.host.as_str());
-        attachment_host
-            .or(link_host)
-            .or_else(|| self.host_in_note())
+        attachment_host.or(link_host).or_else(|| self.host_in_note())
     }
 
     /// Returns the host whose container engine reserved the address, as named in the record's note.
@@ -74,18 +72,12 @@ impl AddressRecord {
 
     pub fn has_owner_on_host(&self, host: &str) -> bool {
         self.owner_host() == Some(host)
-            || self
-                .rival
-                .as_ref()
-                .is_some_and(|rival| rival.has_owner_on_host(host))
+            || self.rival.as_ref().is_some_and(|rival| rival.has_owner_on_host(host))
     }
 
     pub(super) fn has_owner(&self, owner: &AttachmentId) -> bool {
         self.owner.as_ref() == Some(owner)
-            || self
-                .rival
-                .as_ref()
-                .is_some_and(|rival| rival.has_owner(owner))
+            || self.rival.as_ref().is_some_and(|rival| rival.has_owner(owner))
     }
 
     /// Removes the address's owner if that owner is on `host`, and returns what remains of the
@@ -202,9 +194,8 @@ impl Registry<'_> {
     ) -> Result<()> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let stored = self.read_versioned_address(key)?;
-            let revision = stored
-                .as_ref()
-                .map_or(REVISION_OF_MISSING_KEY, |stored| stored.revision);
+            let revision =
+                stored.as_ref().map_or(REVISION_OF_MISSING_KEY, |stored| stored.revision);
             let before = stored.map_or_default(|stored| stored.record.into_owners());
 
             let mut after = before.clone();
@@ -235,9 +226,8 @@ impl Registry<'_> {
 
         for ip in record.all_addresses().map(ipnetwork::IpNetwork::ip) {
             self.update_address_owners(&keys::address_key(network, ip), |owners| {
-                let is_listed = owners
-                    .iter()
-                    .any(|entry| entry.owner.as_ref() == Some(attachment_id));
+                let is_listed =
+                    owners.iter().any(|entry| entry.owner.as_ref() == Some(attachment_id));
                 if is_listed {
                     return;
                 }
@@ -337,16 +327,8 @@ impl Registry<'_> {
             // `record.addresses` leaves out leased addresses. That is intended, because an expired
             // lease may belong to another attachment by now.
             for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
-                let keys = spaces
-                    .iter()
-                    .map(|space| keys::address_key(space, ip))
-                    .collect();
-                addresses.push(AddressInUse {
-                    record,
-                    network,
-                    ip,
-                    keys,
-                });
+                let keys = spaces.iter().map(|space| keys::address_key(space, ip)).collect();
+                addresses.push(AddressInUse { record, network, ip, keys });
             }
         }
         Ok(addresses)
@@ -411,18 +393,14 @@ fn detect_address_dispute(
         let is_own_reservation = entry.owner.is_none() && record.reserved.contains(&ip);
         // The same attachment can be recorded in several address spaces of the segment, and counts
         // once.
-        let is_duplicate = entry.owner.is_some()
-            && distinct_owners
-                .iter()
-                .any(|other| other.owner == entry.owner);
+        let is_duplicate =
+            entry.owner.is_some() && distinct_owners.iter().any(|other| other.owner == entry.owner);
         if !is_own_reservation && !is_duplicate {
             distinct_owners.push(entry);
         }
     }
 
-    let is_listed = distinct_owners
-        .iter()
-        .any(|entry| entry.owner.as_ref() == Some(&record.owner));
+    let is_listed = distinct_owners.iter().any(|entry| entry.owner.as_ref() == Some(&record.owner));
     if is_listed && distinct_owners.len() == 1 {
         return None;
     }

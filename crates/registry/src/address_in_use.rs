@@ -26,12 +26,7 @@ impl Registry<'_> {
             existing.actual_network = record.network;
         }
 
-        AddressConflict {
-            network: network.clone(),
-            ip,
-            existing,
-            host: self.host.to_owned(),
-        }
+        AddressConflict { network: network.clone(), ip, existing, host: self.host.to_owned() }
     }
 }
 
@@ -46,21 +41,13 @@ pub struct AddressConflict {
 
 impl AddressConflict {
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
-        Some(host_address::HostAddress {
-            owner: self.existing.host_link.clone()?,
-            ip: self.ip,
-        })
+        Some(host_address::HostAddress { owner: self.existing.host_link.clone()?, ip: self.ip })
     }
 }
 
 impl From<AddressConflict> for Error {
     fn from(conflict: AddressConflict) -> Self {
-        let AddressConflict {
-            network,
-            ip,
-            existing,
-            host,
-        } = conflict;
+        let AddressConflict { network, ip, existing, host } = conflict;
 
         // The record may be an extra entry that only blocks the address in another address space.
         // Name the network in which the address is really allocated.
@@ -129,10 +116,7 @@ fn explain_ownership(
         (None, ReservationNote::Service(_)) => {
             let hint = "specify another address; `netpipe gc` frees this one once the service has no \
                 backends";
-            Explanation {
-                ownership: belongs_to,
-                hint: hint.to_owned(),
-            }
+            Explanation { ownership: belongs_to, hint: hint.to_owned() }
         }
         // A container engine's reservation without a Docker note, such as that of a CNI container.
         (None, ReservationNote::Other) if existing.is_engine_reservation() => Explanation {

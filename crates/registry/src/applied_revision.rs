@@ -27,11 +27,7 @@ pub struct AppliedRevisions {
 
 impl AppliedRevisions {
     pub fn new(members: Revision, networks: Revision) -> Self {
-        Self {
-            version: RECORD_VERSION,
-            members,
-            networks,
-        }
+        Self { version: RECORD_VERSION, members, networks }
     }
 }
 
@@ -59,10 +55,7 @@ impl AppliedRevisionsByHost {
             }
         }
 
-        Ok(Self {
-            applied,
-            agents: host::list_running_agents(kv)?,
-        })
+        Ok(Self { applied, agents: host::list_running_agents(kv)? })
     }
 
     /// Returns the revisions that `host` last reported, or zeros if it has no usable report.

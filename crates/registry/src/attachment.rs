@@ -111,11 +111,7 @@ pub struct AttachmentRecord {
     pub nic: Option<MacvlanOrIpvlanRecord>,
     /// Whether netpipe enabled VLAN filtering on a bridge that it did not create, only for the sake
     /// of its attachments.
-    #[serde(
-        rename = "filters",
-        skip_serializing_if = "std::ops::Not::not",
-        default
-    )]
+    #[serde(rename = "filters", skip_serializing_if = "std::ops::Not::not", default)]
     pub enabled_vlan_filtering: bool,
     /// The flags that were requested for the bridge or for this attachment's port, such as hairpin
     /// mode.
@@ -383,10 +379,7 @@ impl AttachmentRecord {
             aliases: request.aliases.clone(),
             // If the target is the host itself and has no inbound list, all inbound traffic is
             // denied.
-            inbound: request
-                .access_lists()
-                .with_host_default_deny(&request.target)
-                .inbound,
+            inbound: request.access_lists().with_host_default_deny(&request.target).inbound,
             outbound: request.outbound.clone(),
             backend: BackendRecord::from_service_names(&request.services).map(Box::new),
             reserved: request.requested_reserved_ips(),
@@ -620,11 +613,7 @@ impl AttachmentRecord {
     /// Returns the record as it was before an unfinished in-place update, or `None` if no update is
     /// in progress. The link may still have some of the old record's settings.
     pub fn record_before_update(&self) -> Option<&Self> {
-        if self.state == RecordState::Active {
-            self.replaces.as_deref()
-        } else {
-            None
-        }
+        if self.state == RecordState::Active { self.replaces.as_deref() } else { None }
     }
 
     /// Returns the phase as shown to users: `active`, `pending` or `detaching`.
@@ -654,8 +643,6 @@ impl AttachmentRecord {
             self.addresses.iter().any(IpNetwork::is_ipv6) || self.leasing.requests_ipv6();
         let needs_ipv6_on_loopback = key == LO_DISABLE_IPV6_SYSCTL && has_ipv6;
 
-        requested
-            .map(|sysctl| sysctl.value.as_str())
-            .or(needs_ipv6_on_loopback.then_some("0"))
+        requested.map(|sysctl| sysctl.value.as_str()).or(needs_ipv6_on_loopback.then_some("0"))
     }
 }

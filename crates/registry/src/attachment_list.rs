@@ -60,9 +60,7 @@ impl AttachmentList {
 
 impl Registry<'_> {
     pub fn attachments(&self) -> Result<AttachmentList> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::one_host_attachments_prefix(self.host))?;
+        let pairs = self.kv.get_prefix(&keys::one_host_attachments_prefix(self.host))?;
         Ok(AttachmentList::from_key_values(&pairs))
     }
 
@@ -75,9 +73,7 @@ impl Registry<'_> {
 
     /// Returns the attachments of one target on this host, listing unreadable records separately.
     pub fn attachment_list_of_target(&self, target: &Target) -> Result<AttachmentList> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::target_attachments_prefix(self.host, target))?;
+        let pairs = self.kv.get_prefix(&keys::target_attachments_prefix(self.host, target))?;
         Ok(AttachmentList::from_key_values(&pairs))
     }
 

@@ -55,9 +55,8 @@ impl Registry<'_> {
         let spare_compares = remaining_txn_compares(reserve_txn);
         // `build_uniqueness_guards` returns `None` if two records want the same address, which
         // cannot happen with the single record here.
-        let uniqueness = self
-            .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
-            .unwrap_or_default();
+        let uniqueness =
+            self.build_uniqueness_guards(&[(record, new_ips)], spare_compares)?.unwrap_or_default();
 
         reserve_txn.txn.compares.extend(uniqueness.compares);
         let writes_fit = reserve_txn.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS;
@@ -90,10 +89,9 @@ impl Registry<'_> {
                     reservation.unchanged_guard(),
                     encode(&reservation.record.with_borrower(&record.owner))?,
                 ),
-                None if record.replaces.is_some() && self.owns_address(record, *ip)? => (
-                    Compare::value_equals(key.clone(), owned_value.clone()),
-                    owned_value.clone(),
-                ),
+                None if record.replaces.is_some() && self.owns_address(record, *ip)? => {
+                    (Compare::value_equals(key.clone(), owned_value.clone()), owned_value.clone())
+                }
                 None => (Compare::key_missing(key.clone()), owned_value.clone()),
             };
             reserve_txn.txn.compares.push(condition);
@@ -140,11 +138,8 @@ impl Registry<'_> {
             .iter()
             .map(|record| record.addresses.iter().map(|ip| ip.ip()).collect())
             .collect();
-        let records_with_ips: Vec<_> = records
-            .iter()
-            .copied()
-            .zip(ips_by_record.iter().map(Vec::as_slice))
-            .collect();
+        let records_with_ips: Vec<_> =
+            records.iter().copied().zip(ips_by_record.iter().map(Vec::as_slice)).collect();
 
         let mut reserve_txn = ReservationTxn::default();
         for (record, new_ips) in &records_with_ips {
@@ -300,10 +295,7 @@ fn too_many_addresses_error(count: usize) -> Error {
 }
 
 pub(super) fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
-    Op::put(
-        keys::link_user_key(&record.owner, record.parent_link()),
-        Vec::new(),
-    )
+    Op::put(keys::link_user_key(&record.owner, record.parent_link()), Vec::new())
 }
 
 /// Builds the writes that replace `before` with `after` and update the indexes, and the guard that
@@ -317,10 +309,7 @@ fn build_attachment_update_txn(
     let mut ops = vec![Op::put(key, encode(after)?)];
 
     if before.parent_link() != after.parent_link() {
-        ops.push(Op::delete(keys::link_user_key(
-            &before.owner,
-            before.parent_link(),
-        )));
+        ops.push(Op::delete(keys::link_user_key(&before.owner, before.parent_link())));
         ops.push(build_link_user_put_op(after));
     }
     if before.peer != after.peer {

@@ -41,10 +41,8 @@ pub fn import_missing_records(kv: &dyn Kv, pairs: &[(&[u8], &[u8])], hosts: &[&s
     // Plan again whenever a host has republished a record of the plan in the meantime.
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored_keys = read_stored_keys(kv)?;
-        let hosts: Vec<_> = hosts
-            .iter()
-            .map(|name| BackedUpHost::new(name, &stored_keys))
-            .collect();
+        let hosts: Vec<_> =
+            hosts.iter().map(|name| BackedUpHost::new(name, &stored_keys)).collect();
 
         let mut puts = Vec::new();
         for (key, value) in pairs {
@@ -103,11 +101,7 @@ fn plan_put<'a>(
     if host.is_some_and(|host| host.has_republished) {
         return Ok(None);
     }
-    Ok(Some(PlannedPut {
-        key,
-        value: value.to_vec(),
-        hosts: Vec::from_iter(host),
-    }))
+    Ok(Some(PlannedPut { key, value: value.to_vec(), hosts: Vec::from_iter(host) }))
 }
 
 /// Plans the put of an address `record` without its owners on hosts that have republished. A
@@ -139,11 +133,7 @@ fn plan_address_put<'a>(
         }
     };
 
-    Ok(Some(PlannedPut {
-        key,
-        value,
-        hosts: other_hosts,
-    }))
+    Ok(Some(PlannedPut { key, value, hosts: other_hosts }))
 }
 
 /// Performs `puts` in batches. Returns `false` at the first batch that the store has outdated.

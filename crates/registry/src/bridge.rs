@@ -133,8 +133,7 @@ impl BridgeRecord {
 
 impl RecordedBridgeConfig {
     pub fn forget_former_ports(&mut self) {
-        self.ports_found_down
-            .retain(|port| self.ports.contains(port));
+        self.ports_found_down.retain(|port| self.ports.contains(port));
     }
 
     /// Returns these settings with the `additional` settings merged in, for a request to an

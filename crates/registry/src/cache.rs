@@ -80,22 +80,17 @@ impl RecordCache {
     ) {
         // The raw cache first replays its current state to the new subscriber alone, without per-key
         // events. Then it lets the subscriber join the others.
-        let replay_state =
-            |subscriber: &mut Subscriber, event: KvCacheEvent<'_>, contents: &CacheContents| {
-                notify_subscribers(
-                    UNUSED_HOST_NAME,
-                    event,
-                    contents,
-                    std::slice::from_mut(subscriber),
-                );
-            };
+        let replay_state = |subscriber: &mut Subscriber,
+                            event: KvCacheEvent<'_>,
+                            contents: &CacheContents| {
+            notify_subscribers(UNUSED_HOST_NAME, event, contents, std::slice::from_mut(subscriber));
+        };
         let join_others = |subscriber: Subscriber| {
             lock_ignoring_poison(&self.subscribers).push(subscriber);
         };
 
         let subscriber: Subscriber = Box::new(subscriber);
-        self.cache
-            .add_late_subscriber(subscriber, replay_state, join_others);
+        self.cache.add_late_subscriber(subscriber, replay_state, join_others);
     }
 
     /// Records whether a request has found the store unreachable, which can reveal an outage long
@@ -200,10 +195,7 @@ pub(super) fn reservation_comment_prefix_for_host(host: &str) -> String {
 
 impl UsedIpsByNetwork {
     fn new(host: &str) -> Self {
-        Self {
-            note_prefix: reservation_comment_prefix_for_host(host),
-            spaces: BTreeMap::new(),
-        }
+        Self { note_prefix: reservation_comment_prefix_for_host(host), spaces: BTreeMap::new() }
     }
 
     fn apply_cache_event(&mut self, event: &RecordCacheEvent<'_>, contents: &CacheContents) {
@@ -222,12 +214,7 @@ impl UsedIpsByNetwork {
     /// Indexes a stored address record, as if it had just been created.
     fn add_existing_address(&mut self, key: &[u8], value: &[u8]) {
         let before = None;
-        self.apply_change(&RecordChange::new(
-            UNUSED_HOST_NAME,
-            key,
-            before,
-            Some(value),
-        ));
+        self.apply_change(&RecordChange::new(UNUSED_HOST_NAME, key, before, Some(value)));
     }
 
     fn apply_change(&mut self, change: &RecordChange<'_>) {
@@ -258,10 +245,7 @@ impl UsedIpsByNetwork {
     }
 
     pub fn used_addresses(&self, network: &NetworkName) -> impl Iterator<Item = IpAddr> {
-        self.spaces
-            .get(network)
-            .into_iter()
-            .flat_map(|space| space.used.iter().copied())
+        self.spaces.get(network).into_iter().flat_map(|space| space.used.iter().copied())
     }
 
     pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
@@ -269,13 +253,9 @@ impl UsedIpsByNetwork {
         // start.
         let uses_subnet = move |space: &AddressSpaceIndex| {
             let mut from_subnet_start = space.used.range(subnet.network()..);
-            from_subnet_start
-                .next()
-                .is_some_and(|ip| subnet.contains(*ip))
+            from_subnet_start.next().is_some_and(|ip| subnet.contains(*ip))
         };
-        self.spaces
-            .iter()
-            .filter_map(move |(name, space)| uses_subnet(space).then_some(name))
+        self.spaces.iter().filter_map(move |(name, space)| uses_subnet(space).then_some(name))
     }
 
     /// Returns the keys of the addresses that no attachment uses and that this host's engines have
@@ -284,10 +264,7 @@ impl UsedIpsByNetwork {
         self.spaces
             .iter()
             .flat_map(|(name, space)| {
-                space
-                    .own_reservations
-                    .keys()
-                    .map(|ip| keys::address_key(name, *ip))
+                space.own_reservations.keys().map(|ip| keys::address_key(name, *ip))
             })
             .collect()
     }
@@ -333,30 +310,17 @@ mod tests {
 
         let state_dir = dir.path().to_owned();
         let marker_key = Vec::new();
-        let cache = RecordCache::start(
-            StoreLocation::Host {
-                state_dir,
-                marker_key,
-            },
-            "h",
-        )
-        .unwrap();
+        let cache = RecordCache::start(StoreLocation::Host { state_dir, marker_key }, "h").unwrap();
 
         // Returns the used addresses, this host's notes, and the number of address spaces that use
         // each of two subnets.
         let state = || {
             cache.wait_until_current().unwrap();
             let state = cache.with_address_index("h", |index| {
-                let notes = index
-                    .own_reservations(&lab)
-                    .map(|(_, note)| note.to_owned());
+                let notes = index.own_reservations(&lab).map(|(_, note)| note.to_owned());
                 let spaces = ["10.0.0.0/24", "10.0.1.0/24"]
                     .map(|subnet| index.networks_using_subnet(subnet.parse().unwrap()).count());
-                (
-                    index.used_addresses(&lab).collect(),
-                    notes.collect(),
-                    spaces,
-                )
+                (index.used_addresses(&lab).collect(), notes.collect(), spaces)
             });
             state.unwrap()
         };
@@ -364,16 +328,8 @@ mod tests {
         assert_eq!(state(), (vec![own_ip], vec![note.to_owned()], [1, 0]));
 
         let other_note = Some("netpipe:h2/docker/db/1/2");
-        assert!(
-            registry
-                .add_reservation(&lab, other_ip, other_note)
-                .unwrap()
-        );
-        assert!(
-            registry
-                .free_reservation_with_note(&lab, own_ip, note)
-                .unwrap()
-        );
+        assert!(registry.add_reservation(&lab, other_ip, other_note).unwrap());
+        assert!(registry.free_reservation_with_note(&lab, own_ip, note).unwrap());
         assert_eq!(state(), (vec![other_ip], Vec::new(), [1, 0]));
         assert!(cache.with_address_index("h2", |_| ()).is_none());
     }

@@ -186,10 +186,7 @@ pub struct NetworkAndIp {
 
 impl NetworkAndIp {
     pub fn new(network: &NetworkName, ip: IpAddr) -> Self {
-        Self {
-            network: network.clone(),
-            ip,
-        }
+        Self { network: network.clone(), ip }
     }
 
     fn key(&self) -> Vec<u8> {
@@ -300,17 +297,13 @@ impl Registry<'_> {
             let key = address.key();
             let own_reservation = self.read_compose_reservation(service, &key)?;
             let reservation = build_ip_reservation_record(note, own_reservation.as_ref());
-            txn.success
-                .push(Op::put(key.clone(), encode(&reservation)?));
+            txn.success.push(Op::put(key.clone(), encode(&reservation)?));
 
             if let Some(own_reservation) = own_reservation {
                 txn.compares.push(own_reservation.unchanged_guard());
             } else {
                 txn.compares.push(Compare::key_missing(key));
-                new_ips
-                    .entry(&address.network)
-                    .or_default()
-                    .push(address.ip);
+                new_ips.entry(&address.network).or_default().push(address.ip);
             }
         }
         Ok(new_ips)

@@ -233,9 +233,7 @@ impl RecordedHook {
         if self.expired || self.as_attach().is_none() {
             return None;
         }
-        self.links
-            .iter()
-            .find(|link| link.matches_attachment(owner))
+        self.links.iter().find(|link| link.matches_attachment(owner))
     }
 }
 
@@ -253,9 +251,7 @@ impl Registry<'_> {
     /// Returns the hook records of all projects on this host, with a separate error for each
     /// unreadable record.
     pub fn list_hooks(&self) -> Result<Vec<Result<ProjectHooksRecord>>> {
-        let mut pairs = self
-            .kv
-            .get_prefix(&keys::one_host_compose_prefix(self.host))?;
+        let mut pairs = self.kv.get_prefix(&keys::one_host_compose_prefix(self.host))?;
         pairs.retain(|pair| keys::parse_compose_hooks(self.host, &pair.key).is_some());
         Ok(pairs.iter().map(decode_and_verify_key).collect())
     }

@@ -35,10 +35,7 @@ impl ContainerDiscoveryRecord {
     pub fn container_and_sidecars(
         &self,
     ) -> impl Iterator<Item = (&Arc<ContainerDescription>, BackendHealth)> {
-        let sidecars = self
-            .sidecars
-            .iter()
-            .map(|(description, health)| (description, *health));
+        let sidecars = self.sidecars.iter().map(|(description, health)| (description, *health));
         std::iter::once((&self.container, self.health)).chain(sidecars)
     }
 }
@@ -81,11 +78,7 @@ impl ContainerDescription {
         }
         Self {
             id: self.id,
-            name: self
-                .name
-                .chars()
-                .take(Self::MAX_STRIPPED_NAME_CHARS)
-                .collect(),
+            name: self.name.chars().take(Self::MAX_STRIPPED_NAME_CHARS).collect(),
             is_too_large: true,
             ..Self::default()
         }

@@ -198,11 +198,7 @@ impl TenantNetworkDeclaration {
             ..NetworkSpec::default()
         };
         let request = NetworkRequest::from(spec.with_access_lists(self.lists.clone()));
-        NetworkRequest {
-            ipv6: self.ipv6,
-            ipv4: self.ipv4,
-            ..request
-        }
+        NetworkRequest { ipv6: self.ipv6, ipv4: self.ipv4, ..request }
     }
 }
 
@@ -210,9 +206,7 @@ impl NetworkRecord {
     /// Returns whether a Docker network with the option `tenant` is among the users that declared
     /// this network.
     pub fn is_declared_by_docker(&self) -> bool {
-        self.users
-            .iter()
-            .any(|user| user.starts_with(NETWORK_USER_PREFIX))
+        self.users.iter().any(|user| user.starts_with(NETWORK_USER_PREFIX))
     }
 }
 

@@ -106,11 +106,7 @@ impl AttachmentRecord {
 
     /// Returns the addresses that the tenant's router on this host routes to the attachment.
     pub fn routed_addresses(&self) -> Vec<IpNetwork> {
-        self.addresses
-            .iter()
-            .copied()
-            .chain(self.engine_local_address())
-            .collect()
+        self.addresses.iter().copied().chain(self.engine_local_address()).collect()
     }
 
     /// Returns whether Docker manages the attachment's default routes, and so may move them to

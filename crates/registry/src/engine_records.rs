@@ -39,9 +39,7 @@ impl ComposeAndDockerRecords {
     /// has a string that is `name` or ends in `:<name>`, as in `net:<name>`.
     pub fn unreadable_records_mention(&self, name: &str) -> bool {
         let forms = [format!("\"{name}\""), format!(":{name}\"")];
-        self.unreadable
-            .iter()
-            .any(|text| forms.iter().any(|form| text.contains(form)))
+        self.unreadable.iter().any(|text| forms.iter().any(|form| text.contains(form)))
     }
 
     /// Returns the decodable records under `prefix`. Keeps the text of the others in `unreadable`,
@@ -51,19 +49,14 @@ impl ComposeAndDockerRecords {
         registry: &Registry<'_>,
         prefix: Vec<u8>,
     ) -> Result<Vec<T>> {
-        let response = registry
-            .kv
-            .range(&RangeRequest::for_prefix(prefix.clone()))?;
-        self.unchanged_guards
-            .push(prefix_unchanged_since_guard(prefix, response.revision));
+        let response = registry.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
+        self.unchanged_guards.push(prefix_unchanged_since_guard(prefix, response.revision));
 
         let mut records = Vec::new();
         for pair in &response.kvs {
             match decode(&pair.key, &pair.value) {
                 Ok(record) => records.push(record),
-                Err(_) => self
-                    .unreadable
-                    .push(String::from_utf8_lossy(&pair.value).into_owned()),
+                Err(_) => self.unreadable.push(String::from_utf8_lossy(&pair.value).into_owned()),
             }
         }
         Ok(records)
@@ -80,10 +73,8 @@ impl Registry<'_> {
             host.map_or_else(keys::all_compose_prefix, keys::one_host_compose_prefix),
         )?;
 
-        let prefix = host.map_or_else(
-            keys::all_docker_networks_prefix,
-            keys::one_host_docker_networks_prefix,
-        );
+        let prefix = host
+            .map_or_else(keys::all_docker_networks_prefix, keys::one_host_docker_networks_prefix);
         records.docker_networks = records.read_prefix(self, prefix)?;
         Ok(records)
     }
@@ -101,8 +92,7 @@ impl Registry<'_> {
     ) -> Result<bool> {
         let names = Vec::from_iter(networks.iter().map(|(name, _)| *name));
         let mut txn = build_network_delete_txn(&names);
-        txn.compares
-            .extend(engine_records.unchanged_guards.iter().cloned());
+        txn.compares.extend(engine_records.unchanged_guards.iter().cloned());
 
         let mut guards = Vec::new();
         for (name, record) in networks {
@@ -121,11 +111,7 @@ impl Registry<'_> {
     /// if the stored record no longer matches `before`.
     pub fn update_record_users<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<bool> {
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
-        self.commit_if_unchanged(
-            &[RecordGuard::new(before.key(), before)?],
-            txn,
-            DiskSyncMode::Now,
-        )
+        self.commit_if_unchanged(&[RecordGuard::new(before.key(), before)?], txn, DiskSyncMode::Now)
     }
 
     /// Does the same as `update_record_users` for a network's record, which does not contain the

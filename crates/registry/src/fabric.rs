@@ -169,9 +169,7 @@ pub fn read_fabric_record(kv: &dyn Kv) -> Result<Option<FabricRecord>> {
 }
 
 pub fn get_and_decode_by_key<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
-    kv.get(key)?
-        .map(|pair| decode(key, &pair.value))
-        .transpose()
+    kv.get(key)?.map(|pair| decode(key, &pair.value)).transpose()
 }
 
 /// Returns the readable join tokens, each with the digest of its secret.
@@ -188,9 +186,7 @@ pub struct FabricHosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
 impl FabricHosts {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let pairs = kv.get_prefix(&keys::fabric_prefix())?;
-        Ok(Self::from_key_values(
-            pairs.iter().map(|pair| (&pair.key[..], &pair.value)),
-        ))
+        Ok(Self::from_key_values(pairs.iter().map(|pair| (&pair.key[..], &pair.value))))
     }
 
     /// Builds the host list from the pairs under [`keys::fabric_prefix`]. The pairs must be in key
@@ -227,9 +223,6 @@ impl FabricHosts {
     }
 
     pub fn managers(&self) -> impl Iterator<Item = &str> {
-        self.0
-            .iter()
-            .filter(|(_, (node, _))| node.manager)
-            .map(|(name, _)| name.as_str())
+        self.0.iter().filter(|(_, (node, _))| node.manager).map(|(name, _)| name.as_str())
     }
 }

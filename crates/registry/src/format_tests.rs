@@ -143,10 +143,8 @@ fn a_service_with_its_backends_and_ports() {
     );
     assert_json_round_trip::<HostDrainRecord>(r#"{"version":1,"since":1000,"boot":"b"}"#);
 
-    let reserved = encode(&AddressRecord::new_service_reservation(
-        &"api".parse().unwrap(),
-    ))
-    .unwrap();
+    let reserved =
+        encode(&AddressRecord::new_service_reservation(&"api".parse().unwrap())).unwrap();
     assert_eq!(reserved, br#"{"version":1,"note":"netpipe:service api"}"#);
 
     // A `BackendRecord` is stored in the `backend` field of an attachment, and so has no version

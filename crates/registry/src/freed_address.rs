@@ -43,10 +43,7 @@ fn is_short_container_id(name: &str) -> bool {
 
 impl FreedIpPreviousOwners {
     fn unknown() -> Self {
-        Self {
-            version: RECORD_VERSION,
-            ..Self::default()
-        }
+        Self { version: RECORD_VERSION, ..Self::default() }
     }
 
     pub fn from_attachment(record: &AttachmentRecord) -> Self {
@@ -54,11 +51,7 @@ impl FreedIpPreviousOwners {
         let mut names = record.access_list_names();
         names.retain(|name| !is_short_container_id(name));
 
-        Self {
-            version: RECORD_VERSION,
-            host: record.owner.host.clone(),
-            names,
-        }
+        Self { version: RECORD_VERSION, host: record.owner.host.clone(), names }
     }
 
     /// Adds the names of an `earlier` record of the same address. Returns `None` if the owners
@@ -89,10 +82,7 @@ impl Registry<'_> {
     /// Sets whether releasing an address writes a freed-address record, which only a fabric needs.
     #[must_use]
     pub fn with_freed_address_tracking(self, enabled: bool) -> Self {
-        Self {
-            records_freed_addresses: enabled,
-            ..self
-        }
+        Self { records_freed_addresses: enabled, ..self }
     }
 
     /// Returns the previous owners of a freed address, and the revision at which the address was
@@ -106,12 +96,8 @@ impl Registry<'_> {
         ip: IpAddr,
     ) -> Result<Option<(FreedIpPreviousOwners, Revision)>> {
         let stored = self.kv.get(&keys::freed_address_key(tenant, ip))?;
-        Ok(stored.map(|pair| {
-            (
-                decode(&pair.key, &pair.value).unwrap_or_default(),
-                pair.mod_revision,
-            )
-        }))
+        Ok(stored
+            .map(|pair| (decode(&pair.key, &pair.value).unwrap_or_default(), pair.mod_revision)))
     }
 
     /// Builds the write of an address's freed-address record, merged with any earlier record.
@@ -124,17 +110,12 @@ impl Registry<'_> {
     ) -> Result<Op> {
         // A record may remain from the last time that the address was freed. Some host may then
         // still associate the address with that earlier owner, so its names are kept too.
-        let earlier = self
-            .freed_address_record(tenant, ip)?
-            .map(|(earlier, _)| earlier);
+        let earlier = self.freed_address_record(tenant, ip)?.map(|(earlier, _)| earlier);
         let owners = owners
             .and_then(|owners| owners.merged_with(earlier))
             .unwrap_or_else(FreedIpPreviousOwners::unknown);
 
-        Ok(Op::put(
-            keys::freed_address_key(tenant, ip),
-            encode(&owners)?,
-        ))
+        Ok(Op::put(keys::freed_address_key(tenant, ip), encode(&owners)?))
     }
 
     /// Builds the operations that write a freed-address record for each of the `address_keys` that

@@ -41,11 +41,7 @@ pub struct AgentRecord {
     #[serde(rename = "asked", skip_serializing_if = "std::ops::Not::not", default)]
     pub is_probed: bool,
     /// Always true. Without it, 0.6.0 ignores what the agent has [applied](crate::applied_revision).
-    #[serde(
-        rename = "confirms",
-        skip_serializing_if = "std::ops::Not::not",
-        default
-    )]
+    #[serde(rename = "confirms", skip_serializing_if = "std::ops::Not::not", default)]
     reports_applied: bool,
     /// The highest version of a network's record that the agent reads.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -54,12 +50,7 @@ pub struct AgentRecord {
 
 impl AgentRecord {
     pub fn new(since: u64, release: String) -> Self {
-        Self {
-            version: RECORD_VERSION,
-            since,
-            release,
-            ..Self::default()
-        }
+        Self { version: RECORD_VERSION, since, release, ..Self::default() }
     }
 
     /// An agent that does not say reads version 3. One without a release is later than this one.
@@ -70,17 +61,12 @@ impl AgentRecord {
 
     /// Returns whether the agent is known to run in a boot other than `boot`.
     pub fn is_from_other_boot(&self, boot: &str) -> bool {
-        self.boot
-            .as_ref()
-            .is_some_and(|agent_boot| agent_boot != boot)
+        self.boot.as_ref().is_some_and(|agent_boot| agent_boot != boot)
     }
 
     #[must_use]
     pub(super) fn with_liveness_probe(self) -> Self {
-        Self {
-            is_probed: true,
-            ..self
-        }
+        Self { is_probed: true, ..self }
     }
 }
 
@@ -176,17 +162,12 @@ impl Registry<'_> {
             let host_end = prefix_range_end(&host_prefix);
             ranges.push(RangeRequest::for_range(gap_start, host_prefix));
             if let HostLocation::ThisMachine { host } = location {
-                ranges.push(RangeRequest::for_prefix(keys::link_users_prefix(
-                    &host, link,
-                )));
+                ranges.push(RangeRequest::for_prefix(keys::link_users_prefix(&host, link)));
             }
             gap_start = host_end;
         }
 
-        ranges.push(RangeRequest::for_range(
-            gap_start,
-            prefix_range_end(&index_prefix),
-        ));
+        ranges.push(RangeRequest::for_range(gap_start, prefix_range_end(&index_prefix)));
         Ok(ranges)
     }
 

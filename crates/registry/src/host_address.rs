@@ -55,12 +55,7 @@ pub struct HostLinkId {
 
 impl HostLinkId {
     pub fn new(host: &str, kind: HostLinkKind, name: &IfName) -> Self {
-        Self {
-            host: host.to_owned(),
-            kind,
-            name: name.clone(),
-            link: name.clone(),
-        }
+        Self { host: host.to_owned(), kind, name: name.clone(), link: name.clone() }
     }
 
     /// Returns the layer 2 segment that the link's addresses are on. The segment has no VLAN,
@@ -82,10 +77,7 @@ impl HostLinkId {
         &self,
         ips: impl IntoIterator<Item = IpNetwork>,
     ) -> Vec<HostAddress> {
-        let to_host_address = |ip: IpNetwork| HostAddress {
-            owner: self.clone(),
-            ip: ip.ip(),
-        };
+        let to_host_address = |ip: IpNetwork| HostAddress { owner: self.clone(), ip: ip.ip() };
         let mut addresses: Vec<_> = ips.into_iter().map(to_host_address).collect();
 
         // Deduplicate: an address may be listed with two prefix lengths, but a transaction may
@@ -112,12 +104,7 @@ impl fmt::Display for HostLinkId {
             HostLinkKind::Port => "interface",
             kind => kind.as_str(),
         };
-        write!(
-            f,
-            "{kind} `{}` of host `{}`",
-            self.name,
-            escape_and_truncate(&self.host)
-        )
+        write!(f, "{kind} `{}` of host `{}`", self.name, escape_and_truncate(&self.host))
     }
 }
 
@@ -218,10 +205,7 @@ impl Registry<'_> {
         if may_list_address {
             return Ok(None);
         }
-        Ok(Some(Compare::mod_revision_equals(
-            key,
-            link_record.mod_revision,
-        )))
+        Ok(Some(Compare::mod_revision_equals(key, link_record.mod_revision)))
     }
 
     fn tunnels_on_segment(&self, link_id: &HostLinkId) -> Result<Vec<TunnelRecord>> {
@@ -233,11 +217,7 @@ impl Registry<'_> {
             self.canonical_segment(&Segment::new(link, tunnel.vlan))
                 == self.canonical_segment(&link_id.segment())
         };
-        Ok(records
-            .into_iter()
-            .flatten()
-            .filter(is_on_segment)
-            .collect())
+        Ok(records.into_iter().flatten().filter(is_on_segment).collect())
     }
 
     pub fn are_connected_by_tunnel(&self, a: &HostLinkId, b: &HostLinkId) -> Result<bool> {
@@ -247,11 +227,9 @@ impl Registry<'_> {
         }
 
         let b_tunnels = self.tunnels_on_segment(b)?;
-        Ok(a_tunnels.iter().any(|a_tunnel| {
-            b_tunnels
-                .iter()
-                .any(|b_tunnel| are_tunnel_peers(a_tunnel, b_tunnel))
-        }))
+        Ok(a_tunnels
+            .iter()
+            .any(|a_tunnel| b_tunnels.iter().any(|b_tunnel| are_tunnel_peers(a_tunnel, b_tunnel))))
     }
 }
 

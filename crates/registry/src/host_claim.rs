@@ -70,24 +70,14 @@ impl StoredHostRegistration {
             agent,
             position: last_write.map_or(0, |pair| pair.mod_revision),
             revision,
-            restored: last_restore
-                .as_ref()
-                .and_then(RestoreRecord::from_key_value),
+            restored: last_restore.as_ref().and_then(RestoreRecord::from_key_value),
         })
     }
 
     /// Reads the registration from an embedded store, in which every change is this host's.
     pub fn read_embedded(kv: &dyn Kv, host: &str) -> Result<Self> {
-        let revision = kv
-            .range(&RangeRequest::for_key(keys::host_last_write_key(host)))?
-            .revision;
-        Ok(Self {
-            machine: None,
-            agent: None,
-            position: revision,
-            revision,
-            restored: None,
-        })
+        let revision = kv.range(&RangeRequest::for_key(keys::host_last_write_key(host)))?.revision;
+        Ok(Self { machine: None, agent: None, position: revision, revision, restored: None })
     }
 
     /// Returns the time of the store's last restore, or 0 if the store was never restored.
@@ -167,9 +157,8 @@ fn name_taken_error(claimant: &HostNameClaimant<'_>, machine_key: &[u8]) -> Erro
     let HostNameClaimant { host, prefix, .. } = claimant;
     let key = format!("{prefix}{}", String::from_utf8_lossy(machine_key));
     // The suggested key already starts with the prefix, so `kv del` must not add it again.
-    let delete = command!("netpipe kv del")
-        .literal_if(!prefix.is_empty(), "--kv-prefix ''")
-        .operand(&key);
+    let delete =
+        command!("netpipe kv del").literal_if(!prefix.is_empty(), "--kv-prefix ''").operand(&key);
 
     Error::conflict(format!("another host has the name `{host}` in this store"))
         .with_hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
@@ -200,9 +189,7 @@ fn decode_other_boot_agent<'p>(
 ) -> Option<(&'p KeyValue, AgentRecord)> {
     let pair = pair?;
     let agent: AgentRecord = decode(&pair.key, &pair.value).ok()?;
-    agent
-        .is_from_other_boot(claimant.boot)
-        .then_some((pair, agent))
+    agent.is_from_other_boot(claimant.boot).then_some((pair, agent))
 }
 
 /// Whether the agent that is registered under the host name, with another boot ID, still runs.
@@ -234,16 +221,10 @@ fn evict_agent_unless_alive(
 ) -> Result<AgentStatus> {
     let probe = if is_lease_fresh(kv, agent_pair)? {
         let deadline = Instant::now() + AGENT_PROBE_TIMEOUT;
-        Probe {
-            revision: mark_agent_as_probed(kv, agent_pair, agent)?,
-            deadline,
-        }
+        Probe { revision: mark_agent_as_probed(kv, agent_pair, agent)?, deadline }
     } else {
         // An agent that has stopped renewing its lease gets no time to answer.
-        Probe {
-            revision: agent_pair.mod_revision,
-            deadline: Instant::now(),
-        }
+        Probe { revision: agent_pair.mod_revision, deadline: Instant::now() }
     };
     await_answer_or_evict(kv, &agent_pair.key, &probe, claimant)
 }
@@ -281,11 +262,7 @@ fn mark_agent_as_probed(
     let put = Op::put_leased(agent_pair.key.clone(), value, agent_pair.lease);
     let unchanged = Compare::mod_revision_equals(agent_pair.key.clone(), agent_pair.mod_revision);
     let response = kv.txn(&Txn::when([unchanged]).then([put]))?;
-    Ok(if response.succeeded {
-        response.revision
-    } else {
-        agent_pair.mod_revision
-    })
+    Ok(if response.succeeded { response.revision } else { agent_pair.mod_revision })
 }
 
 /// Waits until the agent answers or its `key` disappears. At the deadline, deletes the key.

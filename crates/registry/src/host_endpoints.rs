@@ -123,19 +123,12 @@ impl Registry<'_> {
             let (mut record, is_unchanged) = self.read_departed_hosts()?;
             record.version = RECORD_VERSION;
             record.hosts.retain(|departed| departed.name != host);
-            record.hosts.push(DepartedHost {
-                name: host.into(),
-                addresses: addresses.clone(),
-            });
+            record.hosts.push(DepartedHost { name: host.into(), addresses: addresses.clone() });
             let excess = record.hosts.len().saturating_sub(MAX_DEPARTED_HOSTS);
             record.hosts.drain(..excess);
 
             let put = Op::put(keys::departed_hosts_key(), encode(&record)?);
-            if self
-                .kv
-                .txn(&Txn::when([is_unchanged]).then([put]))?
-                .succeeded
-            {
+            if self.kv.txn(&Txn::when([is_unchanged]).then([put]))?.succeeded {
                 return Ok(());
             }
         }

@@ -57,10 +57,7 @@ pub fn read_records_for_local_copy(
     // host's container engines. Read the address's own record to find out.
     let reserved_addresses =
         read_address_records_held_on_host(kv, host, &(candidate_keys - &used_address_keys))?;
-    pairs.extend(get_given_keys_in_batches(
-        kv,
-        &Vec::from_iter(used_address_keys),
-    )?);
+    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(used_address_keys))?);
 
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
     Ok((revision, pairs.chain(reserved_addresses).collect()))
@@ -72,11 +69,8 @@ pub fn read_address_records_held_on_host(
     host: &str,
     candidate_keys: &BTreeSet<Vec<u8>>,
 ) -> Result<KeyValueMap> {
-    let address_keys: Vec<_> = candidate_keys
-        .iter()
-        .filter(|key| is_address_key(key))
-        .cloned()
-        .collect();
+    let address_keys: Vec<_> =
+        candidate_keys.iter().filter(|key| is_address_key(key)).cloned().collect();
 
     Ok(get_given_keys_in_batches(kv, &address_keys)?
         .into_iter()
@@ -88,10 +82,7 @@ pub fn read_address_records_held_on_host(
 /// Returns the key ranges of a host's local copy: the host's records and machine ID, all networks
 /// and services, and the last restore.
 pub(super) fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
-    let shared = [
-        keys::networks_prefix(),
-        keys::services_ports_and_drains_prefix(),
-    ];
+    let shared = [keys::networks_prefix(), keys::services_ports_and_drains_prefix()];
     let prefixes = keys::host_record_prefixes(host).into_iter().chain(shared);
     let ranges = prefixes.map(RangeRequest::for_prefix);
 
@@ -106,10 +97,7 @@ pub(super) fn with_modified_after_filter(
     request: RangeRequest,
     revision: Revision,
 ) -> RangeRequest {
-    RangeRequest {
-        min_mod_revision: revision + 1,
-        ..request
-    }
+    RangeRequest { min_mod_revision: revision + 1, ..request }
 }
 
 /// Performs up to [`MAX_TXN_OPS`] range reads in one transaction. Returns the store's revision at
@@ -123,14 +111,11 @@ pub(super) fn read_ranges_atomically(
 }
 
 pub(super) fn into_range_responses(txn_response: TxnResponse) -> Vec<RangeResponse> {
-    let ranges = txn_response
-        .responses
-        .into_iter()
-        .map(|response| match response {
-            OpResponse::Range(range) => range,
-            // Every operation was a range read, so no other kind of response is expected.
-            _ => RangeResponse::default(),
-        });
+    let ranges = txn_response.responses.into_iter().map(|response| match response {
+        OpResponse::Range(range) => range,
+        // Every operation was a range read, so no other kind of response is expected.
+        _ => RangeResponse::default(),
+    });
     ranges.collect()
 }
 
@@ -153,9 +138,8 @@ fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
 }
 
 pub fn belongs_in_local_copy(host: &str, key: &[u8], value: &[u8]) -> bool {
-    let is_in_copied_range = host_key_ranges(host)
-        .iter()
-        .any(|range| range_contains_key(range, key));
+    let is_in_copied_range =
+        host_key_ranges(host).iter().any(|range| range_contains_key(range, key));
     is_in_copied_range || (is_address_key(key) && is_address_held_on_host(host, key, value))
 }
 
@@ -233,16 +217,9 @@ impl LocalCopyDelta {
         }
 
         // Mark all affected keys as deleted, and then fill in the values of those that still exist.
-        let affected_keys = old_pairs
-            .into_iter()
-            .map(|pair| pair.key)
-            .chain(address_keys);
+        let affected_keys = old_pairs.into_iter().map(|pair| pair.key).chain(address_keys);
         let mut pairs: BTreeMap<_, _> = affected_keys.map(|key| (key, None)).collect();
-        pairs.extend(
-            current_pairs
-                .into_iter()
-                .map(|pair| (pair.key, Some(pair.value))),
-        );
+        pairs.extend(current_pairs.into_iter().map(|pair| (pair.key, Some(pair.value))));
         Ok(Some(Self {
             revision: shared_changes.revision,
             pairs,
@@ -261,15 +238,8 @@ impl LocalCopyDelta {
         growth: &[(&[u8], i64)],
     ) -> Result<Vec<RangeRequest>> {
         let mut ranges = Vec::new();
-        for RangeKeyCount {
-            range,
-            count: shared_count,
-        } in &self.range_counts
-        {
-            let request = RangeRequest {
-                count_only: true,
-                ..range.clone()
-            };
+        for RangeKeyCount { range, count: shared_count } in &self.range_counts {
+            let request = RangeRequest { count_only: true, ..range.clone() };
             let range_growth: i64 = growth
                 .iter()
                 .filter(|(key, _)| range_contains_key(range, key))
@@ -302,12 +272,10 @@ impl SharedChanges {
         touched_pairs: &[KeyValue],
     ) -> Result<Option<Self>> {
         let ranges = host_key_ranges(host);
-        let modified_requests = ranges
-            .iter()
-            .map(|range| with_modified_after_filter(range.clone(), since));
-        let touched_requests = touched_pairs
-            .iter()
-            .map(|pair| RangeRequest::for_key(pair.key.clone()));
+        let modified_requests =
+            ranges.iter().map(|range| with_modified_after_filter(range.clone(), since));
+        let touched_requests =
+            touched_pairs.iter().map(|pair| RangeRequest::for_key(pair.key.clone()));
         let requests: Vec<_> = modified_requests.chain(touched_requests).collect();
         if requests.len() > MAX_TXN_OPS {
             return Ok(None);
@@ -318,17 +286,10 @@ impl SharedChanges {
         let range_counts = ranges
             .into_iter()
             .zip(&responses)
-            .map(|(range, response)| RangeKeyCount {
-                range,
-                count: response.count,
-            })
+            .map(|(range, response)| RangeKeyCount { range, count: response.count })
             .collect();
         let pairs = responses.into_iter().flat_map(|range| range.kvs).collect();
-        Ok(Some(Self {
-            revision,
-            pairs,
-            range_counts,
-        }))
+        Ok(Some(Self { revision, pairs, range_counts }))
     }
 }
 
@@ -338,10 +299,7 @@ fn read_from_copy<'k>(
     copy: &dyn Kv,
     wanted_keys: impl IntoIterator<Item = &'k Vec<u8>>,
 ) -> Vec<KeyValue> {
-    wanted_keys
-        .into_iter()
-        .filter_map(|key| copy.get(key).ok().flatten())
-        .collect()
+    wanted_keys.into_iter().filter_map(|key| copy.get(key).ok().flatten()).collect()
 }
 
 fn find_address_keys_missing_from(copy: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {

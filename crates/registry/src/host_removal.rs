@@ -65,12 +65,11 @@ impl Registry<'_> {
     /// Lists the records of another host, whether or not its agent is running.
     pub fn records_of_other_host(&self, host: &str) -> Result<HostRecordsToRemove> {
         if host == self.host {
-            return Err(
-                Error::usage(format!("`{}` is this host", escape_and_truncate(host))).with_hint(
+            return Err(Error::usage(format!("`{}` is this host", escape_and_truncate(host)))
+                .with_hint(
                     "run this on another host once this one is off; `netpipe detach` frees one \
                      link",
-                ),
-            );
+                ));
         }
 
         let mut to_remove = HostRecordsToRemove {
@@ -104,9 +103,7 @@ impl Registry<'_> {
                 && let Some((space, ip)) = keys::parse_network_and_ip(&pair.key)
                 && address_record.has_owner_on_host(host)
             {
-                to_remove
-                    .addresses
-                    .insert((address_record.actual_network.unwrap_or(space), ip));
+                to_remove.addresses.insert((address_record.actual_network.unwrap_or(space), ip));
                 to_remove.address_keys.push(pair.key);
             }
         }
@@ -143,9 +140,8 @@ impl Registry<'_> {
         for key in &to_remove.address_keys {
             tracking_registry.record_freed_without_owner(key)?;
             self.update_address_owners(key, |owners| {
-                let remaining = owners
-                    .drain(..)
-                    .filter_map(|owner| owner.without_owner_on_host(host));
+                let remaining =
+                    owners.drain(..).filter_map(|owner| owner.without_owner_on_host(host));
                 *owners = remaining.collect::<Vec<AddressRecord>>();
             })?;
         }
@@ -157,10 +153,9 @@ impl Registry<'_> {
     ///
     /// If the store cannot be read, `error` is returned unchanged.
     pub fn add_offline_host_hints(&self, network: &NetworkName, error: Error) -> Error {
-        let (Ok(used_addresses), Ok(agents)) = (
-            self.used_address_results(Some(network)),
-            host::list_running_agents(self.kv),
-        ) else {
+        let (Ok(used_addresses), Ok(agents)) =
+            (self.used_address_results(Some(network)), host::list_running_agents(self.kv))
+        else {
             return error;
         };
 
@@ -172,11 +167,7 @@ impl Registry<'_> {
             .collect();
 
         let mut error = error;
-        for hint in offline_hosts
-            .into_iter()
-            .take(MAX_HOST_DEL_HINTS)
-            .map(host_del_hint)
-        {
+        for hint in offline_hosts.into_iter().take(MAX_HOST_DEL_HINTS).map(host_del_hint) {
             if !error.hints().contains(&hint) {
                 error = error.with_hint(hint);
             }

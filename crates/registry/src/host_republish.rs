@@ -130,10 +130,7 @@ impl LocalRecordSnapshot<'_> {
             // this host is overwritten. Any other key, such as a network's, is left alone.
             if keys::parse_network_and_ip(key).is_some() {
                 if let Some(op) = self.plan_address_change(key, stored_pair)? {
-                    address_changes.push(PlannedWrite {
-                        key: key.clone(),
-                        op,
-                    });
+                    address_changes.push(PlannedWrite { key: key.clone(), op });
                 }
             } else if host_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
                 // If only the store has a record, this host has deleted that record since. This
@@ -143,10 +140,7 @@ impl LocalRecordSnapshot<'_> {
                     None if self.is_complete => Op::delete(key.clone()),
                     None => continue,
                 };
-                record_changes.push(PlannedWrite {
-                    key: key.clone(),
-                    op,
-                });
+                record_changes.push(PlannedWrite { key: key.clone(), op });
             }
         }
 
@@ -162,10 +156,9 @@ impl LocalRecordSnapshot<'_> {
     ) -> Result<Option<Op>> {
         let stored_owners = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
         // Leave an unreadable record unchanged, so that the address stays in use.
-        let (Ok(local_owners), Ok(stored_owners)) = (
-            decode_address_owners(key, self.pairs.get(key)),
-            stored_owners,
-        ) else {
+        let (Ok(local_owners), Ok(stored_owners)) =
+            (decode_address_owners(key, self.pairs.get(key)), stored_owners)
+        else {
             return Ok(None);
         };
 
@@ -254,10 +247,7 @@ impl LocalRecordSnapshot<'_> {
         mut stored: Vec<AddressRecord>,
         local: Vec<AddressRecord>,
     ) -> Vec<AddressRecord> {
-        let insert_at = stored
-            .iter()
-            .position(|owner| self.is_own(owner))
-            .unwrap_or(stored.len());
+        let insert_at = stored.iter().position(|owner| self.is_own(owner)).unwrap_or(stored.len());
         stored.retain(|owner| !self.is_own(owner));
         stored.splice(insert_at..insert_at, local);
         stored
@@ -294,10 +284,7 @@ impl LocalRecordSnapshot<'_> {
         // This host has released the address since the store's entry was written, so its owners are
         // removed. If an owner got the address from a reservation that belongs to no host, the
         // address becomes reserved again.
-        stored
-            .into_iter()
-            .filter_map(|owner| owner.without_owner_on_host(self.host))
-            .collect()
+        stored.into_iter().filter_map(|owner| owner.without_owner_on_host(self.host)).collect()
     }
 }
 

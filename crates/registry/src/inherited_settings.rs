@@ -73,9 +73,7 @@ impl AttachmentRecord {
     }
 
     pub fn network_dns_servers(&self) -> &[IpAddr] {
-        self.inherited
-            .as_ref()
-            .map_or(&[], |inherited| &inherited.settings.dns)
+        self.inherited.as_ref().map_or(&[], |inherited| &inherited.settings.dns)
     }
 }
 
@@ -126,10 +124,7 @@ impl InheritedAndOwnSettings {
         // `own_addresses` tells static addresses from those that `auto` chose. Without `auto`,
         // there is nothing to tell apart, so the list stays empty.
         let own_addresses = if request.wants_auto_address() {
-            request
-                .static_addresses()
-                .map(|address| address.ip.ip())
-                .collect()
+            request.static_addresses().map(|address| address.ip.ip()).collect()
         } else {
             Vec::new()
         };

@@ -66,21 +66,13 @@ pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T
 
 impl Registry<'_> {
     pub fn get_record<T: KeyedRecord>(&self, key: &[u8]) -> Result<Option<T>> {
-        self.kv
-            .get(key)?
-            .map(|pair| decode_and_verify_key(&pair))
-            .transpose()
+        self.kv.get(key)?.map(|pair| decode_and_verify_key(&pair)).transpose()
     }
 
     /// Returns all records under `prefix`, with a separate error for each record that cannot be
     /// read.
     pub fn list_records<T: KeyedRecord>(&self, prefix: &[u8]) -> Result<Vec<Result<T>>> {
-        Ok(self
-            .kv
-            .get_prefix(prefix)?
-            .iter()
-            .map(decode_and_verify_key)
-            .collect())
+        Ok(self.kv.get_prefix(prefix)?.iter().map(decode_and_verify_key).collect())
     }
 
     /// Writes a new record with its address entries. Fails if the key already exists.

@@ -133,11 +133,7 @@ pub struct DhcpConfigAndLeases {
     /// The kinds of lease that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<LeaseKind>,
-    #[serde(
-        rename = "told",
-        skip_serializing_if = "DhcpOptions::is_default",
-        default
-    )]
+    #[serde(rename = "told", skip_serializing_if = "DhcpOptions::is_default", default)]
     pub options: DhcpOptions,
     /// The container's host name, which is sent to servers unless `options` has a host name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -150,11 +146,7 @@ pub struct DhcpConfigAndLeases {
     pub keep_renewed: bool,
     /// Whether to skip probing for other users of an address that a server assigns or that a repair
     /// restores.
-    #[serde(
-        rename = "unprobed",
-        skip_serializing_if = "std::ops::Not::not",
-        default
-    )]
+    #[serde(rename = "unprobed", skip_serializing_if = "std::ops::Not::not", default)]
     pub no_probe: bool,
 }
 
@@ -175,10 +167,7 @@ impl DhcpConfigAndLeases {
     /// Returns whether a DHCP server must be contacted periodically. SLAAC needs no renewal,
     /// because the kernel follows router advertisements itself.
     pub fn needs_renewal(&self) -> bool {
-        let requests_dhcp = self
-            .requested_kinds
-            .iter()
-            .any(|kind| kind.is_from_server());
+        let requests_dhcp = self.requested_kinds.iter().any(|kind| kind.is_from_server());
         requests_dhcp && !self.is_released()
     }
 
@@ -267,11 +256,7 @@ mod tests {
 
         assert_eq!(lease.kind, LeaseKind::Dhcp);
         assert_eq!(
-            (
-                lease.remaining_secs(1000),
-                lease.remaining_secs(1059),
-                lease.remaining_secs(1060)
-            ),
+            (lease.remaining_secs(1000), lease.remaining_secs(1059), lease.remaining_secs(1060)),
             (60, 1, 0)
         );
 
@@ -279,10 +264,7 @@ mod tests {
         assert_eq!(lease.remaining_secs(10), 60);
         assert!(lease.is_expired(2000));
 
-        let forever = AddressLease {
-            seconds: INFINITE_LEASE_SECS,
-            ..lease
-        };
+        let forever = AddressLease { seconds: INFINITE_LEASE_SECS, ..lease };
         assert!(!forever.is_expired(u64::MAX));
     }
 }

@@ -177,11 +177,7 @@ impl<'a> Registry<'a> {
     ) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
         let is_shared_and_uncached = self.local_copy.is_some();
-        let batch_size = if is_shared_and_uncached {
-            MAX_TXN_OPS
-        } else {
-            1
-        };
+        let batch_size = if is_shared_and_uncached { MAX_TXN_OPS } else { 1 };
 
         let mut responses = Vec::new();
         for batch in requests.chunks(batch_size) {
@@ -201,13 +197,8 @@ impl<'a> Registry<'a> {
     /// Returns all attachments of one target on this host, and fails if any record is unreadable.
     /// Callers that can skip unreadable records use [`Registry::attachment_list_of_target`].
     pub fn attachments_of_target(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::target_attachments_prefix(self.host, target))?;
-        pairs
-            .iter()
-            .map(|pair| decode(&pair.key, &pair.value))
-            .collect()
+        let pairs = self.kv.get_prefix(&keys::target_attachments_prefix(self.host, target))?;
+        pairs.iter().map(|pair| decode(&pair.key, &pair.value)).collect()
     }
 
     pub fn attachment(&self, id: &AttachmentId) -> Result<Option<AttachmentRecord>> {
@@ -224,12 +215,8 @@ impl<'a> Registry<'a> {
     /// Returns the IDs of the attachments on this host that use `link`. Unlike
     /// `attachments_on_link`, this reads just the index, and not the records.
     pub fn attachment_ids_on_link(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::link_users_prefix(self.host, link))?;
-        let owners = pairs
-            .iter()
-            .filter_map(|pair| keys::parse_link_user(&pair.key));
+        let pairs = self.kv.get_prefix(&keys::link_users_prefix(self.host, link))?;
+        let owners = pairs.iter().filter_map(|pair| keys::parse_link_user(&pair.key));
         Ok(owners.collect())
     }
 
@@ -239,10 +226,8 @@ impl<'a> Registry<'a> {
         let limit = i64::try_from(owners.len() + 1).unwrap_or(i64::MAX);
         let request =
             RangeRequest::for_prefix(keys::link_users_prefix(self.host, link)).with_limit(limit);
-        let owner_keys: Vec<_> = owners
-            .iter()
-            .map(|owner| keys::link_user_key(owner, link))
-            .collect();
+        let owner_keys: Vec<_> =
+            owners.iter().map(|owner| keys::link_user_key(owner, link)).collect();
         let users = self.kv.range(&request)?.kvs;
         Ok(users.iter().all(|pair| owner_keys.contains(&pair.key)))
     }

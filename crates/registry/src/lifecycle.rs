@@ -83,19 +83,12 @@ impl RecordLifecycle {
 
     #[must_use]
     pub fn to_active(&self) -> Self {
-        Self {
-            state: RecordState::Active,
-            restoring: false,
-            ..self.clone()
-        }
+        Self { state: RecordState::Active, restoring: false, ..self.clone() }
     }
 
     #[must_use]
     pub fn to_leaving(&self) -> Self {
-        Self {
-            leaving: true,
-            ..self.clone()
-        }
+        Self { leaving: true, ..self.clone() }
     }
 
     /// Returns the state from before a repair began to recreate the object, or `None` unless the
@@ -104,10 +97,8 @@ impl RecordLifecycle {
     /// The result is active, but has an empty boot ID, so that the object counts as created in an
     /// earlier boot.
     pub fn state_before_restore(&self) -> Option<Self> {
-        (self.phase() == LifecyclePhase::Restoring).then(|| Self {
-            boot_id: String::new(),
-            ..self.to_active()
-        })
+        (self.phase() == LifecyclePhase::Restoring)
+            .then(|| Self { boot_id: String::new(), ..self.to_active() })
     }
 
     pub fn is_same_boot_and_netns(&self, other: &Self) -> bool {

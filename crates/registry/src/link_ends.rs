@@ -146,10 +146,7 @@ impl AttachmentRecord {
             mac: peer.mac,
             addresses: peer.addresses.clone(),
             shape: peer.shape,
-            saved: SavedRoutesAndSysctls {
-                routes: Vec::new(),
-                sysctls: peer.saved.clone(),
-            },
+            saved: SavedRoutesAndSysctls { routes: Vec::new(), sysctls: peer.saved.clone() },
             peer: Some(this_end),
 
             // The settings that apply only to this end are cleared.
@@ -204,9 +201,7 @@ pub fn format_alias_with_owner_and_old_name(mark: &str, name: &IfName) -> String
 }
 
 pub fn parse_original_nic_name(alias: &str) -> Option<IfName> {
-    let (_, name) = alias
-        .strip_prefix(OWNER_MARK_PREFIX)?
-        .rsplit_once(OLD_NAME_SEPARATOR)?;
+    let (_, name) = alias.strip_prefix(OWNER_MARK_PREFIX)?.rsplit_once(OLD_NAME_SEPARATOR)?;
     name.parse().ok()
 }
 

@@ -40,25 +40,14 @@ impl LinkAltnameCache {
         let Ok(name) = link.name.parse::<IfName>() else {
             return;
         };
-        let altnames: Vec<IfName> = link
-            .altnames
-            .iter()
-            .filter_map(|name| name.parse().ok())
-            .collect();
+        let altnames: Vec<IfName> =
+            link.altnames.iter().filter_map(|name| name.parse().ok()).collect();
 
         let links = &mut *self.links.borrow_mut();
         for altname in &altnames {
-            links
-                .primary_by_altname
-                .insert(altname.clone(), name.clone());
+            links.primary_by_altname.insert(altname.clone(), name.clone());
         }
-        links.by_primary_name.insert(
-            name,
-            AltnamesAndPvid {
-                altnames,
-                pvid: link.default_pvid,
-            },
-        );
+        links.by_primary_name.insert(name, AltnamesAndPvid { altnames, pvid: link.default_pvid });
     }
 
     /// Returns whether `name` is the primary name of a link that has been looked up.
@@ -92,10 +81,7 @@ impl LinkAltnameCache {
     /// default VLAN.
     pub(super) fn canonical_segment(&self, segment: &Segment) -> Segment {
         let links = self.links.borrow();
-        let link = links
-            .primary_by_altname
-            .get(&segment.link)
-            .unwrap_or(&segment.link);
+        let link = links.primary_by_altname.get(&segment.link).unwrap_or(&segment.link);
         let is_default_vlan = segment.vlan == self.default_pvid(link);
         Segment::new(link, if is_default_vlan { None } else { segment.vlan })
     }
@@ -123,10 +109,7 @@ impl LinkAltnameCache {
         let Some(vlan_mode) = &record.vlan else {
             return is_on_segment(None);
         };
-        PortVlans::from(vlan_mode)
-            .all_vlans()
-            .ids()
-            .any(|vlan| is_on_segment(Some(vlan)))
+        PortVlans::from(vlan_mode).all_vlans().ids().any(|vlan| is_on_segment(Some(vlan)))
     }
 
     /// Returns the address spaces that are named after the segment's link, under its primary name
@@ -142,10 +125,7 @@ impl LinkAltnameCache {
             spaces.extend([link_space.with_host_suffix(host), link_space]);
             if segment.vlan.is_none() {
                 spaces.push(NetworkName::for_host_addresses(&name));
-                spaces.push(NetworkName::default_for_link(
-                    &name,
-                    self.default_pvid(&segment.link),
-                ));
+                spaces.push(NetworkName::default_for_link(&name, self.default_pvid(&segment.link)));
             }
         }
         spaces

@@ -71,20 +71,12 @@ impl Registry<'_> {
         let mut pairs = self.kv.get_prefix(&keys::all_name_claims_prefix())?;
         pairs.retain(|pair| keys::parse_name_claim_network(&pair.key).as_ref() == Some(network));
         pairs.sort_by_key(|pair| pair.create_revision);
-        pairs
-            .iter()
-            .map(|pair| decode(&pair.key, &pair.value))
-            .collect()
+        pairs.iter().map(|pair| decode(&pair.key, &pair.value)).collect()
     }
 
     pub fn list_own_name_claims(&self) -> Result<Vec<NameClaimRecord>> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::host_name_claims_prefix(self.host))?;
-        Ok(pairs
-            .iter()
-            .filter_map(|pair| decode(&pair.key, &pair.value).ok())
-            .collect())
+        let pairs = self.kv.get_prefix(&keys::host_name_claims_prefix(self.host))?;
+        Ok(pairs.iter().filter_map(|pair| decode(&pair.key, &pair.value).ok()).collect())
     }
 
     /// Edits the containers of this host's claims to `names`, and creates or deletes the claims as
@@ -154,10 +146,7 @@ impl Registry<'_> {
     }
 
     pub fn note_adopted_names(&self, engine: &str, fabric: Option<HexBytes32>) -> Result<()> {
-        let note = encode(&NameAdoptionRecord {
-            version: RECORD_VERSION,
-            fabric,
-        })?;
+        let note = encode(&NameAdoptionRecord { version: RECORD_VERSION, fabric })?;
         let mut txn = Txn::default();
         let key = keys::name_adoption_key(self.host, engine);
         txn.success.push(Op::put(key, note));
@@ -188,9 +177,7 @@ mod tests {
                 *containers = ids.iter().map(|id| parse(id).unwrap()).collect();
             };
             let registry = Registry::new(&kv, host);
-            registry
-                .edit_name_claims(network, &["db".into()], edit)
-                .unwrap();
+            registry.edit_name_claims(network, &["db".into()], edit).unwrap();
             let claims = registry.list_name_claims(&shop).unwrap();
             Vec::from_iter(claims.into_iter().map(|claim| claim.host)).join(" ")
         };

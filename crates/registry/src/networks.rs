@@ -125,18 +125,11 @@ impl Registry<'_> {
     ) -> Result<()> {
         for member in self.list_members_with_address(name)? {
             let value = encode(&AddressRecord::new_owned_by(&member.owner))?;
-            for ip in member
-                .inherited
-                .iter()
-                .flat_map(|inherited| &inherited.former_ips)
-            {
+            for ip in member.inherited.iter().flat_map(|inherited| &inherited.former_ips) {
                 if subnets.iter().any(|subnet| subnet.contains(*ip)) {
                     let key = keys::address_key(name, *ip);
                     let txn = Txn::when([Compare::key_missing(key.clone())]);
-                    self.commit_txn(
-                        &txn.then([Op::put(key, value.clone())]),
-                        DiskSyncMode::Later,
-                    )?;
+                    self.commit_txn(&txn.then([Op::put(key, value.clone())]), DiskSyncMode::Later)?;
                 }
             }
         }
@@ -305,9 +298,7 @@ impl Registry<'_> {
     pub fn networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
         let networks = self.decode_once("networks", || {
             let records = self.network_records()?.into_iter();
-            Ok(Vec::from_iter(
-                records.map(|(name, record)| (name, record.spec)),
-            ))
+            Ok(Vec::from_iter(records.map(|(name, record)| (name, record.spec))))
         });
         networks.map(Rc::unwrap_or_clone)
     }
@@ -329,10 +320,7 @@ impl Registry<'_> {
     /// network, such as that of the tenant numbers, are skipped.
     fn decode_networks(&self, pairs: &[KeyValue]) -> Vec<(NetworkName, Result<NetworkRecord>)> {
         let decode_with_name = |pair: &KeyValue| {
-            Some((
-                keys::parse_network_name(&pair.key)?,
-                self.decode_network(pair),
-            ))
+            Some((keys::parse_network_name(&pair.key)?, self.decode_network(pair)))
         };
         pairs.iter().filter_map(decode_with_name).collect()
     }
@@ -359,9 +347,7 @@ impl Registry<'_> {
 
     /// Returns the readable networks, and the store revision at which they were read.
     pub fn networks_with_revision(&self) -> Result<(Revision, Vec<(NetworkName, NetworkRecord)>)> {
-        let response = self
-            .kv
-            .range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
+        let response = self.kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
         let networks = self
             .decode_networks(&response.kvs)
             .into_iter()
@@ -460,11 +446,7 @@ impl Registry<'_> {
         before: &NetworkRecord,
     ) -> Result<bool> {
         let guard = RecordGuard::new(keys::network_key(name), before)?;
-        self.commit_if_unchanged(
-            &[guard],
-            build_network_delete_txn(&[name]),
-            DiskSyncMode::Now,
-        )
+        self.commit_if_unchanged(&[guard], build_network_delete_txn(&[name]), DiskSyncMode::Now)
     }
 
     /// Deletes all of the networks, or none of them if any has an address in use.
@@ -482,11 +464,7 @@ impl Registry<'_> {
         for name in names {
             let used_count = self.used_addresses(Some(name))?.len();
             if used_count > 0 {
-                let noun = if used_count == 1 {
-                    "address"
-                } else {
-                    "addresses"
-                };
+                let noun = if used_count == 1 { "address" } else { "addresses" };
                 let error = Error::conflict(format!(
                     "network `{name}` still has {used_count} registered {noun}"
                 ))

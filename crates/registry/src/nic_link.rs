@@ -47,8 +47,7 @@ impl AttachmentRecord {
     /// Returns whether the interface uses its parent NIC's MAC, in which case the MAC cannot
     /// identify the interface.
     pub fn shares_parent_mac(&self) -> bool {
-        self.nic_mode()
-            .is_some_and(NicSubinterfaceMode::shares_parent_mac)
+        self.nic_mode().is_some_and(NicSubinterfaceMode::shares_parent_mac)
     }
 
     /// Returns whether the addresses are to be announced to neighbours: announcing is enabled, and

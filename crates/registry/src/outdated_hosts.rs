@@ -24,9 +24,7 @@ pub fn outdated_host_error(host: &str) -> Error {
     Error::conflict(format!(
         "host `{host}` runs a release of netpipe before {OLDEST_SUPPORTED_RELEASE}"
     ))
-    .with_hint(format!(
-        "upgrade it to {OLDEST_SUPPORTED_RELEASE} first, and restart its agent"
-    ))
+    .with_hint(format!("upgrade it to {OLDEST_SUPPORTED_RELEASE} first, and restart its agent"))
 }
 
 /// Fails if any host's agent runs an outdated release, which may ignore what the hosts share.
@@ -42,9 +40,7 @@ pub fn reject_outdated_agents(kv: &dyn Kv) -> Result<()> {
 /// Fails if a host's agent could not read the network records of `version`, which `feature` needs.
 pub fn require_agents_to_read(kv: &dyn Kv, version: u32, feature: &str) -> Result<()> {
     let agents = list_running_agents(kv)?;
-    let mut unable = agents
-        .iter()
-        .filter(|(_, agent)| !agent.reads_network_version(version));
+    let mut unable = agents.iter().filter(|(_, agent)| !agent.reads_network_version(version));
     match unable.next() {
         Some((host, _)) => Err(Error::conflict(format!(
             "host `{}` runs a release of netpipe without {feature}",

@@ -81,11 +81,7 @@ struct UnreadSpace<'a> {
 
 impl KnownUsedAddresses<'_> {
     fn unread_count(&self) -> usize {
-        let count: i64 = self
-            .unread_spaces
-            .iter()
-            .map(|space| space.address_count)
-            .sum();
+        let count: i64 = self.unread_spaces.iter().map(|space| space.address_count).sum();
         usize::try_from(count).unwrap_or(0)
     }
 }
@@ -94,14 +90,7 @@ impl<'a> AddressPool<'a> {
     /// Creates a pool that checks only the addresses recorded under `name`, and lets no attachment
     /// reuse its own.
     pub fn new(name: &'a NetworkName, network: &'a NetworkSpec, used: &'a [IpAddr]) -> Self {
-        Self {
-            name,
-            sibling_spaces: &[],
-            network,
-            used,
-            reusing_owner: None,
-            from_top: false,
-        }
+        Self { name, sibling_spaces: &[], network, used, reusing_owner: None, from_top: false }
     }
 
     /// Chooses one free address from each of the network's subnets, without reserving it.
@@ -146,20 +135,15 @@ impl<'a> AddressPool<'a> {
     ) -> Result<Vec<T>> {
         let Self { name, network, .. } = self;
         if network.subnets.is_empty() {
-            return Err(
-                Error::usage(format!("network `{name}` has no subnet to choose from")).with_hint(
-                    format!(
-                        "pass --subnet, or register one: {}",
-                        command!("netpipe network add", name, "--subnet SUBNET")
-                    ),
-                ),
-            );
+            return Err(Error::usage(format!("network `{name}` has no subnet to choose from"))
+                .with_hint(format!(
+                    "pass --subnet, or register one: {}",
+                    command!("netpipe network add", name, "--subnet SUBNET")
+                )));
         }
 
         let mut known_used = KnownUsedAddresses::default();
-        known_used
-            .ips
-            .extend(self.used.iter().chain(&network.gateways));
+        known_used.ips.extend(self.used.iter().chain(&network.gateways));
         known_used.ips.extend(&network.default_route_via);
         for space in self.sibling_spaces.iter().chain([self.name]) {
             self.read_used_addresses(
@@ -176,10 +160,7 @@ impl<'a> AddressPool<'a> {
                 let error = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
                 ))
-                .with_hint(format!(
-                    "see `{}`, or add a subnet",
-                    command!("netpipe ip list", name)
-                ));
+                .with_hint(format!("see `{}`, or add a subnet", command!("netpipe ip list", name)));
                 return Err(registry.add_offline_host_hints(name, error));
             };
             chosen.push(free);
@@ -222,10 +203,8 @@ impl<'a> AddressPool<'a> {
         subnet: IpNetwork,
         used_in_network: &KnownUsedAddresses<'a>,
     ) -> Result<KnownUsedAddresses<'a>> {
-        let mut used_in_subnet = KnownUsedAddresses {
-            ips: used_in_network.ips.clone(),
-            unread_spaces: Vec::new(),
-        };
+        let mut used_in_subnet =
+            KnownUsedAddresses { ips: used_in_network.ips.clone(), unread_spaces: Vec::new() };
         for space in &used_in_network.unread_spaces {
             let prefix = keys::subnet_addresses_prefix(space.name, subnet);
             self.read_used_addresses(registry, space.name, &prefix, &mut used_in_subnet)?;
@@ -269,35 +248,27 @@ impl<'a> AddressPool<'a> {
         known_used: &mut KnownUsedAddresses<'a>,
     ) -> Result<()> {
         let request = self.build_range_request(prefix);
-        let mut response = registry
-            .kv
-            .range(&request.clone().with_limit(FIRST_READ_LIMIT))?;
+        let mut response = registry.kv.range(&request.clone().with_limit(FIRST_READ_LIMIT))?;
 
         // `count` is the number of all keys under the prefix, regardless of the limit.
         if response.count > MAX_FULL_READ_ADDRESSES {
-            known_used.unread_spaces.push(UnreadSpace {
-                name: space,
-                address_count: response.count,
-            });
+            known_used
+                .unread_spaces
+                .push(UnreadSpace { name: space, address_count: response.count });
             return Ok(());
         }
         if response.more {
             response = registry.kv.range(&request)?;
         }
 
-        known_used
-            .ips
-            .extend(self.addresses_used_by_others(&response.kvs));
+        known_used.ips.extend(self.addresses_used_by_others(&response.kvs));
         Ok(())
     }
 
     /// Builds the read of the address records under `prefix`. Values are needed only to recognise
     /// the addresses of `reusing_owner`.
     fn build_range_request(&self, prefix: &[u8]) -> RangeRequest {
-        RangeRequest {
-            keys_only: self.reusing_owner.is_none(),
-            ..RangeRequest::for_prefix(prefix)
-        }
+        RangeRequest { keys_only: self.reusing_owner.is_none(), ..RangeRequest::for_prefix(prefix) }
     }
 
     /// Returns the addresses of these records, except the addresses that `reusing_owner` may choose
@@ -336,10 +307,8 @@ impl<'a> AddressPool<'a> {
         // Unless the subnet has fewer candidates than that, a random one is free at least half of
         // the time.
         let unread_count = known_used.unread_count();
-        let candidates: Vec<_> = self
-            .free_candidates(subnet, known_used)
-            .take(2 * unread_count)
-            .collect();
+        let candidates: Vec<_> =
+            self.free_candidates(subnet, known_used).take(2 * unread_count).collect();
 
         // First try the good guesses. After a lost race, candidate N + 1 is left out, because
         // competing hosts would make the same guess.
@@ -355,9 +324,8 @@ impl<'a> AddressPool<'a> {
         }
 
         for _ in 0..MAX_LOOKUP_ROUNDS {
-            let sample: Vec<_> = (0..LOOKUPS_PER_ROUND)
-                .filter_map(|_| pick_at_random(&candidates))
-                .collect();
+            let sample: Vec<_> =
+                (0..LOOKUPS_PER_ROUND).filter_map(|_| pick_at_random(&candidates)).collect();
             if let Some(free) = self.look_up_first_free(registry, &sample, known_used)? {
                 return Ok(Some(free));
             }
@@ -369,9 +337,7 @@ impl<'a> AddressPool<'a> {
         let Some(owner) = self.reusing_owner else {
             return Ok(Vec::new());
         };
-        Ok(registry
-            .attachment(owner)?
-            .map_or_default(|record| record.addresses))
+        Ok(registry.attachment(owner)?.map_or_default(|record| record.addresses))
     }
 
     fn look_up_first_free(
@@ -385,10 +351,7 @@ impl<'a> AddressPool<'a> {
             spaces.map(|space| (space.name, address.ip()))
         });
         let taken_ips = self.addresses_used_by_others(&registry.read_address_entries(lookups)?);
-        Ok(addresses
-            .iter()
-            .copied()
-            .find(|address| !taken_ips.contains(&address.ip())))
+        Ok(addresses.iter().copied().find(|address| !taken_ips.contains(&address.ip())))
     }
 
     /// Returns the assignable addresses of a subnet that are neither excluded nor known to be in
@@ -422,32 +385,17 @@ fn allocatable_addresses(
     ranges: &[AddressRange],
     exclude: &[AddressRange],
 ) -> impl DoubleEndedIterator<Item = IpAddr> {
-    let subnet_ranges: Vec<_> = ranges
-        .iter()
-        .filter(|range| subnet.contains(range.first))
-        .copied()
-        .collect();
-    let whole_subnet = AddressRange {
-        first: subnet.network(),
-        last: subnet.broadcast(),
-    };
-    let ranges = if subnet_ranges.is_empty() {
-        vec![whole_subnet]
-    } else {
-        subnet_ranges
-    };
+    let subnet_ranges: Vec<_> =
+        ranges.iter().filter(|range| subnet.contains(range.first)).copied().collect();
+    let whole_subnet = AddressRange { first: subnet.network(), last: subnet.broadcast() };
+    let ranges = if subnet_ranges.is_empty() { vec![whole_subnet] } else { subnet_ranges };
     let is_ipv4 = subnet.is_ipv4();
-    let same_family = exclude
-        .iter()
-        .filter(|range| range.first.is_ipv4() == is_ipv4);
-    let mut excluded: Vec<_> = same_family
-        .map(|range| (ip_to_number(range.first), ip_to_number(range.last)))
-        .collect();
+    let same_family = exclude.iter().filter(|range| range.first.is_ipv4() == is_ipv4);
+    let mut excluded: Vec<_> =
+        same_family.map(|range| (ip_to_number(range.first), ip_to_number(range.last))).collect();
     excluded.sort_unstable();
 
-    let parts = ranges
-        .into_iter()
-        .flat_map(move |range| split_at_exclusions(range, &excluded));
+    let parts = ranges.into_iter().flat_map(move |range| split_at_exclusions(range, &excluded));
     parts.flatten().map(move |number| {
         if is_ipv4 {
             IpAddr::from(Ipv4Addr::from_bits(number as u32))
@@ -516,18 +464,14 @@ mod tests {
 
         for (space, used) in [(&lab, used), (&br0, used_in_sibling)] {
             for batch in used.chunks(100) {
-                let keys = batch
-                    .iter()
-                    .map(|offset| keys::address_key(space, nth_address(*offset)));
-                kv.txn(&Txn::unconditional(keys.map(|key| Op::put(key, "{}"))))
-                    .unwrap();
+                let keys =
+                    batch.iter().map(|offset| keys::address_key(space, nth_address(*offset)));
+                kv.txn(&Txn::unconditional(keys.map(|key| Op::put(key, "{}")))).unwrap();
             }
         }
 
-        let network = NetworkSpec {
-            subnets: vec!["10.0.0.0/22".parse().unwrap()],
-            ..NetworkSpec::default()
-        };
+        let network =
+            NetworkSpec { subnets: vec!["10.0.0.0/22".parse().unwrap()], ..NetworkSpec::default() };
         let pool = AddressPool {
             name: &lab,
             sibling_spaces: &[br0],
@@ -542,38 +486,19 @@ mod tests {
     #[test]
     fn a_free_address_is_found_however_many_are_taken() {
         // The offsets start at 1, so a `gap` of 0 leaves none out.
-        let all_but = |last, gap| {
-            (1..=last)
-                .filter(|offset| *offset != gap)
-                .collect::<Vec<_>>()
-        };
+        let all_but = |last, gap| (1..=last).filter(|offset| *offset != gap).collect::<Vec<_>>();
         // A small address space yields its lowest free address, and a large one the next after the
         // used addresses.
-        assert_eq!(
-            find_free_address(&all_but(200, 77), &[]).unwrap(),
-            nth_address(77)
-        );
-        assert_eq!(
-            find_free_address(&all_but(600, 0), &[]).unwrap(),
-            nth_address(601)
-        );
-        assert_eq!(
-            find_free_address(&[601], &all_but(600, 0)).unwrap(),
-            nth_address(602)
-        );
+        assert_eq!(find_free_address(&all_but(200, 77), &[]).unwrap(), nth_address(77));
+        assert_eq!(find_free_address(&all_but(600, 0), &[]).unwrap(), nth_address(601));
+        assert_eq!(find_free_address(&[601], &all_but(600, 0)).unwrap(), nth_address(602));
 
         // Sampling may miss a gap.
         let with_gap = find_free_address(&all_but(600, 77), &[]).unwrap();
-        assert!(
-            with_gap == nth_address(77) || with_gap > nth_address(600),
-            "{with_gap}"
-        );
+        assert!(with_gap == nth_address(77) || with_gap > nth_address(600), "{with_gap}");
 
         // In a nearly full subnet, the last free address is still found.
-        assert_eq!(
-            find_free_address(&all_but(1022, 900), &[]).unwrap(),
-            nth_address(900)
-        );
+        assert_eq!(find_free_address(&all_but(1022, 900), &[]).unwrap(), nth_address(900));
         let full = find_free_address(&all_but(1022, 900), &[900]).unwrap_err();
         assert_eq!(full.kind(), ErrorKind::Conflict);
     }
@@ -588,10 +513,7 @@ mod tests {
             ("2001:db8:1:20::/60", "2001:db8:1:"),
         ] {
             let prefix = keys::subnet_addresses_prefix(&lab, subnet.parse().unwrap());
-            assert_eq!(
-                prefix,
-                [keys::network_addresses_prefix(&lab), suffix.into()].concat()
-            );
+            assert_eq!(prefix, [keys::network_addresses_prefix(&lab), suffix.into()].concat());
         }
     }
 
@@ -624,10 +546,7 @@ mod tests {
             allocatable_addresses("64.0.0.0/2".parse().unwrap(), &[], &exclude)
                 .map(|ip| ip.to_string())
         };
-        assert_eq!(
-            Vec::from_iter(addresses()),
-            ["64.0.0.2", "64.0.0.3", "127.255.255.254"]
-        );
+        assert_eq!(Vec::from_iter(addresses()), ["64.0.0.2", "64.0.0.3", "127.255.255.254"]);
         assert_eq!(addresses().next_back().unwrap(), "127.255.255.254");
     }
 }

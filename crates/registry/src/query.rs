@@ -61,10 +61,7 @@ impl AttachmentFilter<'_> {
         // A record can know its container by two IDs: the one that netpipe looked up in the engine,
         // and the one that the engine's network uses.
         let container_id = record.container.as_deref();
-        let engine_id = record
-            .engine_network
-            .as_ref()
-            .map(|network| &*network.container);
+        let engine_id = record.engine_network.as_ref().map(|network| &*network.container);
         let mut host_ends = record.host_ifname.iter().chain(&record.router_port);
 
         match self {
@@ -126,32 +123,19 @@ impl AttachmentFilter<'_> {
         if !raw_json_contains(value, &self.json_search_text()) {
             return None;
         }
-        decode_attachment(key, value)
-            .ok()
-            .filter(|record| self.matches(record))
+        decode_attachment(key, value).ok().filter(|record| self.matches(record))
     }
 }
 
 fn container_ids_and_names(record: &AttachmentRecord) -> impl Iterator<Item = &str> {
-    let engine_id = record
-        .engine_network
-        .as_ref()
-        .map(|network| network.container.as_str());
-    let peer_id = record
-        .peer
-        .as_ref()
-        .and_then(|peer| peer.container.as_deref());
+    let engine_id = record.engine_network.as_ref().map(|network| network.container.as_str());
+    let peer_id = record.peer.as_ref().and_then(|peer| peer.container.as_deref());
     let dns_names = record.dns.iter().flat_map(|dns| &dns.names);
 
-    [
-        record.container.as_deref(),
-        engine_id,
-        peer_id,
-        record.target_dns_name(),
-    ]
-    .into_iter()
-    .flatten()
-    .chain(dns_names.map(|name| name.as_str()))
+    [record.container.as_deref(), engine_id, peer_id, record.target_dns_name()]
+        .into_iter()
+        .flatten()
+        .chain(dns_names.map(|name| name.as_str()))
 }
 
 /// Escapes `text` as it would appear inside a JSON string, without the quotes.
@@ -210,18 +194,12 @@ impl Registry<'_> {
         let accepts =
             |record: &AttachmentRecord| filters.iter().any(|filter| filter.matches(record));
         if let Some(records) = self.attachments_of_snapshot()? {
-            return Ok(records
-                .iter()
-                .filter(|record| accepts(record))
-                .cloned()
-                .collect());
+            return Ok(records.iter().filter(|record| accepts(record)).cloned().collect());
         }
 
         let search_texts = Vec::from_iter(filters.iter().map(|filter| filter.json_search_text()));
         let may_match = |pair: &KeyValue| {
-            search_texts
-                .iter()
-                .any(|search_text| raw_json_contains(&pair.value, search_text))
+            search_texts.iter().any(|search_text| raw_json_contains(&pair.value, search_text))
         };
         self.search_attachments(&AttachmentSearch {
             may_match: &may_match,
@@ -259,8 +237,7 @@ impl Registry<'_> {
         pairs.retain(|pair| raw_json_contains(&pair.value, &filter.json_search_text()));
 
         let mut list = AttachmentList::from_key_values(&pairs);
-        list.records
-            .retain(|record| filter.matches(record) && !record.detaching);
+        list.records.retain(|record| filter.matches(record) && !record.detaching);
         Ok(list)
     }
 
@@ -275,18 +252,10 @@ impl Registry<'_> {
     ) -> Result<Vec<AttachmentRecord>> {
         let mut owners = BTreeSet::new();
         for (_, _, address_record) in self.used_addresses(Some(network))? {
-            owners.extend(
-                address_record
-                    .into_owners()
-                    .into_iter()
-                    .filter_map(|entry| entry.owner),
-            );
+            owners.extend(address_record.into_owners().into_iter().filter_map(|entry| entry.owner));
         }
 
-        let requests = owners
-            .iter()
-            .map(keys::attachment_key)
-            .map(RangeRequest::for_key);
+        let requests = owners.iter().map(keys::attachment_key).map(RangeRequest::for_key);
         let mut members = Vec::new();
         for pair in self.read_ranges(requests)? {
             members.push(decode_attachment(&pair.key, &pair.value)?);
@@ -328,11 +297,7 @@ impl Registry<'_> {
         // If this host keeps no local copy of the records, read all of the link's attachments
         // through the store's index, and filter them here.
         if self.local_copy.is_none() || self.has_snapshot() {
-            return Ok(self
-                .attachments_on_link(link)?
-                .into_iter()
-                .filter(predicate)
-                .collect());
+            return Ok(self.attachments_on_link(link)?.into_iter().filter(predicate).collect());
         }
 
         // A link may have many attachments. Apply the whole test to the raw records, so that it
@@ -377,10 +342,9 @@ impl Registry<'_> {
         else {
             return Ok(None);
         };
-        let newer_in_store = self.kv.range(&host_records::with_modified_after_filter(
-            request.clone(),
-            copy_revision,
-        ))?;
+        let newer_in_store = self
+            .kv
+            .range(&host_records::with_modified_after_filter(request.clone(), copy_revision))?;
         // A store that is older than the local copy was restored from a backup, so the copy cannot
         // be trusted.
         if newer_in_store.revision < copy_revision {
@@ -455,9 +419,7 @@ impl Registry<'_> {
         }
 
         let search_text = escape_json(name);
-        let mut pairs = self
-            .kv
-            .get_prefix(&keys::network_addresses_prefix(network))?;
+        let mut pairs = self.kv.get_prefix(&keys::network_addresses_prefix(network))?;
         pairs.retain(|pair| raw_json_contains(&pair.value, &search_text));
         Ok(pairs)
     }
@@ -527,15 +489,8 @@ mod tests {
             let mut accepted = samples.to_vec();
             accepted.retain(|record| filter.matches(record));
             assert!(accepted.contains(full) && !accepted.contains(&samples[0]));
-            assert_eq!(
-                registry.find_attachments(&[filter]).unwrap(),
-                accepted,
-                "{filter:?}"
-            );
-            assert!(
-                registry.has_matching_attachment(filter).unwrap(),
-                "{filter:?}"
-            );
+            assert_eq!(registry.find_attachments(&[filter]).unwrap(), accepted, "{filter:?}");
+            assert!(registry.has_matching_attachment(filter).unwrap(), "{filter:?}");
         }
     }
 }

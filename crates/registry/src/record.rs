@@ -110,20 +110,15 @@ fn check_version_is_supported(key: &[u8], version: u32) -> Result<()> {
             "the record `{}` has version {version}",
             printable_key(key)
         ))
-        .with_hint(format!(
-            "this netpipe supports up to version {max_version}: upgrade it"
-        )));
+        .with_hint(format!("this netpipe supports up to version {max_version}: upgrade it")));
     }
     Ok(())
 }
 
 fn unreadable_record_error(key: &[u8], cause: serde_json::Error) -> Error {
-    Error::failed(format!(
-        "the record `{}` is not a netpipe record",
-        printable_key(key)
-    ))
-    .with_cause(cause)
-    .with_hint("another program wrote it; delete it if nothing needs it")
+    Error::failed(format!("the record `{}` is not a netpipe record", printable_key(key)))
+        .with_cause(cause)
+        .with_hint("another program wrote it; delete it if nothing needs it")
 }
 
 fn printable_key(key: &[u8]) -> String {
@@ -257,13 +252,7 @@ impl Serialize for NetworkRecord {
         }
 
         let version = self.version();
-        Serialize::serialize(
-            &Versioned {
-                version,
-                record: &self.to_stored_carrier(),
-            },
-            out,
-        )
+        Serialize::serialize(&Versioned { version, record: &self.to_stored_carrier() }, out)
     }
 }
 
@@ -303,10 +292,7 @@ impl NetworkRecord {
     /// Decodes a network's name and record from a key-value pair. Returns `None` for another kind
     /// of key, or an unreadable value.
     pub fn from_key_value(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {
-        Some((
-            crate::keys::parse_network_name(key)?,
-            decode(key, value).ok()?,
-        ))
+        Some((crate::keys::parse_network_name(key)?, decode(key, value).ok()?))
     }
 
     /// Returns whether CNI is among the network's users. A Docker network that takes addresses from
@@ -432,10 +418,7 @@ mod tests {
     fn long_marks_are_shortened_and_differ() {
         let store = Some("0123abcd".parse().unwrap());
         let short = "h1/netns:blue/eth1";
-        assert_eq!(
-            format_owner_mark(store, short),
-            format!("netpipe:0123abcd/{short}")
-        );
+        assert_eq!(format_owner_mark(store, short), format!("netpipe:0123abcd/{short}"));
 
         let long_mark = |last: &str| {
             format_owner_mark(store, &format!("h1/netns:{}{last}/eth1", "é".repeat(120)))
@@ -459,10 +442,7 @@ mod tests {
             r#"{"version":1,"owner":{"host":"h","target":"-x","ifname":"eth1"}}"#,
             r#"{"version":1,"owner":{"host":"h","target":"web","ifname":"../../etc"}}"#,
         ] {
-            assert!(
-                decode::<AddressRecord>(b"k", bad.as_bytes()).is_err(),
-                "{bad} was accepted"
-            );
+            assert!(decode::<AddressRecord>(b"k", bad.as_bytes()).is_err(), "{bad} was accepted");
         }
 
         assert!(decode::<AddressRecord>(b"k", br#"{"version":1,"later":true}"#).is_ok());

@@ -35,16 +35,12 @@ fn written_key(op: &Op) -> Option<&[u8]> {
 /// Returns the keys of an attachment's addresses, including the addresses of any record that it
 /// replaces.
 pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec<u8>> {
-    let current_keys = attachment_address_spaces(record)
-        .into_iter()
-        .flat_map(|space| {
-            let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
-            ips.map(move |ip| keys::address_key(&space, ip))
-        });
-    let replaced_keys = record
-        .replaces
-        .iter()
-        .flat_map(|replaced| attachment_address_keys(replaced));
+    let current_keys = attachment_address_spaces(record).into_iter().flat_map(|space| {
+        let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
+        ips.map(move |ip| keys::address_key(&space, ip))
+    });
+    let replaced_keys =
+        record.replaces.iter().flat_map(|replaced| attachment_address_keys(replaced));
 
     current_keys.chain(replaced_keys).collect()
 }
@@ -83,10 +79,8 @@ impl Registry<'_> {
                     // Drop the container's description for the discovery API. A whole batch of
                     // records with these descriptions would not fit into one transaction.
                     record.listing = None;
-                    compares.push(Compare::mod_revision_equals(
-                        pair.key.clone(),
-                        pair.mod_revision,
-                    ));
+                    compares
+                        .push(Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision));
                     ops.push(Op::put(pair.key, encode(&record)?));
                 }
                 marked.push(record);
@@ -138,9 +132,7 @@ impl Registry<'_> {
             return self.delete_attachment(record);
         }
 
-        let address_keys = records
-            .iter()
-            .flat_map(|record| attachment_address_keys(record));
+        let address_keys = records.iter().flat_map(|record| attachment_address_keys(record));
         let mut entries = BTreeMap::new();
         for entry in self.read_versioned_addresses(&address_keys.collect())? {
             entries.insert(entry.key.clone(), entry);
@@ -179,9 +171,7 @@ impl Registry<'_> {
                 alone.extend(members);
             }
         }
-        alone
-            .into_iter()
-            .try_for_each(|record| self.delete_attachment(record))
+        alone.into_iter().try_for_each(|record| self.delete_attachment(record))
     }
 
     /// Builds the transaction that removes `owner` from the `owned` addresses, if they are unchanged.
@@ -283,8 +273,7 @@ impl Registry<'_> {
         }
 
         if let Some((key, revision)) = self.find_peer_index_entry(replaced)? {
-            txn.compares
-                .push(Compare::mod_revision_equals(key.clone(), revision));
+            txn.compares.push(Compare::mod_revision_equals(key.clone(), revision));
             txn.success.push(Op::delete(key));
         }
         Ok(())
@@ -387,9 +376,8 @@ mod tests {
     use netpipe_store::{Kv, LocalKv};
 
     fn sample_record(addresses: usize) -> AttachmentRecord {
-        let addresses: Vec<String> = (0..addresses)
-            .map(|n| format!("10.0.{}.{}/16", n / 256, n % 256))
-            .collect();
+        let addresses: Vec<String> =
+            (0..addresses).map(|n| format!("10.0.{}.{}/16", n / 256, n % 256)).collect();
         let value = serde_json::json!({
             "version": 1, "host": "h", "target": "netns:blue", "ifname": "eth1",
             "state": "active", "boot_id": "b", "netns_cookie": 1, "kind": "bridge",
@@ -407,9 +395,7 @@ mod tests {
     }
 
     fn current_revision(kv: &LocalKv) -> i64 {
-        kv.range(&netpipe_store::RangeRequest::for_key(b"none".to_vec()))
-            .unwrap()
-            .revision
+        kv.range(&netpipe_store::RangeRequest::for_key(b"none".to_vec())).unwrap().revision
     }
 
     #[test]
@@ -441,9 +427,7 @@ mod tests {
         records[0].addresses.extend(&kept.addresses);
         let before = current_revision(&kv);
 
-        registry
-            .delete_attachments(&Vec::from_iter(&records))
-            .unwrap();
+        registry.delete_attachments(&Vec::from_iter(&records)).unwrap();
         assert_eq!(current_revision(&kv), before + 2);
         assert!(registry.find_lost_addresses(&kept).unwrap().is_empty());
         registry.delete_attachment(&kept).unwrap();
@@ -468,10 +452,8 @@ mod tests {
         let previous_owners_after = |owner: &AttachmentRecord| {
             assert!(registry.reserve_attachments(&[owner]).unwrap());
             registry.delete_attachment(owner).unwrap();
-            let (freed, freed_revision) = registry
-                .freed_address_record(&tenant, owner.addresses[0].ip())
-                .unwrap()
-                .unwrap();
+            let (freed, freed_revision) =
+                registry.freed_address_record(&tenant, owner.addresses[0].ip()).unwrap().unwrap();
             assert_eq!(freed_revision, current_revision(&kv));
             [&recreated, &red].map(|record| freed.is_previous_owner(record))
         };
@@ -490,27 +472,18 @@ mod tests {
         assert!(registry.reserve_attachments(&[&before]).unwrap());
         let mut after = sample_record(1);
         after.replaces = Some(Box::new(before.clone()));
-        registry
-            .reserve_attachment(&after, Some(&before), &[])
-            .unwrap()
-            .into_result()
-            .unwrap();
+        registry.reserve_attachment(&after, Some(&before), &[]).unwrap().into_result().unwrap();
 
         let network = before.network.as_ref().unwrap();
         let try_free = |index: usize| {
             let ip = before.addresses[index].ip();
-            registry
-                .free_orphan_address(network, ip, &before.owner)
-                .unwrap()
+            registry.free_orphan_address(network, ip, &before.owner).unwrap()
         };
         assert!(!try_free(0) && !try_free(1));
 
         after.replaces = None;
-        kv.put(
-            &crate::keys::attachment_key(&after.owner),
-            &crate::record::encode(&after).unwrap(),
-        )
-        .unwrap();
+        kv.put(&crate::keys::attachment_key(&after.owner), &crate::record::encode(&after).unwrap())
+            .unwrap();
         assert!(!try_free(0) && try_free(1));
     }
 

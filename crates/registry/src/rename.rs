@@ -36,8 +36,7 @@ impl Registry<'_> {
                     address_owner.owner = Some(new_id.clone());
                 }
             }
-            txn.success
-                .push(address_conflict::build_set_owners_op(&entry.key, owners)?);
+            txn.success.push(address_conflict::build_set_owners_op(&entry.key, owners)?);
         }
 
         let guard = RecordGuard::new(keys::attachment_key(old_id), before)?;

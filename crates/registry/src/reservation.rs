@@ -34,10 +34,7 @@ impl AddressRecord {
     }
 
     pub fn new_owned_by(owner: &AttachmentId) -> Self {
-        Self {
-            owner: Some(owner.clone()),
-            ..Self::new_reservation(None)
-        }
+        Self { owner: Some(owner.clone()), ..Self::new_reservation(None) }
     }
 
     /// Returns whether the address is reserved, whether or not an attachment is using it.
@@ -51,9 +48,7 @@ impl AddressRecord {
 
     /// Returns the note if netpipe wrote it, and `None` for a user's note.
     fn netpipe_note(&self) -> Option<&str> {
-        self.note
-            .as_deref()
-            .filter(|note| note.starts_with(OWNER_MARK_PREFIX))
+        self.note.as_deref().filter(|note| note.starts_with(OWNER_MARK_PREFIX))
     }
 
     /// Returns whether this is an unused reservation made by `ip reserve`, which only keeps
@@ -96,22 +91,14 @@ impl AddressRecord {
     /// Returns the record that remains after the owner releases the address: the reservation, or
     /// `None` if it was not reserved.
     fn without_owner(self) -> Option<Self> {
-        let remaining = Self {
-            owner: None,
-            reserved: false,
-            actual_network: None,
-            ..self
-        };
+        let remaining = Self { owner: None, reserved: false, actual_network: None, ..self };
         self.reserved.then_some(remaining)
     }
 
     /// Returns the record that remains after the reservation ends, or `None` if the address has no
     /// owner. The note is kept, so that whoever reserved the address can find it again.
     fn without_reservation(self) -> Option<Self> {
-        let remaining = Self {
-            reserved: false,
-            ..self
-        };
+        let remaining = Self { reserved: false, ..self };
         remaining.owner.is_some().then_some(remaining)
     }
 }
@@ -137,10 +124,7 @@ impl VersionedAddressRecord {
     }
 
     pub fn into_set_note_op(self, note: Option<String>) -> Result<Op> {
-        let after = AddressRecord {
-            note,
-            ..self.record
-        };
+        let after = AddressRecord { note, ..self.record };
         Ok(Op::put(self.key, encode(&after)?))
     }
 
@@ -148,17 +132,9 @@ impl VersionedAddressRecord {
     /// a later one (`rival`).
     pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
         let release_if_owned = |entry: AddressRecord| {
-            if entry.owner.as_ref() == Some(owner) {
-                entry.without_owner()
-            } else {
-                Some(entry)
-            }
+            if entry.owner.as_ref() == Some(owner) { entry.without_owner() } else { Some(entry) }
         };
-        let owners = self
-            .record
-            .into_owners()
-            .into_iter()
-            .filter_map(release_if_owned);
+        let owners = self.record.into_owners().into_iter().filter_map(release_if_owned);
         address_conflict::build_set_owners_op(&self.key, owners.collect())
     }
 
@@ -176,25 +152,16 @@ impl Registry<'_> {
         &self,
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
-        self.kv
-            .get(key)?
-            .map(VersionedAddressRecord::from_pair)
-            .transpose()
+        self.kv.get(key)?.map(VersionedAddressRecord::from_pair).transpose()
     }
 
     pub(super) fn read_versioned_addresses(
         &self,
         address_keys: &std::collections::BTreeSet<Vec<u8>>,
     ) -> Result<Vec<VersionedAddressRecord>> {
-        let requests = address_keys
-            .iter()
-            .cloned()
-            .map(netpipe_store::RangeRequest::for_key);
+        let requests = address_keys.iter().cloned().map(netpipe_store::RangeRequest::for_key);
         let pairs = self.read_ranges(requests)?;
-        pairs
-            .into_iter()
-            .map(VersionedAddressRecord::from_pair)
-            .collect()
+        pairs.into_iter().map(VersionedAddressRecord::from_pair).collect()
     }
 
     /// Returns the reservation of `ip`, whose store key is `key`, if the attachment requested the
@@ -226,9 +193,8 @@ impl Registry<'_> {
         sync_mode: DiskSyncMode,
     ) -> Result<Option<AddressRecord>> {
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let Some(stored) = self
-                .read_versioned_address(key)?
-                .filter(|stored| predicate(&stored.record))
+            let Some(stored) =
+                self.read_versioned_address(key)?.filter(|stored| predicate(&stored.record))
             else {
                 return Ok(None);
             };

@@ -37,10 +37,7 @@ impl<'a> ReservationNote<'a> {
     }
 
     fn parse_netpipe_note(text: &'a str) -> Option<Self> {
-        if let Some(name) = text
-            .strip_prefix("service ")
-            .filter(|name| !name.contains('/'))
-        {
+        if let Some(name) = text.strip_prefix("service ").filter(|name| !name.contains('/')) {
             return Some(Self::Service(name));
         }
         if let Some(service) = text.strip_prefix("compose ") {
@@ -108,9 +105,7 @@ impl DockerContainerReservation {
             (true, false) => "docker-ip-stopped",
         };
 
-        let Self {
-            name, id, token, ..
-        } = self;
+        let Self { name, id, token, .. } = self;
         let mac = self.mac.map_or_default(|mac| format!("/{mac}"));
         format!("{OWNER_MARK_PREFIX}{host}/{kind}/{name}/{id}/{token}{mac}")
     }
@@ -126,10 +121,7 @@ impl DockerContainerReservation {
     }
 
     pub fn with_in_use(&self, in_use: bool) -> Self {
-        Self {
-            in_use,
-            ..self.clone()
-        }
+        Self { in_use, ..self.clone() }
     }
 
     pub fn has_id_or_name(&self) -> bool {
@@ -151,11 +143,7 @@ mod tests {
         for (text, fixed, in_use) in [
             ("netpipe:h1/docker///7f", false, true),
             ("netpipe:h1/docker-stopped/web/4f/7f", false, false),
-            (
-                "netpipe:h1/docker-ip/web/4f/7f/02:00:00:00:00:01",
-                true,
-                true,
-            ),
+            ("netpipe:h1/docker-ip/web/4f/7f/02:00:00:00:00:01", true, true),
             ("netpipe:h1/docker-ip-stopped/web/4f/7f", true, false),
         ] {
             let reservation = DockerContainerReservation::from_note("h1", text).unwrap();
@@ -166,10 +154,7 @@ mod tests {
 
         let service = ReservationNote::from("netpipe:compose h1/lamp/net printer");
         assert_eq!(service, ReservationNote::Compose("h1/lamp/net"));
-        assert_eq!(
-            ReservationNote::from("netpipe:service api"),
-            ReservationNote::Service("api")
-        );
+        assert_eq!(ReservationNote::from("netpipe:service api"), ReservationNote::Service("api"));
 
         for text in ["h1/docker/web/4f/7f", "netpipe:h1/docker/web/eth0"] {
             assert_eq!(ReservationNote::from(text), ReservationNote::Other);

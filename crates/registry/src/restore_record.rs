@@ -85,10 +85,7 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
         previous,
         written: 0,
     };
-    kv.txn(&Txn::unconditional([Op::put(
-        keys::last_restore_key(),
-        encode(&record)?,
-    )]))?;
+    kv.txn(&Txn::unconditional([Op::put(keys::last_restore_key(), encode(&record)?)]))?;
     Ok(())
 }
 
@@ -115,10 +112,7 @@ fn delete_host_marks_and_agents(kv: &dyn Kv) -> Result<()> {
     // transaction, and a transaction must not both write and delete a key. So that key stays.
     let client_marks_prefix = keys::host_last_write_key("@");
 
-    for prefix in [
-        keys::all_hosts_marks_and_queries_prefix(),
-        keys::running_agents_prefix(),
-    ] {
+    for prefix in [keys::all_hosts_marks_and_queries_prefix(), keys::running_agents_prefix()] {
         for pair in kv.get_prefix(&prefix)? {
             if !pair.key.starts_with(&client_marks_prefix) {
                 kv.txn_unsynced(&Txn::unconditional([Op::delete(pair.key)]))?;

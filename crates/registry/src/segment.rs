@@ -43,10 +43,7 @@ pub struct Segment {
 
 impl Segment {
     pub fn new(link: &IfName, vlan: Option<VlanId>) -> Self {
-        Self {
-            link: link.clone(),
-            vlan,
-        }
+        Self { link: link.clone(), vlan }
     }
 
     /// Returns an attachment's segment, with the link named as in the record. A trunk counts as
@@ -189,9 +186,7 @@ impl<'a> Registry<'a> {
     pub fn shared_networks(&self) -> Result<Rc<Vec<(NetworkName, NetworkSpec)>>> {
         self.decode_once("readable networks", || {
             let results = self.network_record_results()?.into_iter();
-            Ok(Vec::from_iter(results.filter_map(|(name, record)| {
-                Some((name, record.ok()?.spec))
-            })))
+            Ok(Vec::from_iter(results.filter_map(|(name, record)| Some((name, record.ok()?.spec)))))
         })
     }
 
@@ -224,9 +219,7 @@ impl<'a> Registry<'a> {
         // This rules out most networks without building their spaces' names.
         let may_name_space = |link: &IfName| {
             space.as_str().starts_with(link.as_str())
-                || self
-                    .altname_cache
-                    .is_some_and(|names| names.is_altname(link))
+                || self.altname_cache.is_some_and(|names| names.is_altname(link))
         };
         let is_on_segment = |spec: &NetworkSpec| {
             let link = spec.host_link().filter(|link| may_name_space(link));
@@ -280,9 +273,7 @@ impl<'a> Registry<'a> {
         // Look the addresses up one by one if there are few, or if whole spaces would have to come
         // over the network. `local_copy` is set for a shared store that has no cache in memory.
         if self.local_copy.is_some() || lookups.len() <= MAX_SINGLE_LOOKUPS {
-            let ranges = lookups
-                .iter()
-                .map(|(space, ip)| keys::owners_of_one_ip_range(space, *ip));
+            let ranges = lookups.iter().map(|(space, ip)| keys::owners_of_one_ip_range(space, *ip));
             return self
                 .read_ranges(ranges.map(|(first, end)| RangeRequest::for_range(first, end)));
         }
@@ -307,9 +298,9 @@ impl<'a> Registry<'a> {
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<AddressConflict>> {
         let owners = self.read_address_owners(lookups)?.into_iter();
-        Ok(Vec::from_iter(owners.map(|(space, ip, owner)| {
-            self.build_address_conflict(owner, &space, ip)
-        })))
+        Ok(Vec::from_iter(
+            owners.map(|(space, ip, owner)| self.build_address_conflict(owner, &space, ip)),
+        ))
     }
 
     /// Returns the owners of [`Registry::find_address_owners`], each with the space of its entry.
@@ -339,12 +330,9 @@ impl<'a> Registry<'a> {
         ip: IpAddr,
     ) -> Result<Option<(NetworkName, AddressRecord)>> {
         let spaces = self.network_address_spaces(network)?;
-        let mut conflicts = self
-            .find_address_owners(spaces.iter().map(|space| (space, ip)))?
-            .into_iter();
-        Ok(conflicts
-            .next()
-            .map(|conflict| (conflict.network, conflict.existing)))
+        let mut conflicts =
+            self.find_address_owners(spaces.iter().map(|space| (space, ip)))?.into_iter();
+        Ok(conflicts.next().map(|conflict| (conflict.network, conflict.existing)))
     }
 
     pub(super) fn sibling_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
@@ -375,10 +363,7 @@ impl<'a> Registry<'a> {
         if checks.len() > max_compares {
             self.build_space_unchanged_guards(&checks)
         } else {
-            Ok(checks
-                .iter()
-                .map(AddressUniquenessCheck::absence_guard)
-                .collect())
+            Ok(checks.iter().map(AddressUniquenessCheck::absence_guard).collect())
         }
     }
 
@@ -406,9 +391,8 @@ impl<'a> Registry<'a> {
     ) -> Result<UniquenessPlan<'r>> {
         // Links without a segment, such as routed ones, need no checks, so the networks need not
         // even be read.
-        let has_any_segment = new_addresses
-            .iter()
-            .any(|(record, _)| Segment::from_attachment(record).is_some());
+        let has_any_segment =
+            new_addresses.iter().any(|(record, _)| Segment::from_attachment(record).is_some());
         if !has_any_segment {
             return Ok(UniquenessPlan::Checks(Vec::new()));
         }
@@ -587,9 +571,7 @@ fn find_space_for_extra_entries<'s>(
     // A link may have several names, each with its own per-host address space. Choose the space for
     // the name in the attachment's record, because the address is later freed under that name.
     let record_spaces = attachment_address_spaces(record);
-    segment_spaces
-        .iter()
-        .find(|space| record_spaces.contains(*space))
+    segment_spaces.iter().find(|space| record_spaces.contains(*space))
 }
 
 fn default_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName> {

@@ -105,10 +105,7 @@ impl SnapshotStore {
             let response = self.kv.txn(&Txn::unconditional(ops))?;
             return Ok(host_records::into_range_responses(response));
         }
-        requests
-            .iter()
-            .map(|request| self.kv.range(request))
-            .collect()
+        requests.iter().map(|request| self.kv.range(request)).collect()
     }
 
     fn read_records(&self) -> KvResult<Rc<StoreSnapshot>> {
@@ -175,9 +172,7 @@ impl SnapshotStore {
 
         let mut fetched = fetched.into_iter();
         let answers = answers.into_iter();
-        Ok(Vec::from_iter(
-            answers.filter_map(|answer| answer.or_else(|| fetched.next())),
-        ))
+        Ok(Vec::from_iter(answers.filter_map(|answer| answer.or_else(|| fetched.next()))))
     }
 
     fn run_txn(
@@ -248,9 +243,7 @@ impl Registry<'_> {
 
     /// Adds those of `spaces` to the snapshot that have few addresses.
     pub fn read_small_spaces_ahead(&self, spaces: &BTreeSet<&NetworkName>) -> Result<()> {
-        let prefixes = spaces
-            .iter()
-            .map(|space| keys::network_addresses_prefix(space));
+        let prefixes = spaces.iter().map(|space| keys::network_addresses_prefix(space));
         let requests =
             prefixes.map(|prefix| RangeRequest::for_prefix(prefix).with_limit(READ_AHEAD_LIMIT));
         self.read_ranges(requests).map(drop)
@@ -288,21 +281,13 @@ mod tests {
         };
         let name = "vx0".parse().unwrap();
         let address = keys::address_key(&"lab".parse().unwrap(), [10, 0, 0, 1].into());
-        let all_keys = [
-            keys::tunnel_key("h1", &name),
-            keys::tunnel_key("h2", &name),
-            address,
-        ];
+        let all_keys = [keys::tunnel_key("h1", &name), keys::tunnel_key("h2", &name), address];
         let write_behind = |value: &[u8]| {
             for key in &all_keys {
                 store.kv.put(key, value).unwrap();
             }
         };
-        let read = || {
-            all_keys
-                .each_ref()
-                .map(|key| store.get(key).unwrap().unwrap().value)
-        };
+        let read = || all_keys.each_ref().map(|key| store.get(key).unwrap().unwrap().value);
 
         write_behind(b"old");
         let _snapshot = snapshot::begin();

@@ -179,10 +179,7 @@ struct StoredRouteRule {
     table: firewall::IptablesFilterTable,
     #[serde(with = "StoredChain")]
     chain: firewall::IptablesChainName,
-    #[serde(
-        serialize_with = "serialize_subnet",
-        deserialize_with = "deserialize_subnet"
-    )]
+    #[serde(serialize_with = "serialize_subnet", deserialize_with = "deserialize_subnet")]
     subnet: RuleSubnet,
     #[serde(with = "StoredDirection")]
     direction: firewall::MatchDirection,

@@ -85,10 +85,7 @@ impl UsedOrRetiredTenantNumbers {
     }
 
     pub fn mark_used(&mut self, used: impl IntoIterator<Item = u16>) {
-        for number in used
-            .into_iter()
-            .filter(|number| (1..=MAX_TENANT_NUMBER).contains(number))
-        {
+        for number in used.into_iter().filter(|number| (1..=MAX_TENANT_NUMBER).contains(number)) {
             self.spent.0.insert(number);
             self.cooling.0.remove(&number);
         }
@@ -147,9 +144,7 @@ impl UsedOrRetiredTenantNumbers {
 
 impl Registry<'_> {
     pub fn used_tenant_numbers(&self) -> Result<UsedOrRetiredTenantNumbers> {
-        Ok(self
-            .get_decoded(&keys::tenant_numbers_key())?
-            .unwrap_or_default())
+        Ok(self.get_decoded(&keys::tenant_numbers_key())?.unwrap_or_default())
     }
 
     /// Applies `change` to the record of tenant numbers, retrying by compare-and-swap.
@@ -192,18 +187,13 @@ mod tests {
         let mut numbers = UsedOrRetiredTenantNumbers::default();
         let recycle = |numbers: &mut UsedOrRetiredTenantNumbers, used: &[u16], now, follow| {
             let used = used.iter().copied().collect();
-            numbers
-                .free_removed_tenant_numbers(&used, now, || Ok(follow))
-                .unwrap();
+            numbers.free_removed_tenant_numbers(&used, now, || Ok(follow)).unwrap();
             [1, 2, 3].map(|number| numbers.is_used(number))
         };
 
         recycle(&mut numbers, &[1, 2, 3], 0, true);
         recycle(&mut numbers, &[], REUSE_DELAY_SECS, true);
-        assert_eq!(
-            recycle(&mut numbers, &[], 2 * REUSE_DELAY_SECS, true),
-            [true; 3]
-        );
+        assert_eq!(recycle(&mut numbers, &[], 2 * REUSE_DELAY_SECS, true), [true; 3]);
 
         numbers.mark_used(1..=MAX_TENANT_NUMBER);
         let start = 3 * REUSE_DELAY_SECS;

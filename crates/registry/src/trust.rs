@@ -39,18 +39,13 @@ pub struct RemovedHosts(pub BTreeMap<HexBytes32, HostRemovalRecord>);
 impl RemovedHosts {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let pairs = kv.get_prefix(&keys::removed_hosts_prefix())?;
-        Ok(Self::from_key_values(
-            pairs.iter().map(|pair| (&pair.key[..], &pair.value)),
-        ))
+        Ok(Self::from_key_values(pairs.iter().map(|pair| (&pair.key[..], &pair.value))))
     }
 
     /// Builds the list from key-value pairs, skipping other keys and unreadable records.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let removals = pairs.filter_map(|(key, value)| {
-            Some((
-                keys::parse_removed_host_digest(key)?,
-                decode(key, value.as_ref()).ok()?,
-            ))
+            Some((keys::parse_removed_host_digest(key)?, decode(key, value.as_ref()).ok()?))
         });
         Self(removals.collect())
     }
@@ -105,20 +100,13 @@ mod tests {
     #[test]
     fn only_the_oldest_removals_are_forgotten() {
         let entry = |at: u64| {
-            let record = HostRemovalRecord {
-                version: RECORD_VERSION,
-                name: "h".into(),
-                address: None,
-                at,
-            };
+            let record =
+                HostRemovalRecord { version: RECORD_VERSION, name: "h".into(), address: None, at };
             (HexBytes32::sha256(&at.to_be_bytes()), record)
         };
 
         let mut removed = RemovedHosts((0..MAX_REMOVED_HOSTS as u64 + 2).map(entry).collect());
         assert_eq!(removed.evict_oldest(), [entry(0).0, entry(1).0]);
-        assert_eq!(
-            (removed.evict_oldest(), removed.0.len()),
-            (Vec::new(), MAX_REMOVED_HOSTS)
-        );
+        assert_eq!((removed.evict_oldest(), removed.0.len()), (Vec::new(), MAX_REMOVED_HOSTS));
     }
 }

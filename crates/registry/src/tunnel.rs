@@ -167,10 +167,7 @@ impl TunnelRecord {
     /// Returns the source address of the outer packets, unless their route selects it.
     pub fn fixed_source_ip(&self) -> Option<IpAddr> {
         let is_selected_by_route = self.ovs && self.chosen_local.is_some();
-        self.encap
-            .to_kernel_form()
-            .local
-            .filter(|_| !is_selected_by_route)
+        self.encap.to_kernel_form().local.filter(|_| !is_selected_by_route)
     }
 
     /// Returns the tunnel's remote endpoints: hosts, or a multicast group.
@@ -216,8 +213,7 @@ impl TunnelRecord {
     /// Notes which hosts the peers are. An absent host is added only if the record lacks it.
     pub fn add_hosts<'h>(&mut self, hosts: impl IntoIterator<Item = &'h TunnelHost>) {
         for host in hosts {
-            self.hosts
-                .retain(|old| old.name != host.name || !old.absent || host.absent);
+            self.hosts.retain(|old| old.name != host.name || !old.absent || host.absent);
             let is_known = |old: &TunnelHost| {
                 old.name == host.name && (host.absent || old.address == host.address)
             };
@@ -230,13 +226,8 @@ impl TunnelRecord {
     /// Forgets the hosts whose peer is gone, and sets the version. Call this after changing the peers.
     pub fn settle_hosts(&mut self) {
         let remotes = BTreeSet::from_iter(self.remotes());
-        self.hosts
-            .retain(|host| host.absent || remotes.contains(&host.address));
-        self.version = if self.is_waiting() {
-            VERSION_OF_WAITING_TUNNEL
-        } else {
-            RECORD_VERSION
-        };
+        self.hosts.retain(|host| host.absent || remotes.contains(&host.address));
+        self.version = if self.is_waiting() { VERSION_OF_WAITING_TUNNEL } else { RECORD_VERSION };
     }
 
     /// Returns whether the tunnel is a mesh, which has a separate bridge port for each of several
@@ -263,13 +254,8 @@ impl TunnelRecord {
         first_link.peers.clear();
         first_link.hosts.clear();
         first_link.paths.clear();
-        let peer_links = self
-            .peers
-            .iter()
-            .filter_map(|peer| first_link.copy_for_peer(*peer));
-        std::iter::once(first_link.clone())
-            .chain(peer_links)
-            .collect()
+        let peer_links = self.peers.iter().filter_map(|peer| first_link.copy_for_peer(*peer));
+        std::iter::once(first_link.clone()).chain(peer_links).collect()
     }
 
     /// Returns the `encap` of each of [`Self::per_link_records`], without copying the record.
@@ -278,10 +264,7 @@ impl TunnelRecord {
         let remotes = std::iter::once(self.encap.remote).chain(peers.copied().map(Some));
         remotes
             .filter(|_| !self.is_waiting())
-            .map(|remote| TunnelEncapParams {
-                remote,
-                ..self.encap.clone()
-            })
+            .map(|remote| TunnelEncapParams { remote, ..self.encap.clone() })
     }
 
     /// Builds the record of the link to `peer`, for a tunnel that has one link per remote host. The
@@ -329,10 +312,7 @@ impl TunnelRecord {
         }
 
         let default_pvid = Some(VlanId::DEFAULT);
-        Some(
-            self.vlans
-                .applied_to(PortVlans::from_default_pvid(default_pvid), default_pvid),
-        )
+        Some(self.vlans.applied_to(PortVlans::from_default_pvid(default_pvid), default_pvid))
     }
 
     /// Returns the part of the owner mark that follows the store's ID, such as `h1/tunnel:wan`.
@@ -413,10 +393,7 @@ pub fn parse_name_from_mark(mark_after_host: &str) -> Option<&str> {
 /// Returns whether an owner mark is a tunnel's, from any host and store. No interface name contains
 /// the colon of `tunnel:`, so attachment marks never match.
 pub fn is_tunnel_mark(mark: &str) -> bool {
-    mark.rsplit('/')
-        .next()
-        .and_then(parse_name_from_mark)
-        .is_some()
+    mark.rsplit('/').next().and_then(parse_name_from_mark).is_some()
 }
 
 impl Registry<'_> {
@@ -444,21 +421,14 @@ impl Registry<'_> {
     /// Works like [`Registry::tunnels`], but does not copy a snapshot's records.
     pub fn shared_tunnels(&self) -> Result<Rc<Vec<TunnelRecord>>> {
         self.decode_once("tunnel records", || {
-            Ok(self
-                .tunnel_record_results()?
-                .into_iter()
-                .flatten()
-                .collect())
+            Ok(self.tunnel_record_results()?.into_iter().flatten().collect())
         })
     }
 
     /// Returns the readable tunnel records of all hosts in the store.
     pub fn tunnels_of_all_hosts(&self) -> Result<Vec<TunnelRecord>> {
         let pairs = self.kv.get_prefix(&keys::every_host_tunnels_prefix())?;
-        Ok(pairs
-            .iter()
-            .filter_map(|pair| decode_and_verify_key(pair).ok())
-            .collect())
+        Ok(pairs.iter().filter_map(|pair| decode_and_verify_key(pair).ok()).collect())
     }
 
     pub fn tunnel(&self, name: &IfName) -> Result<Option<TunnelRecord>> {
@@ -476,12 +446,8 @@ impl Registry<'_> {
         // transaction.
         if let Some(heir) = self.find_bridge_mtu_heir(record)? {
             guards.push(RecordGuard::new(heir.key(), &heir)?);
-            let updated_heir = TunnelRecord {
-                bridge_mtu: record.bridge_mtu,
-                ..heir
-            };
-            txn.success
-                .push(Op::put(updated_heir.key(), encode(&updated_heir)?));
+            let updated_heir = TunnelRecord { bridge_mtu: record.bridge_mtu, ..heir };
+            txn.success.push(Op::put(updated_heir.key(), encode(&updated_heir)?));
         }
 
         self.commit_with_address_ops(

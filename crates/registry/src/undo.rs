@@ -56,12 +56,9 @@ fn revert_list(stored: &[Value], written: &[Value], before: &[Value]) -> Vec<Val
         return stored.to_vec();
     }
 
-    let restored = before
-        .iter()
-        .filter(|item| stored.contains(item) || !written.contains(item));
-    let added_by_others = stored
-        .iter()
-        .filter(|item| !before.contains(item) && !written.contains(item));
+    let restored = before.iter().filter(|item| stored.contains(item) || !written.contains(item));
+    let added_by_others =
+        stored.iter().filter(|item| !before.contains(item) && !written.contains(item));
     restored.chain(added_by_others).cloned().collect()
 }
 

@@ -13,11 +13,7 @@ use netpipe_store::{Op, Revision};
 /// pair between two targets.
 pub(super) fn peer_index_key(record: &AttachmentRecord) -> Option<Vec<u8>> {
     let peer = record.peer.as_ref()?;
-    Some(keys::veth_peer_key(
-        &record.owner.host,
-        &peer.target,
-        &peer.ifname,
-    ))
+    Some(keys::veth_peer_key(&record.owner.host, &peer.target, &peer.ifname))
 }
 
 pub(super) fn build_update_ops(

@@ -19,13 +19,8 @@ pub struct VlanUser {
 }
 
 enum VlanUserKind {
-    Container {
-        target: Target,
-        network: Option<NetworkName>,
-    },
-    DockerNetwork {
-        id: String,
-    },
+    Container { target: Target, network: Option<NetworkName> },
+    DockerNetwork { id: String },
 }
 
 impl VlanUser {
@@ -47,10 +42,7 @@ impl VlanUser {
         Some(Self {
             segment: Segment::from_attachment(&record).filter(|segment| segment.vlan.is_some())?,
             host: record.owner.host,
-            kind: VlanUserKind::Container {
-                target: record.owner.target,
-                network: record.network,
-            },
+            kind: VlanUserKind::Container { target: record.owner.target, network: record.network },
         })
     }
 

@@ -46,10 +46,9 @@ impl FromStr for AddressSpec {
             "dhcp6" => Ok(Self::Dhcp6),
             "slaac" => Ok(Self::Slaac),
             "none" | "0/0" => Ok(Self::None),
-            _ => text
-                .parse()
-                .map(Self::Static)
-                .map_err(|error| hint_at_similar_keyword(error, text)),
+            _ => {
+                text.parse().map(Self::Static).map_err(|error| hint_at_similar_keyword(error, text))
+            }
         }
     }
 }
@@ -86,9 +85,7 @@ impl FromStr for StaticAddress {
         };
 
         let ip = parse_assignable_address(address)?;
-        let gateway = gateway
-            .map(|text| parse_ip_for_role(text, "gateway"))
-            .transpose()?;
+        let gateway = gateway.map(|text| parse_ip_for_role(text, "gateway")).transpose()?;
         if let Some(gateway) = gateway {
             check_gateway_usable(ip, gateway)?;
         }
@@ -119,19 +116,16 @@ serde_as_text!(StaticAddress);
 fn parse_ip_for_role(text: &str, role: &str) -> Result<IpAddr> {
     let expected = format_args!("an IP address, so not a {role}");
     let hint = "write it as 10.0.0.1 or fd00::1";
-    text.parse()
-        .map_err(|_| invalid_value_error(text, expected, hint))
+    text.parse().map_err(|_| invalid_value_error(text, expected, hint))
 }
 
 fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length_text)) = text.split_once('/') else {
         let ip = parse_ip_for_role(text, "host address")?;
         let typical_length = typical_prefix_length(ip);
-        return Err(
-            Error::usage(format!("`{ip}` has no prefix length")).with_hint(format!(
-                "write `{ip}/{typical_length}` if its subnet is a /{typical_length}"
-            )),
-        );
+        return Err(Error::usage(format!("`{ip}` has no prefix length")).with_hint(format!(
+            "write `{ip}/{typical_length}` if its subnet is a /{typical_length}"
+        )));
     };
 
     let ip = parse_ip_for_role(ip, "host address")?;
@@ -141,13 +135,10 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let network = network.ok_or_else(|| {
         let netmask_hint = if ip.is_ipv4() { ", or a netmask" } else { "" };
         let max_length = max_prefix_length(ip);
-        Error::usage(format!(
-            "`/{}` is not a prefix length",
-            escape_and_truncate(length_text)
-        ))
-        .with_hint(format!(
-            "for this family it is a number from 1 to {max_length}{netmask_hint}"
-        ))
+        Error::usage(format!("`/{}` is not a prefix length", escape_and_truncate(length_text)))
+            .with_hint(format!(
+                "for this family it is a number from 1 to {max_length}{netmask_hint}"
+            ))
     })?;
 
     check_assignable_address(network)?;
@@ -159,18 +150,13 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
 pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
     const UNICAST_HINT: &str = "choose a unicast address";
     let refuse = |reason: &str, hint: &str| {
-        Err(
-            Error::usage(format!("`{address}` cannot be a host's address: {reason}"))
-                .with_hint(hint),
-        )
+        Err(Error::usage(format!("`{address}` cannot be a host's address: {reason}"))
+            .with_hint(hint))
     };
 
     let ip = address.ip();
     if ip.is_unspecified() {
-        return refuse(
-            "it is the unspecified address",
-            "use `none` for a link without one",
-        );
+        return refuse("it is the unspecified address", "use `none` for a link without one");
     }
     if ip.is_multicast() {
         return refuse("it is a multicast address", UNICAST_HINT);
@@ -231,10 +217,8 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
         .with_hint("give each family its own gateway"));
     }
     if gateway == address.ip() {
-        return Err(
-            Error::usage(format!("gateway `{gateway}` is the address itself"))
-                .with_hint("specify the address of the router"),
-        );
+        return Err(Error::usage(format!("gateway `{gateway}` is the address itself"))
+            .with_hint("specify the address of the router"));
     }
     // A router is reachable at its link-local address, such as `fe80::1`, whatever the subnet is.
     if is_ipv6_link_local(gateway) {
@@ -244,15 +228,12 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
     if !address.contains(gateway) {
         let network = address.network();
         let length = address.prefix();
-        return Err(
-            Error::usage(format!("gateway `{gateway}` is outside {network}/{length}")).with_hint(
-                format!(
-                    "a gateway must be in the subnet of the address; if it is on the link anyway, \
+        return Err(Error::usage(format!("gateway `{gateway}` is outside {network}/{length}"))
+            .with_hint(format!(
+                "a gateway must be in the subnet of the address; if it is on the link anyway, \
                      pass --gateway {gateway} --route {}",
-                    IpNetwork::from(gateway)
-                ),
-            ),
-        );
+                IpNetwork::from(gateway)
+            )));
     }
 
     check_gateway_is_assignable(gateway, address.prefix())

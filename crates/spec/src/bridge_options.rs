@@ -62,10 +62,7 @@ impl BridgeOptions {
             && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
         {
             let message = format!("`{kind}` is not a kind of bridge");
-            return usage_error(
-                &message,
-                "specify a plain name, `bridge:NAME` or `ovs:NAME`",
-            );
+            return usage_error(&message, "specify a plain name, `bridge:NAME` or `ovs:NAME`");
         }
         let flag_conflicts_with_explicit_kind = self.ovs && link.kind == Some(LinkKind::Bridge);
         if flag_conflicts_with_explicit_kind {
@@ -85,10 +82,7 @@ impl BridgeOptions {
             );
         }
 
-        let address_with_gateway = self
-            .addresses
-            .iter()
-            .find(|address| address.gateway.is_some());
+        let address_with_gateway = self.addresses.iter().find(|address| address.gateway.is_some());
         if let Some(address) = address_with_gateway {
             let message = format!("`{address}` names a gateway");
             return usage_error(&message, "the address of a bridge has no gateway");
@@ -110,9 +104,7 @@ impl BridgeOptions {
             mtu: self.mtu,
             mac: self.mac,
             stp: self.stp,
-            vlan_protocol: self
-                .vlan_filtering
-                .then_some(self.vlan_protocol.unwrap_or_default()),
+            vlan_protocol: self.vlan_filtering.then_some(self.vlan_protocol.unwrap_or_default()),
             ports: self.ports.into_iter().map(BridgePortItem::from).collect(),
         })
     }

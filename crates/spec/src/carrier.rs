@@ -18,9 +18,7 @@ impl NetworkSpec {
     /// its hosts, or would carry if there were a fabric.
     pub fn is_carried_by_fabric(&self) -> bool {
         self.tenant.is_some()
-            && self
-                .carried_by
-                .map_or(self.layer2, |carrier| carrier == CarriedBy::Fabric)
+            && self.carried_by.map_or(self.layer2, |carrier| carrier == CarriedBy::Fabric)
     }
 
     pub fn is_tenant_vlan(&self) -> bool {
@@ -45,10 +43,9 @@ impl NetworkSpec {
     pub(super) fn check_carrier(&self) -> Result<()> {
         let (message, hint) = match self.carried_by {
             None => return Ok(()),
-            Some(_) if self.vlan.is_none() => (
-                "--carried-by applies only to a VLAN",
-                "pass --vlan N, or omit --carried-by",
-            ),
+            Some(_) if self.vlan.is_none() => {
+                ("--carried-by applies only to a VLAN", "pass --vlan N, or omit --carried-by")
+            }
             Some(_) if self.tenant.is_none() => (
                 "a fabric carries only a tenant's VLAN",
                 "pass --tenant NAME, or omit --carried-by",

@@ -61,10 +61,7 @@ impl DeclaredNetworkResources {
         if let Some(bridge) = &self.bridge {
             bridge.options.validate_for_bridge(&bridge.link)?;
         }
-        let parent = self
-            .network
-            .as_ref()
-            .and_then(|(_, spec)| spec.parent.as_ref());
+        let parent = self.network.as_ref().and_then(|(_, spec)| spec.parent.as_ref());
         let has_tenant = self.network.iter().any(|(_, spec)| spec.tenant.is_some());
         let has_link = parent.is_some() || (has_tenant && self.tunnel.is_none());
         if self.vlan.is_some() && self.bridge.is_none() && !has_link {
@@ -100,10 +97,8 @@ impl DeclaredNetworkResources {
             return Ok(());
         };
         let Some((name, spec)) = &self.network else {
-            return Err(
-                Error::usage(format!("there is no network in which to reserve `{first}`"))
-                    .with_hint("specify the options `network` and `subnet` as well"),
-            );
+            return Err(Error::usage(format!("there is no network in which to reserve `{first}`"))
+                .with_hint("specify the options `network` and `subnet` as well"));
         };
 
         let mut seen_ips = BTreeSet::new();
@@ -152,9 +147,7 @@ impl DeclaredNetworkResources {
     }
 
     pub fn subnets(&self) -> &[IpNetwork] {
-        self.network
-            .as_ref()
-            .map_or(&[], |(_, spec)| spec.subnets.as_slice())
+        self.network.as_ref().map_or(&[], |(_, spec)| spec.subnets.as_slice())
     }
 }
 
@@ -162,10 +155,8 @@ fn check_in_subnets(ip: IpAddr, name: &NetworkName, spec: &NetworkSpec) -> Resul
     if spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
         return Ok(());
     }
-    Err(
-        Error::usage(format!("{ip} is outside the subnets of network `{name}`"))
-            .with_hint("add its subnet, or specify another address"),
-    )
+    Err(Error::usage(format!("{ip} is outside the subnets of network `{name}`"))
+        .with_hint("add its subnet, or specify another address"))
 }
 
 /// Converts a reservation label into the form used in environment variable names: `db-2` becomes
@@ -209,10 +200,7 @@ impl FromStr for IpReservationSpec {
             })?),
         };
 
-        Ok(Self {
-            label: label.map(Into::into),
-            ip,
-        })
+        Ok(Self { label: label.map(Into::into), ip })
     }
 }
 

@@ -52,11 +52,7 @@ impl DhcpHostname {
     /// nothing remains.
     pub fn from_text_lossy(text: &str) -> Option<Self> {
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-        let name: String = text
-            .chars()
-            .take(MAX_LABEL_BYTES)
-            .map(replace_invalid)
-            .collect();
+        let name: String = text.chars().take(MAX_LABEL_BYTES).map(replace_invalid).collect();
         name.trim_matches('-').parse().ok()
     }
 }
@@ -93,11 +89,8 @@ impl FromStr for DhcpClientId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let parsed = if text.contains(':') {
-            parse_hex_client_id(text)
-        } else {
-            parse_text_client_id(text)
-        };
+        let parsed =
+            if text.contains(':') { parse_hex_client_id(text) } else { parse_text_client_id(text) };
         parsed.map_err(|reason| {
             let hint = "specify a text such as web-1, or the octets with their type: \
                                 01:02:00:00:00:00:01";
@@ -145,10 +138,8 @@ impl fmt::Display for DhcpClientId {
         // The ID is written as text if that text would parse back to the same ID. Text with a colon
         // would be read as hex octets.
         let value = self.value();
-        let is_plain_text = !value.is_empty()
-            && value
-                .iter()
-                .all(|byte| byte.is_ascii_graphic() && *byte != b':');
+        let is_plain_text =
+            !value.is_empty() && value.iter().all(|byte| byte.is_ascii_graphic() && *byte != b':');
         if self.type_byte() == Self::OPAQUE_TYPE && is_plain_text {
             return f.write_str(&String::from_utf8_lossy(value));
         }

@@ -72,20 +72,16 @@ impl TenantExitSelector {
                 Ok(Self::Addresses(addresses))
             }
             (exit, other) if exit == other => Ok(exit),
-            (exit, other) => Err(Error::usage(format!(
-                "the exits `{exit}` and `{other}` cannot be combined"
-            ))
-            .with_hint("specify either one link, or addresses")),
+            (exit, other) => {
+                Err(Error::usage(format!("the exits `{exit}` and `{other}` cannot be combined"))
+                    .with_hint("specify either one link, or addresses"))
+            }
         }
     }
 
     fn parse_link_or_address(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
-            Err(invalid_value_error(
-                text,
-                format_args!("an exit: {reason}"),
-                EXIT_SYNTAX_HINT,
-            ))
+            Err(invalid_value_error(text, format_args!("an exit: {reason}"), EXIT_SYNTAX_HINT))
         };
 
         if let Ok(ip) = text.parse::<IpAddr>() {
@@ -103,10 +99,8 @@ impl TenantExitSelector {
         }
 
         // Text such as `192.0.2.311` is a valid interface name, but was meant as an address.
-        let is_numeric = text.contains('.')
-            && text
-                .bytes()
-                .all(|byte| byte.is_ascii_digit() || byte == b'.');
+        let is_numeric =
+            text.contains('.') && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
         let name = match text.parse::<IfName>() {
             Ok(name) if !is_numeric => name,
             _ => return invalid("it is neither an address nor the name of a link"),
@@ -178,19 +172,13 @@ mod tests {
         for (text, canonical) in [
             ("wg0", "wg0"),
             ("eth0.10,eth0.10", "eth0.10"),
-            (
-                "192.0.2.11, 2001:DB8::11,::ffff:192.0.2.11",
-                "192.0.2.11,2001:db8::11",
-            ),
+            ("192.0.2.11, 2001:DB8::11,::ffff:192.0.2.11", "192.0.2.11,2001:db8::11"),
         ] {
             let exit: TenantExitSelector = text.parse().unwrap();
             assert_eq!(exit.to_string(), canonical);
 
             let json = serde_json::to_string(&exit).unwrap();
-            assert_eq!(
-                serde_json::from_str::<TenantExitSelector>(&json).unwrap(),
-                exit
-            );
+            assert_eq!(serde_json::from_str::<TenantExitSelector>(&json).unwrap(), exit);
         }
 
         // `|` separates the inputs, and the first input is the empty string.

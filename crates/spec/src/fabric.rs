@@ -122,28 +122,15 @@ mod tests {
     #[test]
     fn only_clear_text_at_a_public_address_is_exposed() {
         use super::FabricTransport::{Gre, Vxlan, Wireguard};
-        for ip in [
-            "10.0.0.1",
-            "172.31.0.1",
-            "100.100.0.1",
-            "198.19.0.1",
-            "fd00::1",
-            "::ffff:192.168.0.1",
-        ] {
-            assert_eq!(
-                Vxlan.unencrypted_traffic_warning(&[ip.parse().unwrap()]),
-                None,
-                "{ip}"
-            );
+        for ip in
+            ["10.0.0.1", "172.31.0.1", "100.100.0.1", "198.19.0.1", "fd00::1", "::ffff:192.168.0.1"]
+        {
+            assert_eq!(Vxlan.unencrypted_traffic_warning(&[ip.parse().unwrap()]), None, "{ip}");
         }
 
         for ip in ["203.0.113.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
             let hosts = ["10.0.0.1", ip].map(|text| text.parse().unwrap());
-            assert!(
-                Gre.unencrypted_traffic_warning(&hosts)
-                    .unwrap()
-                    .contains(ip)
-            );
+            assert!(Gre.unencrypted_traffic_warning(&hosts).unwrap().contains(ip));
             assert_eq!(Wireguard.unencrypted_traffic_warning(&hosts), None);
         }
     }

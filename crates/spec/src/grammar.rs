@@ -35,11 +35,7 @@ pub fn join_with_commas<T: Display>(items: impl IntoIterator<Item = T>) -> Strin
 /// `-` if there are no values.
 pub fn comma_list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
-    if texts.is_empty() {
-        "-".into()
-    } else {
-        texts.join(",")
-    }
+    if texts.is_empty() { "-".into() } else { texts.join(",") }
 }
 
 pub fn first_duplicate<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Option<T> {
@@ -89,10 +85,8 @@ fn distance_to_name(lowercase_input: &str, name: &str) -> usize {
 
     let name = name.to_lowercase();
     // An exact match is excluded here, so that it keeps its distance of 0.
-    let is_word_of_name = name != lowercase_input
-        && name
-            .split(WORD_SEPARATORS)
-            .any(|word| word == lowercase_input);
+    let is_word_of_name =
+        name != lowercase_input && name.split(WORD_SEPARATORS).any(|word| word == lowercase_input);
     if is_word_of_name {
         DISTANCE_OF_WORD_MATCH
     } else {

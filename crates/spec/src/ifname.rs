@@ -46,11 +46,8 @@ impl IfName {
     /// hexadecimal.
     pub fn with_hash_suffix(prefix: &str, hash_bytes: usize, seed: &str) -> Result<Self> {
         let digest = Md5::digest(seed.as_bytes());
-        let hex: String = digest
-            .iter()
-            .take(hash_bytes)
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let hex: String =
+            digest.iter().take(hash_bytes).map(|byte| format!("{byte:02x}")).collect();
         format!("{prefix}{hex}").parse()
     }
 
@@ -73,22 +70,14 @@ impl FromStr for IfName {
     fn from_str(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
             let hint = "use 1 to 15 letters, digits, '-', '_' or '.', such as `eth1`";
-            Err(invalid_value_error(
-                text,
-                format_args!("an interface name: {reason}"),
-                hint,
-            ))
+            Err(invalid_value_error(text, format_args!("an interface name: {reason}"), hint))
         };
 
         if text.is_empty() {
             return invalid("it is empty");
         }
         if text.len() > Self::MAX_BYTES {
-            return invalid(&format!(
-                "{} bytes, at most {}",
-                text.len(),
-                Self::MAX_BYTES
-            ));
+            return invalid(&format!("{} bytes, at most {}", text.len(), Self::MAX_BYTES));
         }
 
         if text == "." || text == ".." {
@@ -99,10 +88,7 @@ impl FromStr for IfName {
         }
         let is_forbidden = |c: &char| !c.is_ascii_graphic() || FORBIDDEN_SYMBOLS.contains(*c);
         if let Some(forbidden_char) = text.chars().find(is_forbidden) {
-            return invalid(&format!(
-                "'{}' is not allowed",
-                forbidden_char.escape_debug()
-            ));
+            return invalid(&format!("'{}' is not allowed", forbidden_char.escape_debug()));
         }
 
         Ok(Self(text.to_owned()))

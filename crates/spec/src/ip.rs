@@ -13,9 +13,7 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
         // For `10.0.0.1/24`, the hint suggests dropping the prefix length. For `10.0.0.0/24` that
         // would be bad advice, because `10.0.0.0` names a subnet and not a host.
-        let bare_ip = text
-            .split_once('/')
-            .and_then(|(ip, _)| ip.parse::<IpAddr>().ok());
+        let bare_ip = text.split_once('/').and_then(|(ip, _)| ip.parse::<IpAddr>().ok());
         let hint = match bare_ip {
             Some(ip) if !looks_like_subnet(ip) => {
                 format!("it takes no prefix length here: write {ip}")
@@ -32,10 +30,8 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
         let guessed_subnet = guess_subnet_of_bare_ip(ip);
         let network = guessed_subnet.network();
         let length = guessed_subnet.prefix();
-        return Err(Error::usage(format!(
-            "`{ip}` has no prefix length, so it is not a subnet"
-        ))
-        .with_hint(format!("write {network}/{length}")));
+        return Err(Error::usage(format!("`{ip}` has no prefix length, so it is not a subnet"))
+            .with_hint(format!("write {network}/{length}")));
     }
 
     let network = text.split_once('/').and_then(|(ip, length)| {

@@ -49,15 +49,10 @@ impl FromStr for LinkArg {
 
         // As in pipework, the bare word `dummy` is enough: a dummy link needs no name.
         if text == LinkKind::Dummy.as_str() {
-            return Ok(Self::Link(LinkSpec {
-                kind: Some(LinkKind::Dummy),
-                name: text.parse()?,
-            }));
+            return Ok(Self::Link(LinkSpec { kind: Some(LinkKind::Dummy), name: text.parse()? }));
         }
 
-        text.parse()
-            .map(Self::Link)
-            .map_err(|error| hint_at_network_prefix(error, text))
+        text.parse().map(Self::Link).map_err(|error| hint_at_network_prefix(error, text))
     }
 }
 
@@ -73,12 +68,10 @@ fn reject_target_given_as_link(text: &str) -> Result<()> {
     }
 
     let target = escape_and_truncate(text);
-    Err(
-        Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
-            "the target comes before the link, as in: {}",
-            command!("netpipe attach", text, "br0 …")
-        )),
-    )
+    Err(Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
+        "the target comes before the link, as in: {}",
+        command!("netpipe attach", text, "br0 …")
+    )))
 }
 
 /// Adds the hint to write `net:<NAME>` if `text` is no valid link name but could name a network.

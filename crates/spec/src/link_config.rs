@@ -261,11 +261,7 @@ impl AttachLinkOptions {
             return unsupported("a trunk");
         }
 
-        if self
-            .sysctls
-            .iter()
-            .any(|sysctl| self.randomises_link_local(sysctl))
-        {
+        if self.sysctls.iter().any(|sysctl| self.randomises_link_local(sysctl)) {
             let message = "port security would block a random or stable-privacy link-local address";
             return Err(Error::usage(message).with_hint("omit addr_gen_mode and stable_secret"));
         }
@@ -279,9 +275,7 @@ impl AttachLinkOptions {
         let mut devices = vec!["all", "default"];
         devices.extend(self.ifname.as_ref().map(IfName::as_str));
         let has_key = |key: &str| {
-            devices
-                .iter()
-                .any(|dev| sysctl.key == format!("net/ipv6/conf/{dev}/{key}"))
+            devices.iter().any(|dev| sysctl.key == format!("net/ipv6/conf/{dev}/{key}"))
         };
 
         // Mode 0 derives the address from the MAC, and mode 1 generates no address.
@@ -408,8 +402,7 @@ impl AttachmentDiff {
         // frames with one tag, which an attachment with an outer VLAN does not send.
         let wants_single_tag = vlan.is_some() && request.svlan.is_none();
         if wants_single_tag && let Some(outer_vlan) = actual.svlan {
-            self.conflicts
-                .push(format!("its provider's VLAN is {outer_vlan}, not none"));
+            self.conflicts.push(format!("its provider's VLAN is {outer_vlan}, not none"));
         }
     }
 
@@ -505,9 +498,7 @@ impl AttachmentDiff {
         if requested != actual
             && let Some(requested) = requested
         {
-            let actual = actual
-                .as_ref()
-                .map_or_else(|| text_if_unset.into(), T::to_string);
+            let actual = actual.as_ref().map_or_else(|| text_if_unset.into(), T::to_string);
             let conflict = format!("its {name} is {actual}, not {requested}");
             self.conflicts.push(conflict);
         }
@@ -533,8 +524,7 @@ impl AttachmentDiff {
         actual: &[T],
         message: &str,
     ) {
-        self.conflicts
-            .extend(describe_items_only_in_first(requested, actual, message));
+        self.conflicts.extend(describe_items_only_in_first(requested, actual, message));
     }
 
     /// Adds an extra for each item that the attachment has but the request lacks. The item replaces
@@ -545,8 +535,7 @@ impl AttachmentDiff {
         actual: &[T],
         message: &str,
     ) {
-        self.extras
-            .extend(describe_items_only_in_first(actual, requested, message));
+        self.extras.extend(describe_items_only_in_first(actual, requested, message));
     }
 }
 
@@ -642,9 +631,7 @@ br0 none | --replace | |";
 
     pub fn sample_rows() -> impl Iterator<Item = [&'static str; 4]> {
         let split_columns = |row: &'static str| row.split('|').map(str::trim).collect::<Vec<_>>();
-        SAMPLE_TABLE
-            .lines()
-            .map(move |row| split_columns(row).try_into().unwrap())
+        SAMPLE_TABLE.lines().map(move |row| split_columns(row).try_into().unwrap())
     }
 
     /// Parses the arguments that follow TARGET in `netpipe attach`.

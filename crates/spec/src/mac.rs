@@ -96,9 +96,7 @@ impl FromStr for Mac {
 
         let bytes = parse_octets(text).map_err(invalid)?;
         if bytes[0] & GROUP_BIT != 0 {
-            return Err(invalid(
-                "the group bit is set, so it is a multicast address",
-            ));
+            return Err(invalid("the group bit is set, so it is a multicast address"));
         }
         if bytes == [0; 6] {
             return Err(invalid("it is all zeros"));
@@ -134,9 +132,9 @@ impl FromStr for LiteralOrHashedMac {
         match text.strip_prefix("U:") {
             Some("") => Err(Error::usage("`U:` needs a string after the colon")
                 .with_hint("as in `--mac U:web`, which gives the same address each time")),
-            Some(seed) if seed.len() > MAX_SEED_BYTES => Err(Error::usage(
-                "the string after `U:` is longer than 4096 bytes",
-            )),
+            Some(seed) if seed.len() > MAX_SEED_BYTES => {
+                Err(Error::usage("the string after `U:` is longer than 4096 bytes"))
+            }
             Some(seed) => Ok(Self(Mac::from_unique_string(seed))),
             None => text.parse().map(Self),
         }
@@ -158,12 +156,7 @@ mod tests {
     #[test]
     fn colon_dash_dot_and_bare_notations_are_parsed() {
         let mac: Mac = "02:a1:00:00:00:07".parse().unwrap();
-        for text in [
-            "02:A1:00:00:00:07",
-            "02-A1-00-00-00-07",
-            "02a1.0000.0007",
-            "02A100000007",
-        ] {
+        for text in ["02:A1:00:00:00:07", "02-A1-00-00-00-07", "02a1.0000.0007", "02A100000007"] {
             assert_eq!(text.parse::<Mac>().unwrap(), mac, "{text}");
         }
 

@@ -34,10 +34,7 @@ pub struct NetworkRequest {
 
 impl From<NetworkSpec> for NetworkRequest {
     fn from(spec: NetworkSpec) -> Self {
-        Self {
-            spec,
-            ..Self::default()
-        }
+        Self { spec, ..Self::default() }
     }
 }
 
@@ -46,10 +43,8 @@ impl NetworkRequest {
     /// choose.
     pub fn validated(mut self) -> Result<Self> {
         if self.ipv6 && !self.spec.is_managed() {
-            return Err(
-                Error::usage("--ipv6 applies only to a network with --tenant or --nat")
-                    .with_hint("specify the subnet with --subnet"),
-            );
+            return Err(Error::usage("--ipv6 applies only to a network with --tenant or --nat")
+                .with_hint("specify the subnet with --subnet"));
         }
 
         if self.auto_vlan && self.spec.parent.is_some() {
@@ -233,9 +228,7 @@ fn is_valid_dns_name(text: &str) -> bool {
     let first_symbols = "_";
     let later_symbols = "._-";
     is_valid_name(text, MAX_NAME_BYTES, first_symbols, later_symbols)
-        && text
-            .split('.')
-            .all(|label| (1..=MAX_LABEL_BYTES).contains(&label.len()))
+        && text.split('.').all(|label| (1..=MAX_LABEL_BYTES).contains(&label.len()))
 }
 
 validated_string_type! {

@@ -129,8 +129,7 @@ impl NetworkSpec {
 
         self.check_managed_options()?;
         self.check_own_routers()?;
-        self.default_access_lists()
-            .check_enforceable(&"the network", &self)?;
+        self.default_access_lists().check_enforceable(&"the network", &self)?;
         Ok(self)
     }
 
@@ -141,11 +140,7 @@ impl NetworkSpec {
 
         for (what, count, limit) in [
             ("subnets", self.subnets.len(), MAX_SUBNETS),
-            (
-                "ranges and exclusions",
-                self.ranges.len() + self.exclude.len(),
-                MAX_RANGES,
-            ),
+            ("ranges and exclusions", self.ranges.len() + self.exclude.len(), MAX_RANGES),
         ] {
             if count > limit {
                 let message =
@@ -160,14 +155,11 @@ impl NetworkSpec {
         for (index, subnet) in self.subnets.iter().enumerate() {
             check_subnet_is_valid_for_hosts(*subnet)?;
 
-            let overlapping = self.subnets[..index]
-                .iter()
-                .find(|earlier| subnets_overlap(**earlier, *subnet));
+            let overlapping =
+                self.subnets[..index].iter().find(|earlier| subnets_overlap(**earlier, *subnet));
             if let Some(other) = overlapping {
-                return Err(
-                    Error::usage(format!("subnets {other} and {subnet} overlap"))
-                        .with_hint("specify subnets that share no address"),
-                );
+                return Err(Error::usage(format!("subnets {other} and {subnet} overlap"))
+                    .with_hint("specify subnets that share no address"));
             }
         }
         Ok(())
@@ -177,9 +169,7 @@ impl NetworkSpec {
         for range in self.ranges.iter().chain(&self.exclude) {
             let subnet = self.require_containing_subnet(range.first, "range")?;
             if !subnet.contains(range.last) {
-                return Err(Error::usage(format!(
-                    "range `{range}` is not within subnet {subnet}"
-                )));
+                return Err(Error::usage(format!("range `{range}` is not within subnet {subnet}")));
             }
         }
         Ok(())
@@ -204,11 +194,7 @@ impl NetworkSpec {
     /// Checks a link-local gateway, which serves every IPv6 subnet that contains no gateway. At
     /// least one such subnet must exist, and only one link-local gateway is allowed.
     fn check_link_local_gateway(&self, gateway: IpAddr, earlier_gateways: &[IpAddr]) -> Result<()> {
-        let ipv6_subnets: Vec<_> = self
-            .subnets
-            .iter()
-            .filter(|subnet| subnet.is_ipv6())
-            .collect();
+        let ipv6_subnets: Vec<_> = self.subnets.iter().filter(|subnet| subnet.is_ipv6()).collect();
         let Some(first_subnet) = ipv6_subnets.first() else {
             return Err(Error::usage(format!(
                 "gateway `{gateway}` is an IPv6 address, and the network has no IPv6 subnet"
@@ -217,9 +203,8 @@ impl NetworkSpec {
         };
 
         // If each IPv6 subnet has a gateway of its own, a link-local gateway would be a second one.
-        let every_subnet_has_gateway = ipv6_subnets
-            .iter()
-            .all(|subnet| self.gateways.iter().any(|ip| subnet.contains(*ip)));
+        let every_subnet_has_gateway =
+            ipv6_subnets.iter().all(|subnet| self.gateways.iter().any(|ip| subnet.contains(*ip)));
         let is_second_link_local = earlier_gateways.iter().any(|ip| is_ipv6_link_local(*ip));
         if every_subnet_has_gateway || is_second_link_local {
             Err(two_gateways_in_subnet_error(**first_subnet))
@@ -233,10 +218,8 @@ impl NetworkSpec {
     fn require_containing_subnet(&self, ip: IpAddr, role: &str) -> Result<IpNetwork> {
         let mut subnets = self.subnets.iter().copied();
         subnets.find(|subnet| subnet.contains(ip)).ok_or_else(|| {
-            Error::usage(format!(
-                "{role} `{ip}` is outside the subnets of the network"
-            ))
-            .with_hint("add its subnet with --subnet")
+            Error::usage(format!("{role} `{ip}` is outside the subnets of the network"))
+                .with_hint("add its subnet with --subnet")
         })
     }
 
@@ -275,12 +258,8 @@ pub(crate) fn choose_gateway(gateways: &[IpAddr], address: IpNetwork) -> Option<
 
     // A usable gateway outside the container's subnet is a link-local one, and serves as the
     // fallback.
-    let in_subnet = usable_gateways
-        .iter()
-        .find(|gateway| address.contains(**gateway));
-    let link_local = usable_gateways
-        .iter()
-        .find(|gateway| !address.contains(**gateway));
+    let in_subnet = usable_gateways.iter().find(|gateway| address.contains(**gateway));
+    let link_local = usable_gateways.iter().find(|gateway| !address.contains(**gateway));
     in_subnet.or(link_local).copied()
 }
 
@@ -379,9 +358,7 @@ impl FromStr for AddressRange {
         };
 
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let first: IpAddr = first
-            .parse()
-            .map_err(|_| invalid("invalid first address"))?;
+        let first: IpAddr = first.parse().map_err(|_| invalid("invalid first address"))?;
         let last: IpAddr = last.parse().map_err(|_| invalid("invalid last address"))?;
 
         if first.is_ipv4() != last.is_ipv4() {
@@ -417,10 +394,8 @@ fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
             .with_hint(format!("did you mean {network}/{length}?")));
     }
     if subnet.ip().is_unspecified() || subnet.ip().is_multicast() || subnet.ip().is_loopback() {
-        return Err(
-            Error::usage(format!("`{subnet}` is not a subnet for hosts"))
-                .with_hint("specify one such as 10.0.0.0/24 or fd00::/64"),
-        );
+        return Err(Error::usage(format!("`{subnet}` is not a subnet for hosts"))
+            .with_hint("specify one such as 10.0.0.0/24 or fd00::/64"));
     }
     Ok(())
 }
@@ -445,11 +420,8 @@ mod tests {
 
     #[test]
     fn inconsistent_subnets_gateways_and_ranges_are_rejected() {
-        let valid = sample_network(
-            &["10.0.0.0/24", "fd00::/64"],
-            &["10.0.0.1"],
-            &["10.0.0.9-10.0.0.20"],
-        );
+        let valid =
+            sample_network(&["10.0.0.0/24", "fd00::/64"], &["10.0.0.1"], &["10.0.0.9-10.0.0.20"]);
         assert!(valid.validated().is_ok());
 
         for invalid in [
@@ -475,10 +447,7 @@ mod tests {
             sample_network(&["0.0.0.0/24"], &[], &[]),
             sample_network(&["::/64"], &[], &[]),
         ] {
-            assert!(
-                invalid.clone().validated().is_err(),
-                "{invalid:?} was accepted"
-            );
+            assert!(invalid.clone().validated().is_err(), "{invalid:?} was accepted");
         }
     }
 

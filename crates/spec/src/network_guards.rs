@@ -4,13 +4,8 @@ use crate::guard::Guard;
 use crate::{NetworkAddOptions, NetworkSpec, format_as_shell_options};
 
 impl NetworkSpec {
-    pub const GUARDS: [Guard; 5] = [
-        Guard::In,
-        Guard::Out,
-        Guard::PortSecurity,
-        Guard::Internal,
-        Guard::Exit,
-    ];
+    pub const GUARDS: [Guard; 5] =
+        [Guard::In, Guard::Out, Guard::PortSecurity, Guard::Internal, Guard::Exit];
 
     /// Gives a guard the value that it has in `source`, which may be none.
     pub fn copy_guard(&mut self, guard: Guard, source: &Self) {
@@ -48,9 +43,7 @@ impl NetworkSpec {
     }
 
     pub fn list_guards(&self) -> impl Iterator<Item = Guard> {
-        Self::GUARDS
-            .into_iter()
-            .filter(|guard| self.has_guard(*guard))
+        Self::GUARDS.into_iter().filter(|guard| self.has_guard(*guard))
     }
 
     /// Returns whether the guard is the access list `any`, which protects nothing.

@@ -177,9 +177,7 @@ impl NetworkSpec {
         let mut merged = Self {
             bridge: self.bridge.clone().or_else(|| recorded.bridge.clone()),
             vlan: self.vlan.or(recorded.vlan),
-            carried_by: self
-                .carried_by
-                .or(recorded.carried_by.filter(|_| !self.layer2)),
+            carried_by: self.carried_by.or(recorded.carried_by.filter(|_| !self.layer2)),
             tenant: self.tenant.clone().or_else(|| recorded.tenant.clone()),
             layer2: self.layer2 || recorded.layer2,
             nat: self.nat || recorded.nat,
@@ -200,14 +198,11 @@ impl NetworkSpec {
         let has_ipv6 = subnets.iter().any(IpNetwork::is_ipv6);
         if self.gateways.is_empty() {
             merged.gateways.clone_from(&recorded.gateways);
-            merged
-                .gateways
-                .retain(|ip| is_in_subnet(*ip) || (has_ipv6 && is_ipv6_link_local(*ip)));
+            merged.gateways.retain(|ip| is_in_subnet(*ip) || (has_ipv6 && is_ipv6_link_local(*ip)));
         }
-        for (ranges, recorded_ranges) in [
-            (&mut merged.ranges, &recorded.ranges),
-            (&mut merged.exclude, &recorded.exclude),
-        ] {
+        for (ranges, recorded_ranges) in
+            [(&mut merged.ranges, &recorded.ranges), (&mut merged.exclude, &recorded.exclude)]
+        {
             if ranges.is_empty() {
                 ranges.clone_from(recorded_ranges);
                 ranges.retain(|range| is_in_subnet(range.first) || is_in_subnet(range.last));

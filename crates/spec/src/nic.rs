@@ -34,13 +34,11 @@ impl FromStr for LinkMode {
 
     fn from_str(text: &str) -> Result<Self> {
         let nic_mode = text.parse().map(Self::Nic);
-        nic_mode
-            .or_else(|_| text.parse().map(Self::Ipoib))
-            .map_err(|_| {
-                let hint = "macvlan has the modes bridge, private, vepa, passthru, source; ipvlan has \
+        nic_mode.or_else(|_| text.parse().map(Self::Ipoib)).map_err(|_| {
+            let hint = "macvlan has the modes bridge, private, vepa, passthru, source; ipvlan has \
                      l2, l3, l3s; ipoib has datagram, connected";
-                invalid_value_error(text, "a mode", hint)
-            })
+            invalid_value_error(text, "a mode", hint)
+        })
     }
 }
 
@@ -119,9 +117,7 @@ impl NicSubinterfaceMode {
 }
 
 fn format_modes_for_link_kind(kind: LinkKind) -> String {
-    let modes = NicSubinterfaceMode::ALL
-        .into_iter()
-        .filter(|mode| mode.link_kind() == kind);
+    let modes = NicSubinterfaceMode::ALL.into_iter().filter(|mode| mode.link_kind() == kind);
     join_with_commas(modes)
 }
 
@@ -154,16 +150,12 @@ impl AttachLinkOptions {
     fn check_source_macs_match_mode(&self) -> Result<()> {
         let is_source_mode = self.nic_mode() == Some(NicSubinterfaceMode::Source);
         if is_source_mode && self.source_macs.is_empty() {
-            return Err(
-                Error::usage("mode `source` needs the MACs whose frames it accepts")
-                    .with_hint("pass --source-mac MAC once for each MAC"),
-            );
+            return Err(Error::usage("mode `source` needs the MACs whose frames it accepts")
+                .with_hint("pass --source-mac MAC once for each MAC"));
         }
         if !is_source_mode && !self.source_macs.is_empty() {
-            return Err(
-                Error::usage("--source-mac applies only to a macvlan in mode `source`")
-                    .with_hint("pass --mode source as well"),
-            );
+            return Err(Error::usage("--source-mac applies only to a macvlan in mode `source`")
+                .with_hint("pass --mode source as well"));
         }
         Ok(())
     }
@@ -234,21 +226,12 @@ mod tests {
             ..AttachLinkOptions::default()
         };
         assert!(options("l2").validated_nic_mode(LinkKind::Macvlan).is_err());
-        assert!(
-            options("vepa")
-                .validated_nic_mode(LinkKind::Ipvlan)
-                .is_err()
-        );
-        assert!(
-            options("vepa")
-                .validated_nic_mode(LinkKind::Bridge)
-                .is_err()
-        );
+        assert!(options("vepa").validated_nic_mode(LinkKind::Ipvlan).is_err());
+        assert!(options("vepa").validated_nic_mode(LinkKind::Bridge).is_err());
         assert!(options("source").check_nic_options().is_err());
 
-        let default_mode = AttachLinkOptions::default()
-            .validated_nic_mode(LinkKind::Ipvlan)
-            .unwrap();
+        let default_mode =
+            AttachLinkOptions::default().validated_nic_mode(LinkKind::Ipvlan).unwrap();
         assert_eq!(default_mode, Some(NicSubinterfaceMode::L2));
     }
 }

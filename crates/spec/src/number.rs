@@ -110,7 +110,5 @@ fn parse_byte_or_inherit(text: &str, inherit_value: u8) -> Option<u8> {
         return None;
     }
 
-    u8::from_str_radix(digits, radix)
-        .ok()
-        .filter(|number| *number != inherit_value)
+    u8::from_str_radix(digits, radix).ok().filter(|number| *number != inherit_value)
 }

@@ -52,9 +52,7 @@ pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<Opti
 }
 
 fn is_default_value(arg: &Arg, value: &str) -> bool {
-    arg.get_default_values()
-        .iter()
-        .any(|default| *default == value)
+    arg.get_default_values().iter().any(|default| *default == value)
 }
 
 /// Converts a serialised field into its values as text. `null` and `false` yield no values.

@@ -31,11 +31,8 @@ pub fn clap_parser_from<T: 'static>(
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |text| {
         parse(text).map_err(|error| {
-            let hints: String = error
-                .hints()
-                .iter()
-                .map(|hint| format!("\nhint: {hint}"))
-                .collect();
+            let hints: String =
+                error.hints().iter().map(|hint| format!("\nhint: {hint}")).collect();
             format!("{error}{hints}")
         })
     }
@@ -45,11 +42,8 @@ pub fn clap_parser_from<T: 'static>(
 pub fn format_clap_error(error: &clap::Error) -> String {
     let text = error.to_string();
     // clap's message is the first paragraph. The usage text follows after a blank line.
-    let lines: Vec<&str> = text
-        .lines()
-        .map(str::trim)
-        .take_while(|line| !line.is_empty())
-        .collect();
+    let lines: Vec<&str> =
+        text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
 
     // Replace control characters: clap quotes invalid input verbatim, and engines print this line
     // on a terminal.
@@ -233,10 +227,7 @@ impl OptionValueReader for JsonOptionValue<'_> {
         let mut values = self.read_list(parse)?.into_iter();
         match (values.next(), values.next()) {
             (Some(value), None) => Ok(value),
-            _ => Err(Error::usage(format!(
-                "the option `{}` takes one value",
-                self.key
-            ))),
+            _ => Err(Error::usage(format!("the option `{}` takes one value", self.key))),
         }
     }
 }
@@ -253,10 +244,7 @@ pub struct DriverOptions {
 
 impl DriverOptions {
     pub fn new(values: BTreeMap<String, Value>) -> Self {
-        Self {
-            values,
-            known_keys: Vec::new(),
-        }
+        Self { values, known_keys: Vec::new() }
     }
 
     /// Parses the `--KEY=VALUE` and `--KEY` arguments that [`DriverOptions::to_args`] produces.
@@ -283,10 +271,7 @@ impl DriverOptions {
         let mut args = Vec::new();
 
         for (key, value) in &self.values {
-            let Some(arg) = command
-                .get_arguments()
-                .find(|arg| arg.get_long() == Some(key))
-            else {
+            let Some(arg) = command.get_arguments().find(|arg| arg.get_long() == Some(key)) else {
                 continue;
             };
 
@@ -332,11 +317,7 @@ impl DriverOptions {
     }
 
     fn ignore_env_if_given(&self, arg: Arg) -> Arg {
-        if self.has_arg(&arg) {
-            arg.env(None::<&str>)
-        } else {
-            arg
-        }
+        if self.has_arg(&arg) { arg.env(None::<&str>) } else { arg }
     }
 
     /// Removes the engine's value for `arg`, if any, and stores it in `options`. An empty list counts
@@ -359,10 +340,7 @@ impl DriverOptions {
     fn check_conflicts(&self, command: &Command) -> Result<()> {
         for arg in command.get_arguments().filter(|arg| self.has_arg(arg)) {
             let conflicting_args = command.get_arg_conflicts_with(arg);
-            if let Some(other) = conflicting_args
-                .into_iter()
-                .find(|other| self.has_arg(other))
-            {
+            if let Some(other) = conflicting_args.into_iter().find(|other| self.has_arg(other)) {
                 let key = arg.get_long().unwrap_or_default();
                 let other_key = other.get_long().unwrap_or_default();
                 let message = format!("the option `{key}` cannot be used with `{other_key}`");
@@ -373,15 +351,12 @@ impl DriverOptions {
     }
 
     pub fn take_text(&mut self, key: &str) -> Result<Option<String>> {
-        self.remove(key)
-            .map(|value| json_to_string(key, &value))
-            .transpose()
+        self.remove(key).map(|value| json_to_string(key, &value)).transpose()
     }
 
     /// Removes the flag `key`, and returns its value. An absent flag is `false`.
     pub fn take_flag(&mut self, key: &str) -> Result<bool> {
-        self.remove(key)
-            .map_or(Ok(false), |value| json_to_bool(key, &value))
+        self.remove(key).map_or(Ok(false), |value| json_to_bool(key, &value))
     }
 
     fn remove(&mut self, key: &str) -> Option<Value> {
@@ -415,13 +390,8 @@ fn read_defaults_and_env<T: SettableOptions>(command: &Command) -> Result<T> {
 }
 
 fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
-    let elements = value
-        .as_array()
-        .map_or(std::slice::from_ref(value), Vec::as_slice);
-    elements
-        .iter()
-        .map(|value| json_to_string(key, value))
-        .collect()
+    let elements = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    elements.iter().map(|value| json_to_string(key, value)).collect()
 }
 
 /// Converts a JSON string or number into text. Fails for other types, and for a string that is
@@ -447,9 +417,7 @@ fn json_to_bool(key: &str, value: &Value) -> Result<bool> {
         Value::Bool(is_set) => Ok(*is_set),
         Value::String(text) if ["", "true"].contains(&text.as_str()) => Ok(true),
         Value::String(text) if text == "false" => Ok(false),
-        _ => Err(Error::usage(format!(
-            "the option `{key}` must be true or false"
-        ))),
+        _ => Err(Error::usage(format!("the option `{key}` must be true or false"))),
     }
 }
 
@@ -480,9 +448,7 @@ mod tests {
     #[test]
     fn engines_and_the_command_line_read_every_option_alike() {
         for [required_args, option, ..] in option_samples::sample_rows() {
-            let options = required_args
-                .find("--")
-                .map_or("", |start| &required_args[start..]);
+            let options = required_args.find("--").map_or("", |start| &required_args[start..]);
             assert_cli_and_driver_agree::<AttachLinkOptions>(&format!("{options} {option}"));
         }
 
@@ -490,10 +456,7 @@ mod tests {
             --ttl=inherit --port=4790 --mtu=1400";
         let command = TunnelEncapOptions::augment_args(Command::new("netpipe"));
         for key in command.get_arguments().filter_map(|arg| arg.get_long()) {
-            assert!(
-                line.contains(&format!("--{key}=")) || key == "tos",
-                "no --{key}"
-            );
+            assert!(line.contains(&format!("--{key}=")) || key == "tos", "no --{key}");
         }
 
         assert_cli_and_driver_agree::<TunnelEncapOptions>(line);

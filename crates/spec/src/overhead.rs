@@ -21,11 +21,7 @@ impl TunnelKind {
     /// header, because a link's MTU does not count that header. `keyed` says whether a GRE header
     /// has a key.
     pub fn overhead(self, over_ipv6: bool, keyed: bool) -> u32 {
-        let ip_header = if over_ipv6 {
-            IPV6_HEADER_BYTES
-        } else {
-            IPV4_HEADER_BYTES
-        };
+        let ip_header = if over_ipv6 { IPV6_HEADER_BYTES } else { IPV4_HEADER_BYTES };
         let tunnel_header = if !self.is_gre() {
             UDP_HEADER_BYTES + VXLAN_OR_GENEVE_HEADER_BYTES
         } else if keyed {
@@ -33,11 +29,7 @@ impl TunnelKind {
         } else {
             GRE_HEADER_BYTES
         };
-        let inner_header = if self.carries_ethernet() {
-            ETHERNET_HEADER_BYTES
-        } else {
-            0
-        };
+        let inner_header = if self.carries_ethernet() { ETHERNET_HEADER_BYTES } else { 0 };
 
         ip_header + tunnel_header + inner_header
     }

@@ -92,8 +92,7 @@ impl NetworkSpec {
     pub fn keep_own_routers_of(&mut self, recorded: &Self) {
         if self.tenant.is_some() && self.vlan.is_some() && self.default_route {
             let is_own = |ip: &mut IpAddr| recorded.list_own_routers().contains(ip);
-            self.default_route_via
-                .extend(self.gateways.extract_if(.., is_own));
+            self.default_route_via.extend(self.gateways.extract_if(.., is_own));
             self.default_route = self.default_route_via.is_empty();
         }
     }
@@ -137,11 +136,10 @@ impl NetworkSpec {
             return Ok(());
         };
         if self.tenant.is_none() || self.bridge.is_none() || self.vlan.is_none() {
-            return Err(
-                Error::usage("--default-route takes an address only in a tenant's VLAN").with_hint(
-                    format!("without a tenant, write: --gateway {router} --default-route"),
-                ),
-            );
+            return Err(Error::usage("--default-route takes an address only in a tenant's VLAN")
+                .with_hint(format!(
+                    "without a tenant, write: --gateway {router} --default-route"
+                )));
         }
 
         let as_gateways = Self {
@@ -149,16 +147,12 @@ impl NetworkSpec {
             gateways: self.default_route_via.clone(),
             ..Self::default()
         };
-        as_gateways
-            .validated()
-            .map_err(|error| error.with_prefix("--default-route"))?;
+        as_gateways.validated().map_err(|error| error.with_prefix("--default-route"))?;
         let mut routers = self.default_route_via.iter();
         if let Some(ip) = routers.find(|ip| self.gateways.contains(ip)) {
-            return Err(
-                Error::usage(format!("{ip} is the address of the tenant's router"))
-                    .with_hint("to route through it, pass --default-route without an address")
-                    .with_hint("to give that address to your own router, pass another --gateway"),
-            );
+            return Err(Error::usage(format!("{ip} is the address of the tenant's router"))
+                .with_hint("to route through it, pass --default-route without an address")
+                .with_hint("to give that address to your own router, pass another --gateway"));
         }
 
         let guards = [
@@ -221,10 +215,7 @@ mod tests {
         ];
         for (recorded, named, expected) in rows {
             let merged = parse(named).merged_over(&parse_vlan(recorded));
-            let expected = NetworkSpec {
-                subnets: merged.subnets.clone(),
-                ..parse_vlan(expected)
-            };
+            let expected = NetworkSpec { subnets: merged.subnets.clone(), ..parse_vlan(expected) };
             assert_eq!(merged, expected, "`{named}` over `{recorded}`");
         }
     }
@@ -256,26 +247,11 @@ mod tests {
         for (options, expected) in [
             ("--default-route=10.0.0.254", "only in a tenant's VLAN"),
             ("--tenant t --default-route=10.1.0.1", "outside the subnets"),
-            (
-                "--tenant t --default-route=10.0.0.8,10.0.0.9",
-                "two gateways",
-            ),
-            (
-                "--tenant t --default-route=10.0.0.1 --gateway 10.0.0.1",
-                "the tenant's router",
-            ),
-            (
-                "--tenant t --default-route=10.0.0.9 --out none",
-                "--out cannot hold",
-            ),
-            (
-                "--tenant t --default-route=10.0.0.9 --internal",
-                "--internal cannot hold",
-            ),
-            (
-                "--tenant t --default-route=10.0.0.9 --exit wg0",
-                "an exit cannot hold",
-            ),
+            ("--tenant t --default-route=10.0.0.8,10.0.0.9", "two gateways"),
+            ("--tenant t --default-route=10.0.0.1 --gateway 10.0.0.1", "the tenant's router"),
+            ("--tenant t --default-route=10.0.0.9 --out none", "--out cannot hold"),
+            ("--tenant t --default-route=10.0.0.9 --internal", "--internal cannot hold"),
+            ("--tenant t --default-route=10.0.0.9 --exit wg0", "an exit cannot hold"),
         ] {
             let error = parse_vlan(options).validated().unwrap_err().to_string();
             assert!(error.contains(expected), "{options}: {error}");

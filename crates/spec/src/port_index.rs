@@ -42,9 +42,7 @@ pub struct PortIndex<T = ()> {
 
 impl<T> Default for PortIndex<T> {
     fn default() -> Self {
-        Self {
-            segments: BTreeMap::new(),
-        }
+        Self { segments: BTreeMap::new() }
     }
 }
 
@@ -68,19 +66,12 @@ impl<T: Copy> PortIndex<T> {
                 self.segments.insert(key(first_port - 1), old);
             }
             if old_last_port > last_port {
-                let rest = Segment {
-                    first_port: last_port + 1,
-                    ..old
-                };
+                let rest = Segment { first_port: last_port + 1, ..old };
                 self.segments.insert(key(old_last_port), rest);
             }
         }
 
-        let segment = Segment {
-            first_port,
-            mapping,
-            owner,
-        };
+        let segment = Segment { first_port, mapping, owner };
         self.segments.insert(key(last_port), segment);
     }
 
@@ -153,14 +144,7 @@ mod tests {
 
     #[test]
     fn the_index_finds_what_comparing_all_pairs_finds() {
-        let addresses = [
-            "",
-            "0.0.0.0:",
-            "[::]:",
-            "10.0.0.1:",
-            "10.0.0.2:",
-            "[fd00::1]:",
-        ];
+        let addresses = ["", "0.0.0.0:", "[::]:", "10.0.0.1:", "10.0.0.2:", "[fd00::1]:"];
         let ranges = ["1-4:1-4", "2:2", "3-5:3-5", "4:4", "65535:1", "2:2/udp"];
         let mappings: Vec<PortMapping> = addresses
             .iter()

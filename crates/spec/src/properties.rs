@@ -236,9 +236,7 @@ fn check_addresses_and_routes(text: &str) {
     assert_json_round_trip::<RouteSpec>(text, |route| {
         let destination = route.destination;
         let has_host_bits = destination.ip() != destination.network();
-        let has_one_family = route
-            .via
-            .is_none_or(|via| via.is_ipv4() == destination.is_ipv4());
+        let has_one_family = route.via.is_none_or(|via| via.is_ipv4() == destination.is_ipv4());
         // Linux reserves the table 0 (unspecified), and 253 to 255 (`default`, `main` and `local`).
         let has_reserved_table = matches!(route.table, Some(0 | 253..=255));
         !has_host_bits && has_one_family && !has_reserved_table
@@ -280,10 +278,7 @@ fn check_server_addresses(text: &str) {
 }
 
 fn check_ips_and_subnets(text: &str) {
-    assert_eq!(
-        parse_or_assert_usage_error(text, parse_ip),
-        text.parse().ok()
-    );
+    assert_eq!(parse_or_assert_usage_error(text, parse_ip), text.parse().ok());
     for parse in [parse_subnet, parse_subnet_or_host_destination] {
         if let Some(network) = parse_or_assert_usage_error(text, parse) {
             assert_eq!(parse(&network.to_string()).unwrap(), network);
@@ -399,16 +394,11 @@ fn pipework_lines_give_valid_requests() {
 
         // Translate the command once for each kind of link that the host could have.
         // A link that is given as `mac:…` has no valid interface name, so `eth0` stands in for it.
-        let name = attach_command
-            .link
-            .to_string()
-            .parse()
-            .unwrap_or(IfName::eth_numbered(0));
+        let name = attach_command.link.to_string().parse().unwrap_or(IfName::eth_numbered(0));
         use ExistingLinkKind::{Bridge, Infiniband, Missing, Nic, Ovs};
         for existing_kind in [Missing, Bridge, Ovs, Infiniband, Nic] {
-            let translation = attach_command
-                .clone()
-                .into_attach_request(&name, |_| Ok(existing_kind));
+            let translation =
+                attach_command.clone().into_attach_request(&name, |_| Ok(existing_kind));
             if let Ok(translation) = translation.inspect_err(assert_error_printable) {
                 assert_request_is_valid_and_round_trips(translation.request);
             }

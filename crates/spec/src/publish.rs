@@ -55,9 +55,7 @@ impl PortMapping {
     }
 
     pub fn host_port_for(&self, port: u16) -> Option<u16> {
-        let offset = port
-            .checked_sub(self.container_port)
-            .filter(|offset| *offset < self.count)?;
+        let offset = port.checked_sub(self.container_port).filter(|offset| *offset < self.count)?;
         self.host_port.checked_add(offset)
     }
 
@@ -89,12 +87,7 @@ impl PortMapping {
 
     fn into_single_ports(self) -> impl Iterator<Item = Self> {
         self.host_ports().zip(self.container_port..=u16::MAX).map(
-            move |(host_port, container_port)| Self {
-                host_port,
-                container_port,
-                count: 1,
-                ..self
-            },
+            move |(host_port, container_port)| Self { host_port, container_port, count: 1, ..self },
         )
     }
 
@@ -211,10 +204,7 @@ impl PortMapping {
 }
 
 fn count_ports(mappings: &[PortMapping]) -> usize {
-    mappings
-        .iter()
-        .map(|mapping| usize::from(mapping.count))
-        .sum()
+    mappings.iter().map(|mapping| usize::from(mapping.count)).sum()
 }
 
 impl FromStr for PortMapping {
@@ -257,9 +247,8 @@ struct Endpoints {
 impl Endpoints {
     fn parse(text: &str) -> Result<Self, &'static str> {
         // Split from the right, because an IPv6 address contains colons too.
-        let (host_side, container_range) = text
-            .rsplit_once(':')
-            .ok_or("it needs the host's port and the container's")?;
+        let (host_side, container_range) =
+            text.rsplit_once(':').ok_or("it needs the host's port and the container's")?;
         let (address, host_range) = match host_side.rsplit_once(':') {
             Some((address, host_range)) => {
                 let ip = parse_optionally_bracketed_ip(address).ok_or("bad address")?;
@@ -274,11 +263,7 @@ impl Endpoints {
         if host.count != container.count {
             return Err("its ranges differ in length");
         }
-        Ok(Self {
-            address,
-            host,
-            container,
-        })
+        Ok(Self { address, host, container })
     }
 }
 
@@ -296,10 +281,7 @@ impl PortRange {
         if first == 0 || first > last {
             return None;
         }
-        Some(Self {
-            first,
-            count: last - first + 1,
-        })
+        Some(Self { first, count: last - first + 1 })
     }
 }
 

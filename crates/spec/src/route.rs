@@ -37,14 +37,7 @@ pub struct RouteSpec {
 
 impl RouteSpec {
     pub fn new(destination: IpNetwork, via: Option<IpAddr>) -> Self {
-        Self {
-            destination,
-            via,
-            metric: None,
-            table: None,
-            mtu: None,
-            advmss: None,
-        }
+        Self { destination, via, metric: None, table: None, mtu: None, advmss: None }
     }
 
     pub fn has_no_extra_options(&self) -> bool {
@@ -97,9 +90,7 @@ impl RouteSpec {
         }
         if via.is_unspecified() || via.is_multicast() {
             let text = escape_and_truncate(route_text);
-            return Err(Error::usage(format!(
-                "the gateway of `{text}` is not a host"
-            )));
+            return Err(Error::usage(format!("the gateway of `{text}` is not a host")));
         }
         Ok(())
     }
@@ -135,19 +126,13 @@ fn resolve_default_destination(route_text: &str) -> Result<IpNetwork> {
     let invalid = |reason: &str| invalid_destination_error("default", reason);
 
     if !route_text.contains(",table=") {
-        return Err(invalid(
-            "pass --gateway or --default-route for a default route",
-        ));
+        return Err(invalid("pass --gateway or --default-route for a default route"));
     }
 
-    let via_text = route_text
-        .split(',')
-        .find_map(|option| option.strip_prefix("via="));
+    let via_text = route_text.split(',').find_map(|option| option.strip_prefix("via="));
     let Some(via) = via_text.and_then(|text| text.parse().ok()) else {
-        return Err(
-            invalid("a default route in a table of its own needs a next hop")
-                .replace_hints("write default,via=GATEWAY,table=N"),
-        );
+        return Err(invalid("a default route in a table of its own needs a next hop")
+            .replace_hints("write default,via=GATEWAY,table=N"));
     };
     Ok(crate::default_route_prefix(via))
 }

@@ -54,11 +54,7 @@ impl FromStr for ServiceName {
         let name = text.to_ascii_lowercase();
         if [HOST_KEYWORD, "localhost"].contains(&name.as_str()) {
             let hint = "choose another name";
-            return Err(invalid_value_error(
-                text,
-                "a service name: it is reserved",
-                hint,
-            ));
+            return Err(invalid_value_error(text, "a service name: it is reserved", hint));
         }
 
         // Reject all-digit names, because a resolver would read a number as an IP address.
@@ -114,16 +110,10 @@ impl FromStr for AnnouncedPort {
             && Self::is_valid_name(name)
             && let Ok(port @ 1..) = port.parse::<u16>()
         {
-            return Ok(Self {
-                name: name.to_owned(),
-                port,
-            });
+            return Ok(Self { name: name.to_owned(), port });
         }
 
-        let message = format!(
-            "`{}` is not a valid service and port",
-            escape_and_truncate(text)
-        );
+        let message = format!("`{}` is not a valid service and port", escape_and_truncate(text));
         Err(Error::usage(message).with_hint(
             "write NAME for a service address, or NAME:PORT to announce a port, such as \
                      shop:8080",
@@ -147,10 +137,7 @@ impl ParsedServiceLabel {
     pub const MAX_ENTRIES: usize = 16;
 
     fn too_many_services_error() -> Error {
-        Error::usage(format!(
-            "a container has at most {} services",
-            Self::MAX_ENTRIES
-        ))
+        Error::usage(format!("a container has at most {} services", Self::MAX_ENTRIES))
     }
 }
 
@@ -184,10 +171,7 @@ mod tests {
     #[test]
     fn a_label_names_services_and_announced_ports() {
         let label: ParsedServiceLabel = "shop:8080, API, admin:81,api".parse().unwrap();
-        let announced = label
-            .announced
-            .iter()
-            .map(|entry| (entry.name.as_str(), entry.port));
+        let announced = label.announced.iter().map(|entry| (entry.name.as_str(), entry.port));
         assert_eq!(Vec::from_iter(announced), [("shop", 8080), ("admin", 81)]);
         assert_eq!(label.services, ["api".parse().unwrap()]);
 

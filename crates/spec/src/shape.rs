@@ -73,10 +73,7 @@ impl TrafficShape {
             ("delay", self.delay.map(|time| time.to_string())),
             ("jitter", self.jitter.map(|time| time.to_string())),
             ("loss", self.loss.map(|percent| percent.to_string())),
-            (
-                "duplicate",
-                self.duplicate.map(|percent| percent.to_string()),
-            ),
+            ("duplicate", self.duplicate.map(|percent| percent.to_string())),
             ("corrupt", self.corrupt.map(|percent| percent.to_string())),
             ("reorder", self.reorder.map(|percent| percent.to_string())),
         ]
@@ -98,12 +95,8 @@ impl TrafficShape {
     /// Checks that the shaping options are consistent, and returns the shape unchanged.
     pub fn validated(self) -> Result<Self> {
         if self.is_empty() {
-            return Err(
-                Error::usage("traffic shaping requires at least one option").with_hint(format!(
-                    "they are: {}",
-                    join_with_commas(Self::option_names())
-                )),
-            );
+            return Err(Error::usage("traffic shaping requires at least one option")
+                .with_hint(format!("they are: {}", join_with_commas(Self::option_names()))));
         }
 
         self.check_dependencies()?;
@@ -168,9 +161,7 @@ impl Serialize for TrafficShape {
 
 impl<'de> Deserialize<'de> for TrafficShape {
     fn deserialize<D: Deserializer<'de>>(input: D) -> std::result::Result<Self, D::Error> {
-        Self::deserialize(input)?
-            .validated()
-            .map_err(D::Error::custom)
+        Self::deserialize(input)?.validated().map_err(D::Error::custom)
     }
 }
 
@@ -194,9 +185,7 @@ mod tests {
         assert_eq!(fields.as_object().unwrap().len(), names.len());
 
         assert_eq!(
-            shape_from_json(r#"{"rate":"10mbit","delay":"1500us"}"#)
-                .unwrap()
-                .to_string(),
+            shape_from_json(r#"{"rate":"10mbit","delay":"1500us"}"#).unwrap().to_string(),
             "rate 10mbit, delay 1500us"
         );
     }

@@ -40,9 +40,7 @@ impl Unit {
     }
 
     fn is_spelled(&self, text: &str) -> bool {
-        self.spellings
-            .split('|')
-            .any(|spelling| spelling.eq_ignore_ascii_case(text))
+        self.spellings.split('|').any(|spelling| spelling.eq_ignore_ascii_case(text))
     }
 }
 
@@ -126,10 +124,7 @@ fn multiply_decimal(number: &str, factor: u64) -> Option<u64> {
 /// spelling.
 fn format_with_unit(number: u64, units: &[Unit], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let no_unit = Unit::new("", 1);
-    let unit = units
-        .iter()
-        .find(|unit| number.is_multiple_of(unit.factor))
-        .unwrap_or(&no_unit);
+    let unit = units.iter().find(|unit| number.is_multiple_of(unit.factor)).unwrap_or(&no_unit);
     let spelling = unit.spellings.split('|').next().unwrap_or_default();
     write!(f, "{}{spelling}", number / unit.factor)
 }
@@ -177,17 +172,12 @@ impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some(AmbiguousRate {
-            rate_if_bits,
-            rate_if_bytes,
-        }) = parse_ambiguous_rate(text)
-        {
+        if let Some(AmbiguousRate { rate_if_bits, rate_if_bytes }) = parse_ambiguous_rate(text) {
             let text = escape_and_truncate(text);
-            return Err(
-                Error::usage(format!("`{text}` is ambiguous: bits or bytes a second")).with_hint(
-                    format!("write {rate_if_bits} for bits, or {rate_if_bytes} for bytes"),
-                ),
-            );
+            return Err(Error::usage(format!("`{text}` is ambiguous: bits or bytes a second"))
+                .with_hint(format!(
+                    "write {rate_if_bits} for bits, or {rate_if_bytes} for bytes"
+                )));
         }
 
         let hint = "write 500kbit, 10mbit or 1gbit in bits a second; from 1kbit to 1tbit";
@@ -228,11 +218,7 @@ impl FromStr for ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [
-            Unit::new("mb", 1 << 20),
-            Unit::new("kb", 1 << 10),
-            Unit::new("b", 1),
-        ];
+        let units = [Unit::new("mb", 1 << 20), Unit::new("kb", 1 << 10), Unit::new("b", 1)];
         format_with_unit(u64::from(self.0), &units, f)
     }
 }
@@ -356,15 +342,9 @@ mod tests {
     fn a_percentage_round_trips_through_netems_scale() {
         for text in ["1%", "0.1%", "33.333333%", "100%", "0.000001%"] {
             let percent: Percent = text.parse().unwrap();
-            assert_eq!(
-                Percent::from_netem_probability(percent.to_netem_probability()),
-                percent
-            );
+            assert_eq!(Percent::from_netem_probability(percent.to_netem_probability()), percent);
         }
 
-        assert_eq!(
-            "100%".parse::<Percent>().unwrap().to_netem_probability(),
-            u32::MAX
-        );
+        assert_eq!("100%".parse::<Percent>().unwrap().to_netem_probability(), u32::MAX);
     }
 }

@@ -50,9 +50,7 @@ impl FromStr for StoreId {
         if text.len() != 8 || !text.bytes().all(is_lower_hex) {
             return Err(invalid());
         }
-        u32::from_str_radix(text, 16)
-            .map(Self)
-            .map_err(|_| invalid())
+        u32::from_str_radix(text, 16).map(Self).map_err(|_| invalid())
     }
 }
 

@@ -24,10 +24,7 @@ pub struct Sysctl {
 impl Sysctl {
     /// Creates a sysctl without validation, for keys and values that netpipe generates.
     pub fn new(key: impl Into<String>, value: impl Into<String>) -> Self {
-        Self {
-            key: key.into(),
-            value: value.into(),
-        }
+        Self { key: key.into(), value: value.into() }
     }
 
     /// Parses a sysctl whose previous value was saved in a record. The key is validated as usual.
@@ -43,9 +40,7 @@ impl Sysctl {
     /// Returns whether this is a per-interface sysctl of `dev`. The kernel removes such sysctls
     /// when the interface is deleted.
     pub fn belongs_to_interface(&self, dev: &IfName) -> bool {
-        ["conf", "neigh"]
-            .iter()
-            .any(|table| self.key.contains(&format!("/{table}/{dev}/")))
+        ["conf", "neigh"].iter().any(|table| self.key.contains(&format!("/{table}/{dev}/")))
     }
 }
 
@@ -68,16 +63,11 @@ fn invalid_sysctl_error(text: &str, reason: &str) -> Error {
 
 /// Splits `KEY=VALUE`. Returns the validated key in slash form, and the unchanged value.
 fn split_and_check_assignment(text: &str) -> Result<(String, &str)> {
-    let (key, value) = text
-        .split_once('=')
-        .ok_or_else(|| invalid_sysctl_error(text, "there is no `=`"))?;
+    let (key, value) =
+        text.split_once('=').ok_or_else(|| invalid_sysctl_error(text, "there is no `=`"))?;
 
     // A key that contains a slash is already in slash form, and its dots are part of the names.
-    let key = if key.contains('/') {
-        key.to_owned()
-    } else {
-        key.replace('.', "/")
-    };
+    let key = if key.contains('/') { key.to_owned() } else { key.replace('.', "/") };
 
     if !is_valid_net_key(&key) {
         return Err(invalid_sysctl_error(text, "the key is not below `net`"));
@@ -155,10 +145,7 @@ mod tests {
 
     #[test]
     fn a_saved_sysctl_may_have_an_empty_or_long_value() {
-        let ports = (1..999)
-            .map(|port| (port * 2).to_string())
-            .collect::<Vec<_>>()
-            .join(",");
+        let ports = (1..999).map(|port| (port * 2).to_string()).collect::<Vec<_>>().join(",");
         for value in ["", "1", "a\tb\nc", &ports] {
             let saved = Sysctl::new("net/ipv4/ip_local_reserved_ports", value);
             let parsed = Sysctl::parse_saved(&saved.to_string()).unwrap();

@@ -201,8 +201,7 @@ fn parse_container_target(text: &str) -> Result<Target> {
 fn parse_pid_target(text: &str) -> Result<Target> {
     let pid = parse_digits_only_number(text).filter(|pid| (1..=MAX_PID).contains(pid));
     let hint = "write it as in `pid:4242`, from 1 to 4194304";
-    pid.map(Target::Pid)
-        .ok_or_else(|| invalid_value_error(text, "a process id", hint))
+    pid.map(Target::Pid).ok_or_else(|| invalid_value_error(text, "a process id", hint))
 }
 
 /// Returns whether `name` is safe to use as a single path component below a trusted directory.
@@ -230,11 +229,7 @@ fn parse_cgroup_target(text: &str) -> Result<Target> {
     if text.len() <= MAX_CGROUP_PATH_BYTES && text.split('/').all(is_valid_file_name) {
         Ok(Target::Cgroup(text.to_owned()))
     } else {
-        Err(invalid_value_error(
-            text,
-            "the name of a control group",
-            hint,
-        ))
+        Err(invalid_value_error(text, "the name of a control group", hint))
     }
 }
 

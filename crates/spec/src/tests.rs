@@ -11,10 +11,7 @@ use netpipe_base::Error;
 fn assert_round_trips<T: FromStr<Err = Error> + Display>(inputs: &str) {
     for input in inputs.split_whitespace() {
         let parsed = input.parse::<T>().map_err(|error| error.to_string());
-        assert_eq!(
-            parsed.map(|parsed| parsed.to_string()).as_deref(),
-            Ok(input)
-        );
+        assert_eq!(parsed.map(|parsed| parsed.to_string()).as_deref(), Ok(input));
     }
 }
 
@@ -50,19 +47,13 @@ fn assert_rejects_with_reason<T: FromStr<Err = Error> + Debug>(texts: &[(&str, &
 #[test]
 fn names() {
     assert_round_trips::<IfName>("eth0 br-lan eth0.10 a abcdefghijklmno wg_0 veth@x");
-    assert_rejects::<IfName>(
-        ". .. abcdefghijklmnop a/b a:b é -x eth%d",
-        &["a b", "a\n", "a\0"],
-    );
+    assert_rejects::<IfName>(". .. abcdefghijklmnop a/b a:b é -x eth%d", &["a b", "a\n", "a\0"]);
 
     assert_round_trips::<NetworkName>("lan br0.10@h1 +x .x");
     assert_rejects::<NetworkName>(". .. a/b -a é", &["a b", "a\n"]);
 
     assert_round_trips::<ComposeName>("a lamp my_project-1 web.1 0 _x");
-    assert_rejects::<ComposeName>(
-        "-a . a/b é",
-        &["a b", "a\n", "a\u{1b}[31m", &"a".repeat(65)],
-    );
+    assert_rejects::<ComposeName>("-a . a/b é", &["a b", "a\n", "a\u{1b}[31m", &"a".repeat(65)]);
 
     assert_round_trips::<DhcpHostname>("web web-1.lan 3com");
     assert_rejects::<DhcpHostname>(". a..b -a a- a_b ä", &["a b", "a\n", &"a".repeat(64)]);
@@ -87,15 +78,7 @@ fn targets() {
          cgroup: cgroup:/web cgroup:web/ cgroup:a/../b path:x wéb $(reboot)",
         &["we b", "web\n", "/a\0b", "/a\nb", "/a\u{9b}b"],
     );
-    assert_rejects::<Target>(
-        "",
-        &[
-            "cgroup:a b",
-            "cgroup:a\nb",
-            "/a\u{1b}[31mb",
-            "path:/a\u{7f}b",
-        ],
-    );
+    assert_rejects::<Target>("", &["cgroup:a b", "cgroup:a\nb", "/a\u{1b}[31mb", "path:/a\u{7f}b"]);
     assert_rejects::<Target>(&"a".repeat(1 << 20), &[]);
 }
 
@@ -103,10 +86,7 @@ fn targets() {
 fn links() {
     assert_round_trips::<LinkSpec>("br0 bridge:lan");
     assert_rejects::<LinkSpec>("bridge: nonsense:br0 bridge:a/b bridge:br0:x", &["br 0"]);
-    assert_rejects::<LinkArg>(
-        "mac: mac:eth0 macvlan:mac:26:2e x:mac:26:2e:71:98:60:8f",
-        &[],
-    );
+    assert_rejects::<LinkArg>("mac: mac:eth0 macvlan:mac:26:2e x:mac:26:2e:71:98:60:8f", &[]);
 
     assert_round_trips::<NicSubinterfaceMode>("bridge private vepa passthru source l2 l3 l3s");
     assert_rejects::<NicSubinterfaceMode>("l4", &[]);
@@ -116,10 +96,7 @@ fn links() {
         assert_eq!(text.parse::<Pkey>().unwrap().to_string(), "0x8001");
     }
     assert_eq!("0xffff".parse::<Pkey>().unwrap().number(), 0xffff);
-    assert_rejects::<Pkey>(
-        "0 0x 0x0 0x8000 32768 0x10000 65536 -1 +1 x 0x+1 8001h",
-        &[" 1"],
-    );
+    assert_rejects::<Pkey>("0 0x 0x0 0x8000 32768 0x10000 65536 -1 +1 x 0x+1 8001h", &[" 1"]);
 }
 
 #[test]
@@ -167,10 +144,7 @@ fn subnets() {
         ("FD00::/64", "fd00::/64"),
     ] {
         assert_eq!(parse_subnet(text).unwrap().to_string(), network);
-        assert_eq!(
-            parse_subnet_or_host_destination(text).unwrap().to_string(),
-            network
-        );
+        assert_eq!(parse_subnet_or_host_destination(text).unwrap().to_string(), network);
     }
 
     // A missing prefix length is an error. The hint suggests the likely length, based on the
@@ -182,22 +156,11 @@ fn subnets() {
         ("2001:db8:5::", "write 2001:db8:5::/64"),
     ] {
         assert_eq!(parse_subnet(text).unwrap_err().hints(), [hint]);
-        assert_eq!(
-            parse_subnet_or_host_destination(text).unwrap_err().hints(),
-            [hint]
-        );
+        assert_eq!(parse_subnet_or_host_destination(text).unwrap_err().hints(), [hint]);
     }
 
-    assert_eq!(
-        parse_subnet("10.1.2.3").unwrap_err().hints(),
-        ["write 10.1.2.0/24"]
-    );
-    assert_eq!(
-        parse_subnet_or_host_destination("10.1.2.3")
-            .unwrap()
-            .to_string(),
-        "10.1.2.3/32"
-    );
+    assert_eq!(parse_subnet("10.1.2.3").unwrap_err().hints(), ["write 10.1.2.0/24"]);
+    assert_eq!(parse_subnet_or_host_destination("10.1.2.3").unwrap().to_string(), "10.1.2.3/32");
     assert_eq!(parse_ip("10.0.0.5/24").unwrap_err().hints().len(), 1);
 }
 

@@ -41,10 +41,8 @@ impl TunnelKind {
         if has_bridge || self == Self::Vxlan {
             return Ok(());
         }
-        Err(
-            Error::usage(format!("a {self} tunnel without a bridge has no peers"))
-                .with_hint("several hosts need vxlan, or gretap or geneve with --bridge"),
-        )
+        Err(Error::usage(format!("a {self} tunnel without a bridge has no peers"))
+            .with_hint("several hosts need vxlan, or gretap or geneve with --bridge"))
     }
 
     pub fn default_udp_port(self) -> Option<u16> {

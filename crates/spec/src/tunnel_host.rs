@@ -29,9 +29,6 @@ impl TunnelHost {
 
     #[must_use]
     pub fn into_absent(self) -> Self {
-        Self {
-            absent: true,
-            ..self
-        }
+        Self { absent: true, ..self }
     }
 }

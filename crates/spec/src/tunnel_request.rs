@@ -69,16 +69,11 @@ impl TunnelKind {
         // Each peer has its own bridge port.
         const MAX_MESH_PEERS: usize = 63;
 
-        let max_peers = if self == Self::Vxlan && !is_on_ovs {
-            MAX_VXLAN_PEERS
-        } else {
-            MAX_MESH_PEERS
-        };
+        let max_peers =
+            if self == Self::Vxlan && !is_on_ovs { MAX_VXLAN_PEERS } else { MAX_MESH_PEERS };
         if count > max_peers {
-            return Err(
-                Error::failed(format!("it can have at most {max_peers} peers"))
-                    .with_hint("use vxlan with a multicast group"),
-            );
+            return Err(Error::failed(format!("it can have at most {max_peers} peers"))
+                .with_hint("use vxlan with a multicast group"));
         }
         Ok(())
     }
@@ -101,8 +96,7 @@ impl TunnelSpec {
     /// Fails if there are too many peers. An address that is repeated counts once.
     pub fn check_peer_count(&self, is_on_ovs: bool) -> Result<()> {
         let peers = self.peers.iter().filter(|ip| Some(**ip) != self.remote);
-        self.kind
-            .check_peer_count(peers.collect::<HashSet<_>>().len(), is_on_ovs)
+        self.kind.check_peer_count(peers.collect::<HashSet<_>>().len(), is_on_ovs)
     }
 
     pub fn encap(&self, local: Option<IpAddr>) -> TunnelEncapParams {
@@ -151,11 +145,7 @@ impl TunnelSpec {
         }
 
         let vlan = if vlans.is_empty() { vlan } else { None };
-        Ok(Self {
-            vlan,
-            vlans,
-            ..self
-        })
+        Ok(Self { vlan, vlans, ..self })
     }
 
     fn check_endpoints(&self) -> Result<()> {
@@ -245,10 +235,7 @@ impl TunnelSpec {
 
     fn check_families(&self) -> Result<()> {
         let endpoints = Vec::from_iter(
-            self.remotes()
-                .chain(self.first_destination())
-                .chain(self.local)
-                .chain(self.group),
+            self.remotes().chain(self.first_destination()).chain(self.local).chain(self.group),
         );
         let has_ipv4 = endpoints.iter().any(IpAddr::is_ipv4);
         let has_ipv6 = endpoints.iter().any(IpAddr::is_ipv6);
@@ -360,10 +347,7 @@ impl TunnelSpec {
                  HOST`",
             ));
         }
-        let address_with_gateway = self
-            .addresses
-            .iter()
-            .find(|address| address.gateway.is_some());
+        let address_with_gateway = self.addresses.iter().find(|address| address.gateway.is_some());
         if let Some(address) = address_with_gateway {
             return Err(usage_error(
                 format!("`{address}` names a gateway"),
@@ -371,10 +355,7 @@ impl TunnelSpec {
             ));
         }
 
-        let route_with_host_bits = self
-            .routes
-            .iter()
-            .find(|route| route.ip() != route.network());
+        let route_with_host_bits = self.routes.iter().find(|route| route.ip() != route.network());
         if let Some(route) = route_with_host_bits {
             return Err(usage_error(
                 format!("`{route}` has host bits set"),

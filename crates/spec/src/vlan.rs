@@ -64,11 +64,7 @@ impl FromStr for VlanId {
             None => "it is not a number",
         };
         let hint = "a VLAN is a number from 1 to 4094";
-        Err(invalid_value_error(
-            text,
-            format_args!("a VLAN: {reason}"),
-            hint,
-        ))
+        Err(invalid_value_error(text, format_args!("a VLAN: {reason}"), hint))
     }
 }
 
@@ -97,10 +93,7 @@ impl VlanSet {
 
     fn bit_position(id: VlanId) -> (usize, u64) {
         let number = id.get();
-        (
-            usize::from(number / Self::BITS_PER_WORD),
-            1 << (number % Self::BITS_PER_WORD),
-        )
+        (usize::from(number / Self::BITS_PER_WORD), 1 << (number % Self::BITS_PER_WORD))
     }
 
     pub fn contains(&self, id: VlanId) -> bool {
@@ -177,11 +170,7 @@ impl VlanSet {
     /// Formats each run of consecutive IDs, as `10` or `20-29`.
     pub fn range_strings(&self) -> Vec<String> {
         let format_range = |(first, last)| {
-            if first == last {
-                format!("{first}")
-            } else {
-                format!("{first}-{last}")
-            }
+            if first == last { format!("{first}") } else { format!("{first}-{last}") }
         };
         self.ranges().into_iter().map(format_range).collect()
     }
@@ -268,9 +257,7 @@ impl VlanProtocol {
     }
 
     pub fn from_ethertype(number: u16) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|protocol| protocol.ethertype() == number)
+        Self::ALL.into_iter().find(|protocol| protocol.ethertype() == number)
     }
 }
 
@@ -418,10 +405,7 @@ pub struct PortVlans {
 impl PortVlans {
     /// Returns the membership of an access port: a single VLAN, untagged in both directions.
     pub fn for_access_port(id: VlanId) -> Self {
-        let mut vlans = Self {
-            pvid: Some(id),
-            ..Self::default()
-        };
+        let mut vlans = Self { pvid: Some(id), ..Self::default() };
         vlans.untagged.insert(id);
         vlans
     }
@@ -496,11 +480,7 @@ impl fmt::Display for PortVlans {
             parts.push(format!("PVID {pvid}"));
         }
 
-        if parts.is_empty() {
-            f.write_str("none")
-        } else {
-            f.write_str(&parts.join(", "))
-        }
+        if parts.is_empty() { f.write_str("none") } else { f.write_str(&parts.join(", ")) }
     }
 }
 

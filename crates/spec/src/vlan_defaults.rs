@@ -72,9 +72,7 @@ mod tests {
 
     fn with_defaults(spec: &Value) -> NetworkRequest {
         let request = NetworkRequest::from(parse(spec));
-        request
-            .with_vlan_defaults(&"acme".parse().unwrap(), None)
-            .unwrap()
+        request.with_vlan_defaults(&"acme".parse().unwrap(), None).unwrap()
     }
 
     #[test]
@@ -85,10 +83,7 @@ mod tests {
             (json!({"vlan": 10, "subnets": subnets}), "netpipe0 acme"),
             (json!({"vlan": 10, "tenant": "emca"}), "netpipe0 emca"),
             (json!({"vlan": 10, "bridge": "br0"}), "br0 acme"),
-            (
-                json!({"vlan": 10, "bridge": "br0", "subnets": subnets}),
-                "br0 -",
-            ),
+            (json!({"vlan": 10, "bridge": "br0", "subnets": subnets}), "br0 -"),
             (json!({"vlan": 10, "parent": "eth0"}), "- -"),
             (json!({"subnets": subnets}), "- -"),
         ] {
@@ -100,10 +95,7 @@ mod tests {
     fn defaults_replace_nothing_of_an_existing_network() {
         for (recorded, expected) in [
             (json!({"vlan": 10, "bridge": "br0"}), "br0 -"),
-            (
-                json!({"vlan": 10, "bridge": "br0", "tenant": "emca"}),
-                "br0 emca",
-            ),
+            (json!({"vlan": 10, "bridge": "br0", "tenant": "emca"}), "br0 emca"),
             (json!({"vlan": 10, "parent": "eth0"}), "- -"),
             (json!({"tenant": "emca"}), "netpipe0 emca"),
         ] {

@@ -36,11 +36,7 @@ impl VlanEdits {
     /// A trunk starts by leaving the default VLAN, so edits without `no_default` have no such
     /// value.
     pub fn as_trunk(&self) -> Option<Trunk> {
-        if self.no_default {
-            self.added.as_trunk()
-        } else {
-            None
-        }
+        if self.no_default { self.added.as_trunk() } else { None }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -113,10 +109,7 @@ impl VlanEdits {
             edited_vlans.insert_all(&VlanSet::from_iter(current.pvid));
         }
 
-        Self {
-            added: membership_within(current, &edited_vlans),
-            no_default,
-        }
+        Self { added: membership_within(current, &edited_vlans), no_default }
     }
 
     /// Returns whether the port counts as removed from the bridge's default VLAN. It does if that
@@ -160,12 +153,7 @@ mod tests {
     /// Returns each action on each of the VLANs 1 to 3.
     fn all_commands() -> Vec<Command> {
         let mut commands = Vec::new();
-        for action in [
-            Action::Remove,
-            Action::AddTagged,
-            Action::AddUntagged,
-            Action::SetPvid,
-        ] {
+        for action in [Action::Remove, Action::AddTagged, Action::AddUntagged, Action::SetPvid] {
             for vlan in (1..=3).filter_map(VlanId::new) {
                 commands.push(Command { action, vlan });
             }
@@ -218,9 +206,6 @@ mod tests {
         );
         assert_eq!(edits.as_trunk(), "10".parse().ok());
         assert_eq!(edits.applied_to(port.clone(), DEFAULT_PVID), port);
-        assert_eq!(
-            edits.reverted_from(port, DEFAULT_PVID).tagged.to_string(),
-            "30"
-        );
+        assert_eq!(edits.reverted_from(port, DEFAULT_PVID).tagged.to_string(), "30");
     }
 }

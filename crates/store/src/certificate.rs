@@ -118,11 +118,7 @@ fn split_der_length(der: &[u8]) -> Option<(usize, &[u8])> {
 /// 1970-01-01.
 fn parse_asn1_time(text: &[u8]) -> Option<u64> {
     let parse_pair = |pair| str::from_utf8(pair).ok()?.parse::<u64>().ok();
-    let pairs = text
-        .strip_suffix(b"Z")?
-        .chunks(2)
-        .map(parse_pair)
-        .collect::<Option<Vec<_>>>()?;
+    let pairs = text.strip_suffix(b"Z")?.chunks(2).map(parse_pair).collect::<Option<Vec<_>>>()?;
     let (year_pairs, time_pairs) = pairs.split_last_chunk::<5>()?;
     let [month, day, hour, minute, second] = *time_pairs;
     // A year of two digits is between 1950 and 2049 (RFC 5280, section 4.1.2.5.1).

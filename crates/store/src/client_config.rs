@@ -72,9 +72,7 @@ impl KvClientConfig {
         marker_key: Vec<u8>,
     ) -> Result<Box<dyn WatchableKv>> {
         let store = crate::etcd::EtcdKv::open(self)?;
-        Ok(Box::new(
-            store.with_key_prefix(prefix).with_marker_key(marker_key),
-        ))
+        Ok(Box::new(store.with_key_prefix(prefix).with_marker_key(marker_key)))
     }
 
     /// Returns nothing, because this build has no client for shared stores. The real method is in
@@ -120,9 +118,7 @@ pub struct UserCredentials {
 
 impl fmt::Debug for UserCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UserCredentials")
-            .field("name", &self.name)
-            .finish_non_exhaustive()
+        f.debug_struct("UserCredentials").field("name", &self.name).finish_non_exhaustive()
     }
 }
 

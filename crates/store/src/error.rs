@@ -107,11 +107,8 @@ pub const STORE_FULL_HINT: &str = "`netpipe status` prints the commands that fre
 /// Returns whether a shared store has answered, but does not let this client in. etcd's errors have
 /// no codes of their own, so their text decides.
 pub fn is_login_refused(error: &Error) -> bool {
-    const REFUSALS: [&str; 3] = [
-        "authentication failed",
-        "the store requires a user",
-        "etcdserver: permission denied",
-    ];
+    const REFUSALS: [&str; 3] =
+        ["authentication failed", "the store requires a user", "etcdserver: permission denied"];
     let text = error.to_string();
     REFUSALS.iter().any(|refusal| text.contains(refusal))
 }

@@ -60,11 +60,7 @@ impl KeyRange {
 
     /// Returns `end`, or for a single key the next possible key.
     fn explicit_end(&self) -> Vec<u8> {
-        if self.end.is_empty() {
-            [&self.key[..], &[0]].concat()
-        } else {
-            self.end.clone()
-        }
+        if self.end.is_empty() { [&self.key[..], &[0]].concat() } else { self.end.clone() }
     }
 
     pub(crate) fn count_request(&self) -> RangeRequest {
@@ -101,14 +97,8 @@ mod tests {
     fn the_smallest_covering_range_spans_all_ranges() {
         let a = KeyRange::from_prefix("a/");
         let c = KeyRange::new("c", "");
-        assert_eq!(
-            KeyRange::smallest_covering(&[c, a.clone()]),
-            KeyRange::new("a/", "c\0")
-        );
+        assert_eq!(KeyRange::smallest_covering(&[c, a.clone()]), KeyRange::new("a/", "c\0"));
         let unbounded = KeyRange::new("b", "\0");
-        assert_eq!(
-            KeyRange::smallest_covering(&[unbounded, a]),
-            KeyRange::new("a/", "\0")
-        );
+        assert_eq!(KeyRange::smallest_covering(&[unbounded, a]), KeyRange::new("a/", "\0"));
     }
 }

@@ -70,20 +70,9 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
 
     // If a TLS file is unreadable, leave out the other members: the local socket needs no TLS, and
     // must still work.
-    let files = [
-        &with_fallbacks.tls.ca,
-        &with_fallbacks.tls.cert,
-        &with_fallbacks.tls.key,
-    ];
-    let files_readable = files
-        .into_iter()
-        .flatten()
-        .all(|path| File::open(path).is_ok());
-    Some(if files_readable {
-        with_fallbacks
-    } else {
-        socket_only
-    })
+    let files = [&with_fallbacks.tls.ca, &with_fallbacks.tls.cert, &with_fallbacks.tls.key];
+    let files_readable = files.into_iter().flatten().all(|path| File::open(path).is_ok());
+    Some(if files_readable { with_fallbacks } else { socket_only })
 }
 
 /// Adds the endpoints and TLS paths from a members file to `client_config`. Ignores invalid lines.
@@ -129,27 +118,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = host_store_socket_path(dir.path());
         let ca = dir.path().join("the ca");
-        let endpoint_count = || {
-            client_config_for_member_socket(&socket)
-                .unwrap()
-                .endpoints
-                .len()
-        };
+        let endpoint_count = || client_config_for_member_socket(&socket).unwrap().endpoints.len();
         assert_eq!(endpoint_count(), 1);
 
-        let tls = ClientTlsFiles {
-            ca: Some(ca.clone()),
-            ..ClientTlsFiles::default()
-        };
+        let tls = ClientTlsFiles { ca: Some(ca.clone()), ..ClientTlsFiles::default() };
         save_member_urls_and_tls_paths(&socket, &["https://b:2379".into()], &tls).unwrap();
         assert_eq!(endpoint_count(), 1);
 
         std::fs::write(ca, "").unwrap();
         assert_eq!(
-            (
-                endpoint_count(),
-                client_config_for_member_socket(&socket).unwrap().tls
-            ),
+            (endpoint_count(), client_config_for_member_socket(&socket).unwrap().tls),
             (2, tls)
         );
     }

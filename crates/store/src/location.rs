@@ -19,16 +19,9 @@ use netpipe_base::{Error, lock_ignoring_poison};
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
     /// The embedded store in a state directory, or the local member that has taken it over.
-    Host {
-        state_dir: PathBuf,
-        marker_key: Vec<u8>,
-    },
+    Host { state_dir: PathBuf, marker_key: Vec<u8> },
     /// The keys under `prefix` in a netpipe cluster or any etcd.
-    Shared {
-        client_config: Box<KvClientConfig>,
-        prefix: String,
-        marker_key: Vec<u8>,
-    },
+    Shared { client_config: Box<KvClientConfig>, prefix: String, marker_key: Vec<u8> },
 }
 
 /// A store that is opened on first use. A host's store is reopened when a `netpipe kv serve` server
@@ -55,9 +48,7 @@ impl LazyStoreHandle {
     /// not created.
     pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
         let takeover_config = self.takeover_member_config();
-        let takeover_endpoints = takeover_config
-            .as_ref()
-            .map(|config| config.endpoints.clone());
+        let takeover_endpoints = takeover_config.as_ref().map(|config| config.endpoints.clone());
         if let Some(cached) = &*lock_ignoring_poison(&self.cached)
             && cached.takeover_endpoints == takeover_endpoints
         {
@@ -66,13 +57,9 @@ impl LazyStoreHandle {
 
         // Open the store without holding the lock. Otherwise callers would wait for an unresponsive
         // store one after the other.
-        let store = self
-            .open_uncached(takeover_config)
-            .map_err(KvError::from_storage_error)?;
-        *lock_ignoring_poison(&self.cached) = Some(CachedStore {
-            store: Arc::clone(&store),
-            takeover_endpoints,
-        });
+        let store = self.open_uncached(takeover_config).map_err(KvError::from_storage_error)?;
+        *lock_ignoring_poison(&self.cached) =
+            Some(CachedStore { store: Arc::clone(&store), takeover_endpoints });
         Ok(store)
     }
 
@@ -96,9 +83,7 @@ impl LazyStoreHandle {
         match &self.location {
             StoreLocation::Host { state_dir, .. } if !state_dir.join(STORE_FILE_NAME).exists() => {
                 // `get_or_open` would not create the file.
-                Ok(Arc::new(
-                    LocalKv::open(state_dir).map_err(KvError::from_storage_error)?,
-                ))
+                Ok(Arc::new(LocalKv::open(state_dir).map_err(KvError::from_storage_error)?))
             }
             _ => self.get_or_open(),
         }
@@ -109,17 +94,10 @@ impl LazyStoreHandle {
         takeover_config: Option<KvClientConfig>,
     ) -> KvResult<Arc<dyn WatchableKv>, Error> {
         Ok(match &self.location {
-            StoreLocation::Shared {
-                client_config,
-                prefix,
-                marker_key,
-            } => client_config
-                .open_watchable(prefix, marker_key.clone())?
-                .into(),
-            StoreLocation::Host {
-                state_dir,
-                marker_key,
-            } => match takeover_config {
+            StoreLocation::Shared { client_config, prefix, marker_key } => {
+                client_config.open_watchable(prefix, marker_key.clone())?.into()
+            }
+            StoreLocation::Host { state_dir, marker_key } => match takeover_config {
                 Some(client_config) => client_config.open_watchable("", marker_key.clone())?.into(),
                 None => Arc::new(LocalKv::open_read_only(state_dir)),
             },

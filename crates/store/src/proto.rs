@@ -1,12 +1,6 @@
 //! The code that `build.rs` generates for etcd's gRPC API: its messages, clients and servers.
 
-#![allow(
-    missing_docs,
-    unused_qualifications,
-    rustdoc::all,
-    clippy::all,
-    clippy::pedantic
-)]
+#![allow(missing_docs, unused_qualifications, rustdoc::all, clippy::all, clippy::pedantic)]
 
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");

@@ -58,9 +58,7 @@ impl ServerFlagDefinition {
 pub fn find_flag_definition(name: &str) -> Option<&'static ServerFlagDefinition> {
     let unprefixed = name.strip_prefix("experimental-").unwrap_or(name);
     let find = |candidate: &str| {
-        FLAGS
-            .iter()
-            .find(|flag| flag.name == candidate || flag.alias == Some(candidate))
+        FLAGS.iter().find(|flag| flag.name == candidate || flag.alias == Some(candidate))
     };
     find(name).or_else(|| find(unprefixed))
 }
@@ -111,10 +109,7 @@ const fn define_hidden_bool_flag(
 }
 
 const fn define_ignored_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
-    ServerFlagDefinition {
-        support: EtcdFlagSupport::Ignored,
-        ..define_hidden_flag(name, default)
-    }
+    ServerFlagDefinition { support: EtcdFlagSupport::Ignored, ..define_hidden_flag(name, default) }
 }
 
 const fn define_ignored_bool_flag(

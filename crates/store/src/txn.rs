@@ -40,12 +40,7 @@ pub struct Compare {
 impl Compare {
     /// Creates the condition `STORED op target` on one key.
     pub fn new(key: impl Into<Vec<u8>>, op: CompareOp, target: CompareTarget) -> Self {
-        Self {
-            key: key.into(),
-            range_end: Vec::new(),
-            op,
-            target,
-        }
+        Self { key: key.into(), range_end: Vec::new(), op, target }
     }
 
     pub fn key_missing(key: impl Into<Vec<u8>>) -> Self {
@@ -124,12 +119,7 @@ impl Op {
     pub fn put_leased(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: LeaseId) -> Self {
         let key = key.into();
         let value = value.into();
-        Self::Put(PutRequest {
-            key,
-            value,
-            lease,
-            ..PutRequest::default()
-        })
+        Self::Put(PutRequest { key, value, lease, ..PutRequest::default() })
     }
 
     pub fn delete(key: impl Into<Vec<u8>>) -> Self {
@@ -139,11 +129,7 @@ impl Op {
     pub fn delete_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
         let key = key.into();
         let range_end = range_end.into();
-        Self::DeleteRange(DeleteRequest {
-            key,
-            range_end,
-            prev_kv: false,
-        })
+        Self::DeleteRange(DeleteRequest { key, range_end, prev_kv: false })
     }
 
     pub fn delete_prefix(prefix: impl Into<Vec<u8>>) -> Self {
@@ -168,10 +154,7 @@ pub struct Txn {
 
 impl Txn {
     pub fn when(compares: impl IntoIterator<Item = Compare>) -> Self {
-        Self {
-            compares: compares.into_iter().collect(),
-            ..Self::default()
-        }
+        Self { compares: compares.into_iter().collect(), ..Self::default() }
     }
 
     pub fn unconditional(ops: impl IntoIterator<Item = Op>) -> Self {

@@ -78,18 +78,11 @@ pub struct RangeRequest {
 
 impl RangeRequest {
     pub fn for_key(key: impl Into<Vec<u8>>) -> Self {
-        Self {
-            key: key.into(),
-            ..Self::default()
-        }
+        Self { key: key.into(), ..Self::default() }
     }
 
     pub fn for_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
-        Self {
-            key: key.into(),
-            range_end: range_end.into(),
-            ..Self::default()
-        }
+        Self { key: key.into(), range_end: range_end.into(), ..Self::default() }
     }
 
     /// Returns a read of every key that starts with `prefix`. An empty prefix reads all keys.

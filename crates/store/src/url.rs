@@ -46,9 +46,7 @@ enum EndpointKind {
 impl MemberEndpointUrl {
     /// Returns the URL of a Unix socket, or `None` if the path cannot be expressed as a URL.
     pub fn from_socket_path(path: &std::path::Path) -> Option<Self> {
-        format!("{UNIX_SCHEME_PREFIX}{}", path.to_str()?)
-            .parse()
-            .ok()
+        format!("{UNIX_SCHEME_PREFIX}{}", path.to_str()?).parse().ok()
     }
 
     /// Returns the domain and the service name (empty if absent) of an `srv:` endpoint, and
@@ -141,18 +139,13 @@ fn parse_socket_endpoint(path: &str) -> ParseResult {
     if !is_valid {
         return Err("bad socket path");
     }
-    Ok(MemberEndpointUrl {
-        tls: Some(false),
-        host: path.into(),
-        port: 0,
-    })
+    Ok(MemberEndpointUrl { tls: Some(false), host: path.into(), port: 0 })
 }
 
 /// Returns what follows `srv:`. Returns `None` for `srv:2379`, which is a host named `srv` with a
 /// port.
 fn strip_srv_scheme(text: &str) -> Option<&str> {
-    text.strip_prefix(SRV_SCHEME_PREFIX)
-        .filter(|rest| rest.parse::<u16>().is_err())
+    text.strip_prefix(SRV_SCHEME_PREFIX).filter(|rest| rest.parse::<u16>().is_err())
 }
 
 /// Parses an `srv:DOMAIN` or `srv:DOMAIN/NAME` endpoint. `text` is the whole endpoint, and
@@ -166,11 +159,7 @@ fn parse_srv_endpoint(text: &str, service: &str) -> ParseResult {
     if !is_valid {
         return Err("write srv:DOMAIN, such as srv:example.com");
     }
-    Ok(MemberEndpointUrl {
-        tls: None,
-        host: text.to_ascii_lowercase(),
-        port: 0,
-    })
+    Ok(MemberEndpointUrl { tls: None, host: text.to_ascii_lowercase(), port: 0 })
 }
 
 /// Parses `[SCHEME://]HOST[:PORT]`.
@@ -246,19 +235,9 @@ mod tests {
             ("srv:Example.com/blue", "srv:example.com/blue"),
             ("srv:2379", "https://srv:2379"),
         ] {
-            assert_eq!(
-                text.parse::<MemberEndpointUrl>().unwrap().format_url(true),
-                url,
-                "{text}"
-            );
+            assert_eq!(text.parse::<MemberEndpointUrl>().unwrap().format_url(true), url, "{text}");
         }
-        assert_eq!(
-            "a:1"
-                .parse::<MemberEndpointUrl>()
-                .unwrap()
-                .format_url(false),
-            "http://a:1"
-        );
+        assert_eq!("a:1".parse::<MemberEndpointUrl>().unwrap().format_url(false), "http://a:1");
     }
 
     #[test]

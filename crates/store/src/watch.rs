@@ -89,13 +89,9 @@ pub(crate) fn wait_until_readable(
     files: &[BorrowedFd<'_>],
     timeout: Option<Duration>,
 ) -> io::Result<bool> {
-    let mut poll_fds: Vec<_> = files
-        .iter()
-        .map(|fd| PollFd::new(*fd, PollFlags::POLLIN))
-        .collect();
-    let timeout = timeout.map_or(PollTimeout::NONE, |timeout| {
-        timeout.try_into().unwrap_or(PollTimeout::MAX)
-    });
+    let mut poll_fds: Vec<_> = files.iter().map(|fd| PollFd::new(*fd, PollFlags::POLLIN)).collect();
+    let timeout =
+        timeout.map_or(PollTimeout::NONE, |timeout| timeout.try_into().unwrap_or(PollTimeout::MAX));
 
     loop {
         match poll(&mut poll_fds, timeout) {

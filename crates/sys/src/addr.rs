@@ -53,9 +53,7 @@ fn dump_all(
         let mut message = AddressMessage::default();
         message.header.family = family;
         let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
-        Ok(Vec::from_iter(
-            replies.into_iter().filter_map(parse_address_message),
-        ))
+        Ok(Vec::from_iter(replies.into_iter().filter_map(parse_address_message)))
     });
     addresses.map(Rc::unwrap_or_clone)
 }
@@ -84,10 +82,7 @@ pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<
     let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message));
     netlink.set_strict_check(false);
 
-    let mut addresses: Vec<_> = replies?
-        .into_iter()
-        .filter_map(parse_address_message)
-        .collect();
+    let mut addresses: Vec<_> = replies?.into_iter().filter_map(parse_address_message).collect();
     // Kernels before 4.20 ignore the filter, and return the addresses of all links.
     addresses.retain(|address| address.link == link);
     Ok(addresses)
@@ -95,9 +90,7 @@ pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<
 
 /// Adds a permanent address. An IPv6 address skips duplicate address detection.
 pub fn add(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<()> {
-    netlink.create_object(&RouteNetlinkMessage::NewAddress(
-        address_builder(link, ip).build(),
-    ))
+    netlink.create_object(&RouteNetlinkMessage::NewAddress(address_builder(link, ip).build()))
 }
 
 /// Adds an address that the kernel removes when it expires, as for a DHCP lease. The lifetimes are
@@ -110,14 +103,9 @@ pub fn add_with_lifetimes(
     preferred: u32,
     replace: bool,
 ) -> KernelResult<()> {
-    let message = address_builder(link, ip)
-        .lifetimes(preferred, valid)
-        .build();
+    let message = address_builder(link, ip).lifetimes(preferred, valid).build();
     let create_mode = if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
-    netlink.send_change(
-        &RouteNetlinkMessage::NewAddress(message),
-        NLM_F_CREATE | create_mode,
-    )
+    netlink.send_change(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | create_mode)
 }
 
 /// Adds or renews a /32 or /128 address that expires after `seconds`, without adding a route to the
@@ -131,14 +119,8 @@ pub fn add_expiring_noprefixroute(
     let mut flags = AddressFlags::NoPrefixRoute;
     flags.set(AddressFlags::NoDad, ip.is_ipv6());
 
-    let message = address_builder(link, ip.into())
-        .flags(flags)
-        .lifetimes(seconds, seconds)
-        .build();
-    netlink.send_change(
-        &RouteNetlinkMessage::NewAddress(message),
-        NLM_F_CREATE | NLM_F_REPLACE,
-    )
+    let message = address_builder(link, ip.into()).flags(flags).lifetimes(seconds, seconds).build();
+    netlink.send_change(&RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress> {
@@ -176,9 +158,8 @@ fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress>
 }
 
 fn address_builder(link: u32, ip: IpNetwork) -> AddressMessageBuilder<IpAddr> {
-    let builder = AddressMessageBuilder::<IpAddr>::new()
-        .ifindex(link)
-        .address(ip.ip(), ip.prefix());
+    let builder =
+        AddressMessageBuilder::<IpAddr>::new().ifindex(link).address(ip.ip(), ip.prefix());
     if ip.is_ipv4() {
         return builder;
     }
@@ -189,7 +170,5 @@ fn address_builder(link: u32, ip: IpNetwork) -> AddressMessageBuilder<IpAddr> {
 
 /// Deletes the address from the link. Returns `false` if there was nothing to delete.
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelAddress(
-        address_builder(link, ip).build(),
-    ))
+    netlink.delete_object(&RouteNetlinkMessage::DelAddress(address_builder(link, ip).build()))
 }

@@ -66,11 +66,7 @@ fn build_gratuitous_arp(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
 /// Builds a neighbour advertisement to all nodes, with the override flag and the target link-layer
 /// address option (type 2).
 fn build_unsolicited_na(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
-    let header = NeighborAdvertisementHeader {
-        router: false,
-        solicited: false,
-        r#override: true,
-    };
+    let header = NeighborAdvertisementHeader { router: false, solicited: false, r#override: true };
     let mut body = Vec::with_capacity(ADVERTISEMENT_BODY_LEN);
     body.extend(ip.octets());
     body.extend(TARGET_MAC_OPTION_HEADER);

@@ -154,18 +154,8 @@ pub fn probe_addresses_for(
     ips: &[IpAddr],
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
-    let queries: Vec<_> = ips
-        .iter()
-        .copied()
-        .map(NeighbourQuery::new_dad_probe)
-        .collect();
-    query_with_retransmits(
-        interface,
-        &queries,
-        PROBE_RETRANSMIT_INTERVAL,
-        timeout,
-        interrupt,
-    )
+    let queries: Vec<_> = ips.iter().copied().map(NeighbourQuery::new_dad_probe).collect();
+    query_with_retransmits(interface, &queries, PROBE_RETRANSMIT_INTERVAL, timeout, interrupt)
 }
 
 /// Sends one probe, and returns the distinct MACs that reply for `ip`; more than one means an
@@ -303,11 +293,7 @@ fn open_reply_sockets(link_index: u32, queries: &[NeighbourQuery]) -> KernelResu
     }
     if queries.iter().any(|query| query.neighbour.is_ipv6()) {
         let filter = &mut neighbour_advert_bpf_filter();
-        sockets.push(open_packet_socket(
-            link_index,
-            libc::ETH_P_IPV6,
-            Some(filter),
-        )?);
+        sockets.push(open_packet_socket(link_index, libc::ETH_P_IPV6, Some(filter))?);
     }
     Ok(sockets)
 }
@@ -336,11 +322,7 @@ fn collect_pending_replies(
 }
 
 fn unanswered_queries(queries: &[NeighbourQuery], answered: &[IpAddr]) -> Vec<NeighbourQuery> {
-    queries
-        .iter()
-        .filter(|query| !answered.contains(&query.neighbour))
-        .copied()
-        .collect()
+    queries.iter().filter(|query| !answered.contains(&query.neighbour)).copied().collect()
 }
 
 /// Opens a packet socket that receives the interface's frames of `protocol`. The optional BPF
@@ -506,9 +488,7 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
     let mut frame = Vec::with_capacity(MIN_FRAME_BYTES);
     if let Ok(body) = body {
         // Writing into a vector cannot fail.
-        let _ = PacketBuilder::ethernet2(mac.0, [0xff; 6])
-            .arp(body)
-            .write(&mut frame);
+        let _ = PacketBuilder::ethernet2(mac.0, [0xff; 6]).arp(body).write(&mut frame);
     }
     frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
     frame
@@ -581,10 +561,7 @@ mod tests {
         assert_eq!(parse_reply_sender(&frame), None);
 
         frame[into_reply.offset] = into_reply.value;
-        assert_eq!(
-            parse_reply_sender(&frame),
-            Some((sender.parse().unwrap(), mac))
-        );
+        assert_eq!(parse_reply_sender(&frame), Some((sender.parse().unwrap(), mac)));
         assert_eq!(parse_reply_sender(&frame[..frame.len() / 2]), None);
 
         frame[corruption.offset] = corruption.value;
@@ -598,14 +575,8 @@ mod tests {
             neighbour: "10.0.0.1".parse().unwrap(),
             source: source.parse().unwrap(),
         };
-        let reply_operation = BytePatch {
-            offset: 21,
-            value: 2,
-        };
-        let wrong_ip_length = BytePatch {
-            offset: 19,
-            value: 16,
-        };
+        let reply_operation = BytePatch { offset: 21, value: 2 };
+        let wrong_ip_length = BytePatch { offset: 19, value: 16 };
         assert_only_intact_reply_parses(query, source, &reply_operation, &wrong_ip_length);
     }
 
@@ -616,14 +587,9 @@ mod tests {
             neighbour: neighbour.parse().unwrap(),
             source: "fd00::2".parse().unwrap(),
         };
-        let advertisement_type = BytePatch {
-            offset: ICMPV6_TYPE_OFFSET,
-            value: ND_NEIGHBOR_ADVERT,
-        };
-        let wrong_next_header = BytePatch {
-            offset: NEXT_HEADER_OFFSET,
-            value: 16,
-        };
+        let advertisement_type =
+            BytePatch { offset: ICMPV6_TYPE_OFFSET, value: ND_NEIGHBOR_ADVERT };
+        let wrong_next_header = BytePatch { offset: NEXT_HEADER_OFFSET, value: 16 };
         assert_only_intact_reply_parses(query, neighbour, &advertisement_type, &wrong_next_header);
     }
 

@@ -40,9 +40,7 @@ pub fn query_systemd_phase() -> Option<BootPhase> {
     let mut systemctl = Command::new("systemctl");
     // Remove `NOTIFY_SOCKET`, or systemctl would report its exit status as if it were the calling
     // service.
-    systemctl
-        .arg("is-system-running")
-        .env_remove("NOTIFY_SOCKET");
+    systemctl.arg("is-system-running").env_remove("NOTIFY_SOCKET");
     match systemctl.output().ok()?.stdout.trim_ascii() {
         b"initializing" | b"starting" | b"maintenance" => Some(BootPhase::Starting),
         b"running" | b"degraded" => Some(BootPhase::Running),
@@ -88,10 +86,7 @@ pub fn read_hostname() -> Result<String> {
     }
 
     let is_allowed = |c: char| c.is_ascii_graphic() && c != '/';
-    Ok(name
-        .chars()
-        .map(|c| if is_allowed(c) { c } else { '_' })
-        .collect())
+    Ok(name.chars().map(|c| if is_allowed(c) { c } else { '_' }).collect())
 }
 
 /// Returns the running kernel's release, as `uname -r` prints it, or an empty string if it is not
@@ -106,9 +101,7 @@ pub fn kernel_release() -> String {
 /// Returns whether this kernel release can rename a link that is up. Before 6.2, `dev_change_name`
 /// in net/core/dev.c refuses, and setting the link down first would delete its routes.
 pub fn can_rename_up_links(release: &str) -> bool {
-    let mut parts = release
-        .split(['.', '-'])
-        .map(|part| part.parse::<u32>().ok());
+    let mut parts = release.split(['.', '-']).map(|part| part.parse::<u32>().ok());
     let major = parts.next().flatten();
     let minor = parts.next().flatten();
     // A part that is missing or not a number is `None`, which is less than any number.
@@ -125,11 +118,7 @@ mod tests {
     fn a_host_without_a_name_is_localhost() {
         // Give this thread a private UTS namespace, so that the hostname changes end with the test.
         unshare(CloneFlags::CLONE_NEWUTS).unwrap();
-        for (name, expected) in [
-            ("(none)", "localhost"),
-            ("a/b c", "a_b_c"),
-            ("web-1", "web-1"),
-        ] {
+        for (name, expected) in [("(none)", "localhost"), ("a/b c", "a_b_c"), ("web-1", "web-1")] {
             sethostname(name).unwrap();
             assert_eq!(super::read_hostname().unwrap(), expected);
         }

@@ -37,21 +37,15 @@ impl BridgePortWithVlans {
 /// Lists the VLANs of all bridges and bridge ports in the namespace. A kernel without VLAN
 /// filtering reports no VLANs.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
-    netlink
-        .dump_once("VLANs", dump)
-        .map(std::rc::Rc::unwrap_or_clone)
+    netlink.dump_once("VLANs", dump).map(std::rc::Rc::unwrap_or_clone)
 }
 
 fn dump(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
     let mask = LinkAttribute::ExtMask(LinkExtMask::BrVlanCompressed);
-    let mut message: LinkMessage = LinkMessageBuilder::<LinkUnspec>::new()
-        .append_attribute(mask)
-        .build();
+    let mut message: LinkMessage =
+        LinkMessageBuilder::<LinkUnspec>::new().append_attribute(mask).build();
     message.header.interface_family = AddressFamily::Bridge;
-    netlink.dump_with_parser(
-        &RouteNetlinkMessage::GetLink(message),
-        parse_port_with_vlans,
-    )
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_port_with_vlans)
 }
 
 /// Returns the VLANs of the port or bridge with this index, or no VLANs for any other link. Dumps
@@ -234,11 +228,7 @@ fn add_listed_vlans(vlans: &mut PortVlans, af_spec: &[u8]) {
             continue;
         }
 
-        let first_id = if flags.contains(Flags::RangeEnd) {
-            range_start
-        } else {
-            id
-        };
+        let first_id = if flags.contains(Flags::RangeEnd) { range_start } else { id };
         let ids: VlanSet = (first_id..=id).filter_map(VlanId::new).collect();
         vlans.add(&ids, flags.contains(Flags::Untagged));
         if flags.contains(Flags::Pvid) {
@@ -276,10 +266,7 @@ mod tests {
     const RANGE_END: u16 = 16;
 
     fn encode_vlan_info(flags: u16, id: u16) -> Vec<u8> {
-        encode_attribute(
-            IFLA_BRIDGE_VLAN_INFO,
-            &[flags.to_ne_bytes(), id.to_ne_bytes()].concat(),
-        )
+        encode_attribute(IFLA_BRIDGE_VLAN_INFO, &[flags.to_ne_bytes(), id.to_ne_bytes()].concat())
     }
 
     /// Builds the message about `port0`, which has index 5 and belongs to the bridge with index 9.
@@ -304,10 +291,7 @@ mod tests {
         ]))
         .unwrap();
 
-        assert_eq!(
-            (port.index, port.bridge, port.is_bridge_itself()),
-            (5, 9, false)
-        );
+        assert_eq!((port.index, port.bridge, port.is_bridge_itself()), (5, 9, false));
         assert_eq!(port.name, "port0");
         assert_eq!(port.vlans.tagged.to_string(), "10-20");
         assert_eq!(port.vlans.untagged.to_string(), "1,30");
@@ -317,10 +301,7 @@ mod tests {
     #[test]
     fn the_message_about_an_embedded_switch_is_skipped() {
         let switch_flags = encode_attribute(IFLA_BRIDGE_FLAGS, &[2, 0]);
-        assert_eq!(
-            parse_port_with_vlans(&build_port_message(&[switch_flags])),
-            None
-        );
+        assert_eq!(parse_port_with_vlans(&build_port_message(&[switch_flags])), None);
     }
 
     #[test]

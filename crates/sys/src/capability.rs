@@ -14,12 +14,7 @@ pub enum Capability {
 }
 
 impl Capability {
-    pub const ALL: [Self; 4] = [
-        Self::NetAdmin,
-        Self::SysAdmin,
-        Self::SysPtrace,
-        Self::NetRaw,
-    ];
+    pub const ALL: [Self; 4] = [Self::NetAdmin, Self::SysAdmin, Self::SysPtrace, Self::NetRaw];
 
     /// Returns the capability's name and number, as defined in linux/capability.h.
     fn name_and_number(self) -> (&'static str, u32) {
@@ -48,10 +43,7 @@ pub fn read_effective_set() -> Result<Vec<Capability>> {
     let text = std::fs::read_to_string(path).or_fail_with(|| format!("cannot read {path}"))?;
     let bits = parse_capability_mask(&text, "CapEff:")
         .ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
-    Ok(Capability::ALL
-        .into_iter()
-        .filter(|capability| capability.is_in_mask(bits))
-        .collect())
+    Ok(Capability::ALL.into_iter().filter(|capability| capability.is_in_mask(bits)).collect())
 }
 
 /// Returns whether the process's bounding set lacks the capability, so that executing a program

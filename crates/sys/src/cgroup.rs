@@ -76,11 +76,7 @@ pub fn list_children(group: &Path) -> Vec<PathBuf> {
         return Vec::new();
     };
     let is_group = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
-    entries
-        .flatten()
-        .filter(is_group)
-        .map(|entry| entry.path())
-        .collect()
+    entries.flatten().filter(is_group).map(|entry| entry.path()).collect()
 }
 
 /// Returns a cgroup and its descendants, with parents before their children. Reads the children of
@@ -112,20 +108,14 @@ const CGROUP_PROCS_FILE: &str = "cgroup.procs";
 /// Parses the PIDs in `cgroup.procs`. Skips 0, which the kernel prints for processes that are not
 /// visible in the reader's PID namespace.
 fn parse_pids(text: &str) -> impl Iterator<Item = u32> {
-    text.lines()
-        .filter_map(|line| line.parse().ok())
-        .filter(|pid| *pid != 0)
+    text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != 0)
 }
 
 /// Returns the PID of any process in the cgroup or its descendants, or `None` if they have no
 /// visible process.
 pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
     let first_pid = |group: &Path| parse_pids(&files.read(group, CGROUP_PROCS_FILE)).next();
-    first_pid(group).or_else(|| {
-        list_subtree(group)
-            .iter()
-            .find_map(|subgroup| first_pid(subgroup))
-    })
+    first_pid(group).or_else(|| list_subtree(group).iter().find_map(|subgroup| first_pid(subgroup)))
 }
 
 /// Returns when a container started, in clock ticks since boot. That is the start of the process in

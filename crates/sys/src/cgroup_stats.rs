@@ -151,9 +151,7 @@ impl CgroupControllerMounts {
     /// Values that a controller does not report are zero.
     pub fn read_usage(&self, files: &OpenFileCache, group: &Path) -> CgroupUsage {
         let pids_root = match self {
-            Self::V1 {
-                tasks: pids_root, ..
-            } => pids_root,
+            Self::V1 { tasks: pids_root, .. } => pids_root,
             Self::V2(root) => root,
         };
         CgroupUsage {
@@ -388,33 +386,22 @@ fn parse_disk_io_v1(text: &str) -> DiskIoBytes {
     let sum = |operation: &str| {
         sum_device_io_bytes(text, |line| {
             let (line_operation, value) = line.split_once(' ')?;
-            if line_operation == operation {
-                value.parse().ok()
-            } else {
-                None
-            }
+            if line_operation == operation { value.parse().ok() } else { None }
         })
     };
-    DiskIoBytes {
-        read: sum("Read"),
-        written: sum("Write"),
-    }
+    DiskIoBytes { read: sum("Read"), written: sum("Write") }
 }
 
 /// Parses cgroup v2's `io.stat`, which has lines such as `8:0 rbytes=4096 wbytes=0 rios=1 wios=0
 /// dbytes=0 dios=0`.
 fn parse_disk_io_v2(text: &str) -> DiskIoBytes {
     let sum = |key: &str| sum_device_io_bytes(text, |line| find_io_stat_value(line, key));
-    DiskIoBytes {
-        read: sum("rbytes="),
-        written: sum("wbytes="),
-    }
+    DiskIoBytes { read: sum("rbytes="), written: sum("wbytes=") }
 }
 
 /// Returns the number after `key`, such as `rbytes=`, in a line of cgroup v2's `io.stat`.
 fn find_io_stat_value(line: &str, key: &str) -> Option<u64> {
-    line.split(' ')
-        .find_map(|word| word.strip_prefix(key)?.parse().ok())
+    line.split(' ').find_map(|word| word.strip_prefix(key)?.parse().ok())
 }
 
 impl CpuThrottling {
@@ -446,9 +433,8 @@ fn read_detailed_stats_v1(
 ) -> CgroupDetailedStats {
     let times = files.read(cpuacct_dir, "cpuacct.stat");
     let usage_percpu = files.read(cpuacct_dir, "cpuacct.usage_percpu");
-    let by_processor = usage_percpu
-        .split_ascii_whitespace()
-        .filter_map(|nanoseconds| nanoseconds.parse().ok());
+    let by_processor =
+        usage_percpu.split_ascii_whitespace().filter_map(|nanoseconds| nanoseconds.parse().ok());
     let read_cpu_setting =
         |name| read_cached_u64_setting(files, cpu_dir, name).map(|value| value as f64);
     // Without a limit the quota is `-1`, which does not parse as a `u64` and becomes `None`.
@@ -480,9 +466,7 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
     // `cpu.max` has the quota and the period, as in `50000 100000`. Without a limit the quota is
     // `max`, which does not parse and becomes `None`.
     let cpu_max = files.read_cached_setting(group, "cpu.max");
-    let mut cpu_max_fields = cpu_max
-        .split_ascii_whitespace()
-        .map(|field| field.parse().ok());
+    let mut cpu_max_fields = cpu_max.split_ascii_whitespace().map(|field| field.parse().ok());
     let cpu_quota = cpu_max_fields.next().flatten();
     let cpu_period = cpu_max_fields.next().flatten();
 
@@ -569,10 +553,7 @@ fn find_or_add_device(devices: &mut Vec<BlockDeviceIo>, number: (i32, i32)) -> &
     }
 
     let index = devices.len();
-    devices.push(BlockDeviceIo {
-        number,
-        ..BlockDeviceIo::default()
-    });
+    devices.push(BlockDeviceIo { number, ..BlockDeviceIo::default() });
     &mut devices[index]
 }
 
@@ -613,16 +594,10 @@ mod tests {
     #[test]
     fn version_2_is_read() {
         let root = create_fake_cgroup(&[
-            (
-                "cpu.stat",
-                "usage_usec 1500000\nuser_usec 1000000\nsystem_usec 500000\n",
-            ),
+            ("cpu.stat", "usage_usec 1500000\nuser_usec 1000000\nsystem_usec 500000\n"),
             ("memory.current", "1000\n"),
             ("memory.max", "max\n"),
-            (
-                "memory.stat",
-                "anon 600\nfile 400\nfile_mapped 30\ninactive_file 300\npgfault 7\n",
-            ),
+            ("memory.stat", "anon 600\nfile 400\nfile_mapped 30\ninactive_file 300\npgfault 7\n"),
             (
                 "io.stat",
                 "8:0 rbytes=10 wbytes=1 rios=1 wios=1\n8:16 rbytes=5 wbytes=0 rios=1 wios=0\n8:32\n",
@@ -633,17 +608,8 @@ mod tests {
         let usage = CgroupControllerMounts::V2(root.path().into())
             .read_usage(&OpenFileCache::default(), Path::new("web"));
         assert_eq!((usage.cpu, usage.tasks), (Duration::from_millis(1500), 3));
-        assert_eq!(
-            (usage.memory.working_set(), usage.memory.limit),
-            (700, None)
-        );
-        assert_eq!(
-            usage.disk,
-            DiskIoBytes {
-                read: 15,
-                written: 1
-            }
-        );
+        assert_eq!((usage.memory.working_set(), usage.memory.limit), (700, None));
+        assert_eq!(usage.disk, DiskIoBytes { read: 15, written: 1 });
     }
 
     #[test]
@@ -670,21 +636,9 @@ mod tests {
         };
 
         let usage = mounts.read_usage(&OpenFileCache::default(), Path::new("web"));
-        assert_eq!(
-            usage.cpu,
-            mounts.read_cpu_time(&OpenFileCache::default(), Path::new("web"))
-        );
-        assert_eq!(
-            (usage.memory.working_set(), usage.memory.limit),
-            (700, None)
-        );
-        assert_eq!(
-            usage.disk,
-            DiskIoBytes {
-                read: 4096,
-                written: 1
-            }
-        );
+        assert_eq!(usage.cpu, mounts.read_cpu_time(&OpenFileCache::default(), Path::new("web")));
+        assert_eq!((usage.memory.working_set(), usage.memory.limit), (700, None));
+        assert_eq!(usage.disk, DiskIoBytes { read: 4096, written: 1 });
         assert_eq!(
             mounts.read_usage(&OpenFileCache::default(), Path::new("gone")),
             super::CgroupUsage::default()
@@ -694,18 +648,8 @@ mod tests {
     #[test]
     fn devices_are_told_apart() {
         let text = "8:0 rbytes=10 wbytes=1 rios=2 wios=3 dbytes=0 dios=0\n259:1 rbytes=5\n";
-        let first = BlockDeviceIo {
-            number: (8, 0),
-            read: 10,
-            written: 1,
-            reads: 2,
-            writes: 3,
-        };
-        let second = BlockDeviceIo {
-            number: (259, 1),
-            read: 5,
-            ..BlockDeviceIo::default()
-        };
+        let first = BlockDeviceIo { number: (8, 0), read: 10, written: 1, reads: 2, writes: 3 };
+        let second = BlockDeviceIo { number: (259, 1), read: 5, ..BlockDeviceIo::default() };
 
         assert_eq!(parse_per_device_io_v2(text), [first, second]);
     }

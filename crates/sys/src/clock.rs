@@ -16,7 +16,5 @@ pub fn format_local_time(seconds: u64) -> Option<String> {
     let hour = parts.tm_hour;
     let minute = parts.tm_min;
     let second = parts.tm_sec;
-    Some(format!(
-        "{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}"
-    ))
+    Some(format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}"))
 }

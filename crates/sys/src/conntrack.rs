@@ -220,9 +220,7 @@ fn tuple_ip(tuple: AttributeReader<'_>, endpoint: Endpoint) -> Option<IpAddr> {
         Endpoint::Destination => (CTA_IP_V4_DST, CTA_IP_V6_DST),
     };
     let addresses = tuple.find_nested(CTA_TUPLE_IP)?;
-    let octets = addresses
-        .find(v4_attribute)
-        .or_else(|| addresses.find(v6_attribute))?;
+    let octets = addresses.find(v4_attribute).or_else(|| addresses.find(v6_attribute))?;
     attribute::parse_ip(octets)
 }
 
@@ -263,10 +261,7 @@ pub fn delete_matching_udp_flows(
         });
     });
     filter.put_nested(CTA_FILTER, |attributes| {
-        attributes.put(
-            CTA_FILTER_ORIG_FLAGS,
-            &CTA_FILTER_F_CTA_PROTO_NUM.to_ne_bytes(),
-        );
+        attributes.put(CTA_FILTER_ORIG_FLAGS, &CTA_FILTER_F_CTA_PROTO_NUM.to_ne_bytes());
     });
 
     let Some(mut dump) = FlowDump::fetch(&filter.0, ConntrackFlow::parse)? else {
@@ -302,9 +297,7 @@ pub fn delete_unreplied_tcp_flows(
     let parse_candidate = |body: &[u8]| {
         let flow = parse_unreplied_tcp_flow(body).filter(&is_stale)?;
         if idle_secs(body, full_timeout)? >= SYN_REPLY_TIMEOUT_SECS {
-            unresponsive_servers
-                .borrow_mut()
-                .insert(flow.reply_source.ip());
+            unresponsive_servers.borrow_mut().insert(flow.reply_source.ip());
         }
         Some(flow)
     };
@@ -314,12 +307,8 @@ pub fn delete_unreplied_tcp_flows(
     let unresponsive_servers = unresponsive_servers.into_inner();
 
     // Delete all candidates of an unresponsive server, even those that have not waited long yet.
-    dump.flows
-        .retain(|flow| unresponsive_servers.contains(&flow.reply_source.ip()));
-    delete_keys(
-        &mut dump.socket,
-        dump.flows.into_iter().map(|flow| flow.key),
-    )
+    dump.flows.retain(|flow| unresponsive_servers.contains(&flow.reply_source.ip()));
+    delete_keys(&mut dump.socket, dump.flows.into_iter().map(|flow| flow.key))
 }
 
 /// Deletes this namespace's flows, of any protocol, whose client or server has one of `addresses`.
@@ -464,9 +453,7 @@ fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAdd
 
     let is_open = match flow.transport {
         L4Protocol::Tcp => {
-            let tcp = attributes
-                .find_nested(CTA_PROTOINFO)?
-                .find_nested(CTA_PROTOINFO_TCP)?;
+            let tcp = attributes.find_nested(CTA_PROTOINFO)?.find_nested(CTA_PROTOINFO_TCP)?;
             let state = tcp.find(CTA_PROTOINFO_TCP_STATE)?.first()?;
             status & IPS_SEEN_REPLY != 0 && TCP_OPEN_STATES.contains(state)
         }

@@ -62,9 +62,7 @@ fn is_unused_fallback_device(interface: &InterfaceCounters) -> bool {
 /// by a line of values. Returns 0 if the counter is missing.
 pub fn read_tcp_ext_counter(proc_dir: &Path, name: &str) -> u64 {
     let text = procfile::read(proc_dir.join("net/netstat")).unwrap_or_default();
-    let mut lines = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("TcpExt: "));
+    let mut lines = text.lines().filter_map(|line| line.strip_prefix("TcpExt: "));
     let (Some(names), Some(numbers)) = (lines.next(), lines.next()) else {
         return 0;
     };
@@ -115,12 +113,7 @@ mod tests {
         let line = "  eth0: 1500 12 1 2 0 0 0 0 126 3 0 4 0 0 0 0";
         let counters = parse_net_dev_line(line).unwrap();
         assert_eq!(counters.name, "eth0");
-        let received = OneWayTrafficCounters {
-            bytes: 1500,
-            packets: 12,
-            errors: 1,
-            dropped: 2,
-        };
+        let received = OneWayTrafficCounters { bytes: 1500, packets: 12, errors: 1, dropped: 2 };
         assert_eq!(counters.received, received);
         assert_eq!((counters.sent.packets, counters.sent.dropped), (3, 4));
 

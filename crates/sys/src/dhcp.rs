@@ -53,11 +53,7 @@ pub fn request_lease(
     stop_on_silence: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
-    let request = LeaseRequest {
-        previous_address,
-        timeout,
-        stop_on_silence,
-    };
+    let request = LeaseRequest { previous_address, timeout, stop_on_silence };
     let mut acquisition = start_acquisition(request, Duration::ZERO)?;
     let outcome = run_exchange(client_config, interrupt, async |socket| {
         acquire_lease(&mut acquisition, client_config, socket).await
@@ -148,10 +144,8 @@ pub fn send_release(
     binding: &Dhcp4Binding,
     next_hop: Ipv4Addr,
 ) -> Result<()> {
-    let query = arp_probe::NeighbourQuery {
-        neighbour: next_hop.into(),
-        source: binding.address.into(),
-    };
+    let query =
+        arp_probe::NeighbourQuery { neighbour: next_hop.into(), source: binding.address.into() };
     // Ignore signals: the release must also be sent while rolling back an interrupted command.
     let uninterrupted = Interrupt::default();
     let deadline = Instant::now() + NEXT_HOP_ARP_TIMEOUT;
@@ -163,16 +157,11 @@ pub fn send_release(
     )?;
     close_sockets_in_background(replies.used_sockets);
 
-    let Dhcp4Binding {
-        address, server, ..
-    } = *binding;
+    let Dhcp4Binding { address, server, .. } = *binding;
     let path = FramePath {
         source: address,
         destination: server,
-        next_hop: *replies
-            .macs
-            .first()
-            .unwrap_or(&FramePath::BROADCAST.next_hop),
+        next_hop: *replies.macs.first().unwrap_or(&FramePath::BROADCAST.next_hop),
     };
     send_once(client_config, path, Purpose::Release { address, server })
 }
@@ -182,19 +171,11 @@ pub fn send_release(
 pub fn send_decline(client_config: &Dhcp4ClientConfig, lease: &Dhcp4Lease) -> Result<()> {
     let address = lease.address;
     let server = lease.server;
-    send_once(
-        client_config,
-        FramePath::BROADCAST,
-        Purpose::Decline { address, server },
-    )
+    send_once(client_config, FramePath::BROADCAST, Purpose::Decline { address, server })
 }
 
 fn send_once(client_config: &Dhcp4ClientConfig, path: FramePath, purpose: Purpose) -> Result<()> {
-    let message = ClientMessage {
-        purpose,
-        xid: random_u32(),
-        secs: 0,
-    };
+    let message = ClientMessage { purpose, xid: random_u32(), secs: 0 };
     let frame = build_ethernet_frame(client_config.mac, path, &message.encode(client_config));
     // A packet socket with protocol 0 receives no frames.
     let result = open_packet_socket(client_config.link, 0, None).and_then(|socket| {

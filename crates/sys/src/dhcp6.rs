@@ -73,10 +73,7 @@ fn server_duid(lease: &MozimLease) -> Vec<u8> {
     let Some(option) = options.first() else {
         return Vec::new();
     };
-    option
-        .get(OPTION_HEADER_BYTES..)
-        .unwrap_or_default()
-        .to_vec()
+    option.get(OPTION_HEADER_BYTES..).unwrap_or_default().to_vec()
 }
 
 impl From<&MozimLease> for Dhcp6Lease {
@@ -146,9 +143,7 @@ async fn init_mozim_client(client_config: &Dhcp6ClientConfig<'_>) -> Result<Dhcp
     config.set_link_local_ip(client_config.source);
     config.set_duid(configured_uuid_to_duid(client_config));
     config.set_iaid(client_config.iaid);
-    DhcpV6Client::init(config, None)
-        .await
-        .map_err(dhcp_client_error)
+    DhcpV6Client::init(config, None).await.map_err(dhcp_client_error)
 }
 
 fn dhcp_client_error(error: DhcpError) -> Error {
@@ -203,16 +198,10 @@ impl Dhcp6RenewalClient {
     ) -> Result<Self> {
         let mut client = init_mozim_client(client_config).await?;
         if let Some(binding) = binding {
-            client
-                .done(build_mozim_lease(client_config, binding))
-                .map_err(dhcp_client_error)?;
+            client.done(build_mozim_lease(client_config, binding)).map_err(dhcp_client_error)?;
         }
 
-        Ok(Self {
-            client,
-            has_lease: binding.is_some(),
-            not_before: Instant::now(),
-        })
+        Ok(Self { client, has_lease: binding.is_some(), not_before: Instant::now() })
     }
 
     /// Runs the client until it obtains, renews or loses a lease.

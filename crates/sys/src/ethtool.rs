@@ -41,12 +41,8 @@ pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
 /// Runs an ethtool command that takes or returns one number, on an interface in the calling
 /// thread's namespace. Returns the number that the kernel has left in the argument.
 fn run_ethtool_ioctl(name: &IfName, command: u32, data: u32) -> io::Result<u32> {
-    let socket: OwnedFd = socket(
-        AddressFamily::Inet,
-        SockType::Datagram,
-        SockFlag::SOCK_CLOEXEC,
-        None,
-    )?;
+    let socket: OwnedFd =
+        socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
 
     let mut argument = EthtoolValue { command, data };
     let mut ifr_name = [0; libc::IFNAMSIZ];
@@ -56,9 +52,7 @@ fn run_ethtool_ioctl(name: &IfName, command: u32, data: u32) -> io::Result<u32> 
     }
     let mut request = libc::ifreq {
         ifr_name,
-        ifr_ifru: libc::__c_anonymous_ifr_ifru {
-            ifru_data: (&raw mut argument).cast(),
-        },
+        ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_data: (&raw mut argument).cast() },
     };
 
     // SAFETY: both structures have the kernel's layout and outlive the call. The kernel writes only

@@ -145,11 +145,7 @@ impl RtnetlinkSubscription {
 
         let datagram = vec![0; MAX_DATAGRAM_BYTES];
         let host_nsid = get_own_nsid()?;
-        Ok(Self {
-            socket,
-            datagram,
-            host_nsid,
-        })
+        Ok(Self { socket, datagram, host_nsid })
     }
 
     /// Also receives notifications from every namespace that has an nsid in this one
@@ -210,10 +206,9 @@ impl RtnetlinkSubscription {
             // The agent itself has updated a tenant's router with the containers of other hosts, so
             // there is nothing to repair.
             Some(_) if sender_port_id(&self.datagram) == MESH_SYNC_NETLINK_PORT_ID => None,
-            Some(nsid) => Some(RtnetlinkEvent::OtherNamespace(
-                nsid,
-                parse_changed_ifindex(datagram),
-            )),
+            Some(nsid) => {
+                Some(RtnetlinkEvent::OtherNamespace(nsid, parse_changed_ifindex(datagram)))
+            }
         }
     }
 
@@ -251,20 +246,12 @@ fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<Receiv
         ControlMessageOwned::Unknown(message) => parse_u32(&message.data_bytes),
         _ => None,
     });
-    Ok(ReceivedDatagram {
-        length: received.bytes,
-        source_nsid: nsid.map(u32::cast_signed),
-    })
+    Ok(ReceivedDatagram { length: received.bytes, source_nsid: nsid.map(u32::cast_signed) })
 }
 
 fn enable_listen_all_nsid(socket: &Socket) -> io::Result<()> {
     let option = libc::NETLINK_LISTEN_ALL_NSID;
-    Ok(socket::set_option(
-        socket,
-        libc::SOL_NETLINK,
-        option,
-        &1_i32,
-    )?)
+    Ok(socket::set_option(socket, libc::SOL_NETLINK, option, &1_i32)?)
 }
 
 /// Returns the index of the link that a notification reports as new or changed, or as having a new
@@ -300,10 +287,7 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
         libc::RTM_NEWLINK => link().map(RtnetlinkEvent::Link),
         libc::RTM_DELLINK => link().map(RtnetlinkEvent::LinkDeleted),
         libc::RTM_DELNSID => {
-            let id = parse_u32(find_attribute(
-                body.get(FAMILY_HEADER_BYTES..)?,
-                NETNSA_NSID,
-            )?)?;
+            let id = parse_u32(find_attribute(body.get(FAMILY_HEADER_BYTES..)?, NETNSA_NSID)?)?;
             Some(RtnetlinkEvent::NamespaceDeleted(id.cast_signed()))
         }
         libc::RTM_NEWNETCONF | libc::RTM_DELNETCONF => Some(RtnetlinkEvent::Forwarding),
@@ -398,10 +382,7 @@ impl FirewallSubscription {
             let _ = enable_listen_all_nsid(socket);
         }
 
-        Ok(Self {
-            nftables,
-            legacy: XtablesLockWatcher::start()?,
-        })
+        Ok(Self { nftables, legacy: XtablesLockWatcher::start()? })
     }
 
     pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {

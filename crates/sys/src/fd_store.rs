@@ -52,13 +52,7 @@ static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> =
 pub fn store_fd_for_next_process(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
     send_fdstore_notification(StoreAction::Store, name, &[fd.as_raw_fd()]);
     if let Ok(fd) = fd.try_clone_to_owned() {
-        lock_ignoring_poison(&STORED_FDS).insert(
-            name.into(),
-            StoredFd {
-                fd,
-                is_claimed: true,
-            },
-        );
+        lock_ignoring_poison(&STORED_FDS).insert(name.into(), StoredFd { fd, is_claimed: true });
     }
     StoredFdGuard(name.into())
 }
@@ -73,9 +67,7 @@ pub fn disable_fd_removal_on_drop() {
 /// missing, or if this process has already taken or replaced it.
 pub fn claim_inherited_fd(name: &str) -> Option<(OwnedFd, StoredFdGuard)> {
     let mut stored_fds = lock_ignoring_poison(&STORED_FDS);
-    let stored = stored_fds
-        .get_mut(name)
-        .filter(|stored| !stored.is_claimed)?;
+    let stored = stored_fds.get_mut(name).filter(|stored| !stored.is_claimed)?;
     let fd = stored.fd.try_clone().ok()?;
     stored.is_claimed = true;
     Some((fd, StoredFdGuard(name.into())))
@@ -110,11 +102,7 @@ pub fn list_unclaimed_names(prefix: &str) -> Vec<String> {
 /// socket-activated.
 pub fn socket_activated_listener() -> Option<UnixListener> {
     let stored_fds = lock_ignoring_poison(&STORED_FDS);
-    let fd = stored_fds
-        .get(ACTIVATION_SOCKET_NAME)?
-        .fd
-        .try_clone()
-        .ok()?;
+    let fd = stored_fds.get(ACTIVATION_SOCKET_NAME)?.fd.try_clone().ok()?;
     Some(fd.into())
 }
 
@@ -188,14 +176,8 @@ fn adopt_inherited_fds() -> BTreeMap<String, StoredFd> {
     for (name, number) in names.split(':').zip(inherited_fd_numbers()) {
         let fd = crate::netns::raw_fd_to_owned(number);
         let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
-        let name = name
-            .strip_prefix(FD_NAME_PREFIX)
-            .unwrap_or(ACTIVATION_SOCKET_NAME)
-            .to_owned();
-        stored_fds.entry(name).or_insert(StoredFd {
-            fd,
-            is_claimed: false,
-        });
+        let name = name.strip_prefix(FD_NAME_PREFIX).unwrap_or(ACTIVATION_SOCKET_NAME).to_owned();
+        stored_fds.entry(name).or_insert(StoredFd { fd, is_claimed: false });
     }
 
     stored_fds
@@ -248,12 +230,6 @@ fn send_fdstore_notification(action: StoreAction, name: &str, fds: &[RawFd]) {
     let fds = [ControlMessage::ScmRights(fds)];
 
     if let Ok(socket) = UnixDatagram::unbound() {
-        let _ = sendmsg(
-            socket.as_raw_fd(),
-            &text,
-            &fds,
-            MsgFlags::empty(),
-            Some(&notify_address),
-        );
+        let _ = sendmsg(socket.as_raw_fd(), &text, &fds, MsgFlags::empty(), Some(&notify_address));
     }
 }

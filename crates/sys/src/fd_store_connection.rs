@@ -43,10 +43,7 @@ impl ConnectionKeptAcrossRestart {
     pub fn register_in_fd_store(prefix: &str, socket: impl Into<OwnedFd>) -> io::Result<Self> {
         let socket = socket.into();
         let name = format!("{prefix}{:x}", nix::sys::stat::fstat(&socket)?.st_ino);
-        Self::from_stored_fd(
-            fd_store::store_fd_for_next_process(&name, socket.as_fd()),
-            socket,
-        )
+        Self::from_stored_fd(fd_store::store_fd_for_next_process(&name, socket.as_fd()), socket)
     }
 
     /// Takes over the connections that the previous process stored under names with this prefix.
@@ -75,11 +72,7 @@ impl ConnectionKeptAcrossRestart {
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
         let socket = UnixStream::from_std(socket)?;
-        Ok(Self {
-            socket,
-            store_guard: Some(guard),
-            peeked_bytes: 0,
-        })
+        Ok(Self { socket, store_guard: Some(guard), peeked_bytes: 0 })
     }
 
     /// Returns whether the next read must leave its bytes in the socket.

@@ -62,9 +62,7 @@ impl<'a> RawNeighbourEntry<'a> {
     }
 
     fn mac(&self) -> Option<Mac> {
-        Some(Mac(find_attribute(self.attributes, NDA_LLADDR)?
-            .try_into()
-            .ok()?))
+        Some(Mac(find_attribute(self.attributes, NDA_LLADDR)?.try_into().ok()?))
     }
 
     /// Returns the entry's IP address: the remote host in a VXLAN entry, or the neighbour in an ARP
@@ -180,9 +178,9 @@ pub fn delete_duplicate_flood_entry(
     link: u32,
     remote: IpAddr,
 ) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(
-        build_duplicate_flood_entry(link, remote),
-    ))
+    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(build_duplicate_flood_entry(
+        link, remote,
+    )))
 }
 
 /// Builds a second flood entry for the same remote host, with UDP port 0. The kernel distinguishes
@@ -204,11 +202,7 @@ pub fn set_vxlan_remote_for_mac(
 ) -> KernelResult<()> {
     // The all-zero MAC has one destination for each peer, so a new one joins the others. A real MAC
     // is on one host, so a new destination replaces the old one.
-    let mode = if mac.0 == FLOOD_MAC {
-        NLM_F_APPEND
-    } else {
-        NLM_F_REPLACE
-    };
+    let mode = if mac.0 == FLOOD_MAC { NLM_F_APPEND } else { NLM_F_REPLACE };
     let message = RouteNetlinkMessage::NewNeighbour(build_vxlan_entry(link, mac, remote));
     netlink.send_change(&message, NLM_F_CREATE | mode)
 }
@@ -232,11 +226,7 @@ pub fn delete_learned_from_remote(
 ) -> KernelResult<()> {
     let learned_macs = dump_entries_of_link(netlink, link, |entry| {
         let is_learned_from_remote = !entry.is_static() && entry.destination() == Some(remote);
-        if is_learned_from_remote {
-            entry.mac()
-        } else {
-            None
-        }
+        if is_learned_from_remote { entry.mac() } else { None }
     })?;
 
     for mac in learned_macs {

@@ -54,11 +54,7 @@ impl ScratchNetns {
         let _ = create_link(&mut netlink, build_veth(PARENT_LINK_NAME, PARENT_PEER_NAME));
         let [parent, ipvlan_parent] = [PARENT_LINK_NAME, PARENT_PEER_NAME]
             .map(|name| link::require_index_by_name(&mut netlink, name).unwrap_or(NO_LINK));
-        Ok(Self {
-            netlink,
-            parent,
-            ipvlan_parent,
-        })
+        Ok(Self { netlink, parent, ipvlan_parent })
     }
 
     /// Creates a link that needs `feature`. Each feature can be tried once.
@@ -72,10 +68,7 @@ impl ScratchNetns {
             KernelLinkFeature::Ipvlan => self.ipvlan_parent,
             _ => self.parent,
         };
-        create_link(
-            &mut self.netlink,
-            feature.build_test_link_message(&name, parent),
-        )?;
+        create_link(&mut self.netlink, feature.build_test_link_message(&name, parent))?;
 
         match feature {
             KernelLinkFeature::VlanFiltering => self.verify_link_filters_vlans(&name),
@@ -101,20 +94,13 @@ impl ScratchNetns {
         match discipline {
             QdiscKind::Tbf => {
                 // The numbers are arbitrary, because no traffic passes through this qdisc.
-                let tbf = Tbf {
-                    rate: 1_000_000,
-                    burst: 10_000,
-                    limit: 60_000,
-                };
+                let tbf = Tbf { rate: 1_000_000, burst: 10_000, limit: 60_000 };
                 let is_under_netem = false;
                 qdisc::set_tbf(&mut self.netlink, self.parent, is_under_netem, &tbf)?;
                 qdisc::delete_root(&mut self.netlink, self.parent, TBF_HANDLE).map(drop)
             }
             QdiscKind::Netem => {
-                let netem = Netem {
-                    limit: 1000,
-                    ..Netem::default()
-                };
+                let netem = Netem { limit: 1000, ..Netem::default() };
                 qdisc::set_netem(&mut self.netlink, self.parent, &netem)?;
                 qdisc::delete_root(&mut self.netlink, self.parent, NETEM_HANDLE).map(drop)
             }
@@ -183,12 +169,8 @@ impl KernelLinkFeature {
     ];
 
     fn names(self) -> FeatureNames {
-        let feature_names = |name, link_kind, module, kconfig| FeatureNames {
-            name,
-            link_kind,
-            module,
-            kconfig,
-        };
+        let feature_names =
+            |name, link_kind, module, kconfig| FeatureNames { name, link_kind, module, kconfig };
         match self {
             Self::Veth => feature_names("veth", "veth", "veth", "CONFIG_VETH"),
             Self::Bridge => feature_names("bridge", "bridge", "bridge", "CONFIG_BRIDGE"),
@@ -241,21 +223,15 @@ impl KernelLinkFeature {
             Self::Macvlan => LinkMacVlan::new(name, parent, MacVlanMode::Bridge).build(),
             Self::Ipvlan => LinkIpVlan::new(name, parent, IpVlanMode::L2).build(),
             Self::Vlan => LinkVlan::new(name, parent, TEST_VLAN_ID).build(),
-            Self::ServiceVlan => LinkVlan::new(name, parent, TEST_VLAN_ID)
-                .protocol(VlanProtocol::Ieee8021Ad)
-                .build(),
+            Self::ServiceVlan => {
+                LinkVlan::new(name, parent, TEST_VLAN_ID).protocol(VlanProtocol::Ieee8021Ad).build()
+            }
             Self::Dummy => LinkDummy::new(name).build(),
             Self::Gre => LinkGre::new(name).remote(DUMMY_TUNNEL_REMOTE).build(),
-            Self::Gretap => LinkGre::new_gretap(name)
-                .remote(DUMMY_TUNNEL_REMOTE)
-                .build(),
-            Self::Ip6gretap => LinkGre6::new_gretap6(name)
-                .remote(Ipv6Addr::LOCALHOST)
-                .build(),
+            Self::Gretap => LinkGre::new_gretap(name).remote(DUMMY_TUNNEL_REMOTE).build(),
+            Self::Ip6gretap => LinkGre6::new_gretap6(name).remote(Ipv6Addr::LOCALHOST).build(),
             Self::Vxlan => LinkVxlan::new(name, TEST_VNI).port(VXLAN_PORT).build(),
-            Self::Geneve => LinkGeneve::new(name, TEST_VNI)
-                .remote(DUMMY_TUNNEL_REMOTE)
-                .build(),
+            Self::Geneve => LinkGeneve::new(name, TEST_VNI).remote(DUMMY_TUNNEL_REMOTE).build(),
         }
     }
 }

@@ -12,11 +12,7 @@ pub const DEFAULT_CONF_INTERFACE: &str = "default";
 
 /// Returns the sysctl key that enables forwarding on all interfaces.
 pub fn global_sysctl_key(ipv6: bool) -> &'static str {
-    if ipv6 {
-        "net/ipv6/conf/all/forwarding"
-    } else {
-        "net/ipv4/ip_forward"
-    }
+    if ipv6 { "net/ipv6/conf/all/forwarding" } else { "net/ipv4/ip_forward" }
 }
 
 /// Returns the sysctl key that enables forwarding of packets that arrive on `link`. For IPv6, the

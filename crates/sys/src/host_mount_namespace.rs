@@ -116,15 +116,12 @@ pub fn read_and_unset_env_var(name: &str) -> Option<OsString> {
 /// Returns a path that reaches the container's file `path`, even after
 /// [`enter_host_mount_namespace`].
 pub fn path_into_own_container_root(path: &Path) -> PathBuf {
-    ORIGINAL_CONTAINER_FS.get().map_or_else(
-        || path.into(),
-        |container| container.path_via_saved_root(path),
-    )
+    ORIGINAL_CONTAINER_FS
+        .get()
+        .map_or_else(|| path.into(), |container| container.path_via_saved_root(path))
 }
 
 /// Lists the container's mounts, even after [`enter_host_mount_namespace`].
 pub fn list_own_container_mounts() -> io::Result<Vec<MountInfo>> {
-    ORIGINAL_CONTAINER_FS
-        .get()
-        .map_or_else(mounts::list, |container| Ok(container.mounts.clone()))
+    ORIGINAL_CONTAINER_FS.get().map_or_else(mounts::list, |container| Ok(container.mounts.clone()))
 }

@@ -73,18 +73,12 @@ fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str
     aliases.lines().find_map(|line| {
         let mut words = line.split_ascii_whitespace();
         let alias = words.nth(1)?;
-        if alias.strip_prefix("rtnl-link-")? == kind {
-            words.next()
-        } else {
-            None
-        }
+        if alias.strip_prefix("rtnl-link-")? == kind { words.next() } else { None }
     })
 }
 
 fn is_in_proc_modules(modules: &str, module: &str) -> bool {
-    modules
-        .lines()
-        .any(|line| line.split(' ').next() == Some(module))
+    modules.lines().any(|line| line.split(' ').next() == Some(module))
 }
 
 #[cfg(test)]

@@ -85,9 +85,7 @@ pub fn list_bound_ports_matching(
     is_relevant_port: &dyn Fn(u16) -> bool,
 ) -> BTreeSet<u16> {
     BTreeSet::from_iter(
-        list_bound_sockets(transport, is_relevant_port)
-            .iter()
-            .map(|socket| socket.port),
+        list_bound_sockets(transport, is_relevant_port).iter().map(|socket| socket.port),
     )
 }
 
@@ -246,19 +244,12 @@ fn open_bound_socket(
         crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &ifindex)
     };
 
-    let link_during_bind = if must_bind_before_setting_link(transport, address) {
-        ANY_IFINDEX
-    } else {
-        ifindex
-    };
+    let link_during_bind =
+        if must_bind_before_setting_link(transport, address) { ANY_IFINDEX } else { ifindex };
     set_link(link_during_bind)?;
     // Allow binding to an address that the host does not have at the moment.
     socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
-    socket::setsockopt(
-        &fd,
-        sockopt::ReuseAddr,
-        &(reuse == AddressReuse::DuringBind),
-    )?;
+    socket::setsockopt(&fd, sockopt::ReuseAddr, &(reuse == AddressReuse::DuringBind))?;
     socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
 
     // The port is bound, so the socket can get its final link. `SO_REUSEADDR` is turned off again,
@@ -269,11 +260,7 @@ fn open_bound_socket(
 }
 
 fn open_single_family_socket(transport: L4Protocol, address: SocketAddr) -> nix::Result<OwnedFd> {
-    let family = if address.is_ipv6() {
-        AddressFamily::Inet6
-    } else {
-        AddressFamily::Inet
-    };
+    let family = if address.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
     let kind = match transport {
         L4Protocol::Tcp => SockType::Stream,
         L4Protocol::Udp => SockType::Datagram,
@@ -386,10 +373,7 @@ fn describe_process_if_holding(process: &fs::DirEntry, socket: &Path) -> Option<
     }
 
     let name = procfile::read(process.path().join("comm")).ok()?;
-    Some(format!(
-        "process `{}` (pid {pid})",
-        name.trim_end().escape_debug()
-    ))
+    Some(format!("process `{}` (pid {pid})", name.trim_end().escape_debug()))
 }
 #[cfg(test)]
 mod tests {
@@ -406,22 +390,16 @@ mod tests {
         let local_address = socket.local_addr().unwrap();
         let text = fs::read_to_string("/proc/thread-self/net/udp").unwrap();
         let sockets = find_unreserved_udp_sockets(&text, &|port| port == local_address.port());
-        sockets
-            .iter()
-            .any(|listed| local_address == (listed.address, listed.port).into())
+        sockets.iter().any(|listed| local_address == (listed.address, listed.port).into())
     }
 
     #[test]
     #[ignore = "needs root; scripts/test runs it"]
     fn without_udp_diag_servers_are_found_and_reserved_ports_are_not() {
         for address in ["127.0.0.1:0", "0.0.0.0:0"].map(|address| address.parse().unwrap()) {
-            let on_loopback = open_bound_socket(
-                L4Protocol::Udp,
-                address,
-                LOOPBACK_IFINDEX,
-                AddressReuse::Never,
-            )
-            .unwrap();
+            let on_loopback =
+                open_bound_socket(L4Protocol::Udp, address, LOOPBACK_IFINDEX, AddressReuse::Never)
+                    .unwrap();
             let server = UdpSocket::bind(address).unwrap();
             let reservation = reserve_port_by_binding(L4Protocol::Udp, address).unwrap();
 

@@ -128,10 +128,7 @@ fn acquire_with_timeout(
     interrupt: &Interrupt,
 ) -> Result<Flock<File>> {
     // The inode is needed to find the lock's holder, and `file` is about to move to the thread.
-    let inode = file
-        .metadata()
-        .or_file_error("wait for the lock", path)?
-        .ino();
+    let inode = file.metadata().or_file_error("wait for the lock", path)?.ino();
 
     // The thread closes its end of the pair when it returns, which makes `thread_done` readable.
     let (thread_done, closed_on_return) =
@@ -236,8 +233,7 @@ impl LockHolder {
     }
 
     fn has_timed_out_before(&self) -> bool {
-        self.pid
-            .is_some_and(|pid| lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).contains(&pid))
+        self.pid.is_some_and(|pid| lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).contains(&pid))
     }
 
     /// Notes that waiting for this holder has timed out, unless its PID is unknown or is this
@@ -323,8 +319,7 @@ pub fn is_file_at_path(file: &File, path: &Path) -> bool {
     let Ok(on_disk) = std::fs::metadata(path) else {
         return false;
     };
-    file.metadata()
-        .is_ok_and(|opened| opened.ino() == on_disk.ino())
+    file.metadata().is_ok_and(|opened| opened.ino() == on_disk.ino())
 }
 
 /// Returns the contents of a PID lock's file, or `None` if no process holds the lock.
@@ -353,9 +348,8 @@ fn open_or_create_bucket_lock_file(
     class: &str,
     name: &str,
 ) -> Result<(File, PathBuf)> {
-    let path = state_dir
-        .join("locks")
-        .join(format!("{class}-{:02x}", hash_name_to_lock_bucket(name)));
+    let path =
+        state_dir.join("locks").join(format!("{class}-{:02x}", hash_name_to_lock_bucket(name)));
     Ok((open_or_create_lock_file(&path)?, path))
 }
 

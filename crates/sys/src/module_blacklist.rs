@@ -62,10 +62,7 @@ fn list_modprobe_config_files() -> Vec<PathBuf> {
 
     files_by_name
         .into_values()
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "conf")
-        })
+        .filter(|path| path.extension().is_some_and(|extension| extension == "conf"))
         .collect()
 }
 
@@ -83,10 +80,8 @@ fn find_blocking_boot_option<'t>(
 ) -> Option<&'t str> {
     cmdline.split_whitespace().find_map(|word| {
         let (option, list) = word.split_once('=')?;
-        let is_listed = |name: &str| {
-            list.split(',')
-                .any(|listed| is_same_module_name(listed, name))
-        };
+        let is_listed =
+            |name: &str| list.split(',').any(|listed| is_same_module_name(listed, name));
         let blocks = match option {
             "module_blacklist" => needed_modules.iter().any(|name| is_listed(name)),
             "modprobe.blacklist" => aliased_module.is_some_and(is_listed),
@@ -130,9 +125,7 @@ fn find_blocking_modprobe_line(
 /// runs instead of loading the module, so a command that calls neither, such as `/bin/true`, blocks
 /// the module.
 fn loads_a_module(shell_words: &[&str]) -> bool {
-    shell_words
-        .iter()
-        .any(|word| word.ends_with("modprobe") || word.ends_with("insmod"))
+    shell_words.iter().any(|word| word.ends_with("modprobe") || word.ends_with("insmod"))
 }
 
 #[cfg(test)]
@@ -144,10 +137,7 @@ mod tests {
         let needed_modules = ["ip_gre".to_owned(), "gre".to_owned()];
         let blocks = |text| find_blocking_modprobe_line(text, &needed_modules, Some("ip_gre"));
         assert_eq!(blocks("blacklist ip-gre").unwrap(), "blacklist ip-gre");
-        assert_eq!(
-            blocks("#\ninstall gre \\\n/bin/true").unwrap(),
-            "install gre"
-        );
+        assert_eq!(blocks("#\ninstall gre \\\n/bin/true").unwrap(), "install gre");
 
         for harmless in [
             "# blacklist ip_gre",
@@ -157,20 +147,11 @@ mod tests {
         ] {
             assert_eq!(blocks(harmless), None, "{harmless}");
         }
-        assert_eq!(
-            find_blocking_modprobe_line("blacklist ip_gre", &needed_modules, None),
-            None
-        );
+        assert_eq!(find_blocking_modprobe_line("blacklist ip_gre", &needed_modules, None), None);
 
         let blocks = |line| find_blocking_boot_option(line, &needed_modules, Some("ip_gre"));
-        assert_eq!(
-            blocks("ro module_blacklist=a,gre"),
-            Some("module_blacklist")
-        );
-        assert_eq!(
-            blocks("modprobe.blacklist=ip_gre"),
-            Some("modprobe.blacklist")
-        );
+        assert_eq!(blocks("ro module_blacklist=a,gre"), Some("module_blacklist"));
+        assert_eq!(blocks("modprobe.blacklist=ip_gre"), Some("modprobe.blacklist"));
         assert_eq!(blocks("modprobe.blacklist=gre quiet"), None);
     }
 }

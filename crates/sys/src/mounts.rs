@@ -42,10 +42,7 @@ pub fn list() -> io::Result<Vec<MountInfo>> {
 
 fn read_mountinfo(file: &str) -> io::Result<Vec<MountInfo>> {
     let text = std::fs::read(file)?;
-    Ok(text
-        .split(|byte| *byte == b'\n')
-        .filter_map(parse_mountinfo_line)
-        .collect())
+    Ok(text.split(|byte| *byte == b'\n').filter_map(parse_mountinfo_line).collect())
 }
 
 /// Returns the canonical path under which PID 1 sees the file, or `None` if PID 1 cannot see it. In
@@ -119,11 +116,7 @@ pub fn watch_mounts_until_found<T>(
 
 /// Returns whether both paths exist and lead to the same inode. Follows symbolic links.
 pub fn is_same_file(a: &Path, b: &Path) -> bool {
-    let inode = |path: &Path| {
-        path.metadata()
-            .map(|metadata| (metadata.dev(), metadata.ino()))
-            .ok()
-    };
+    let inode = |path: &Path| path.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
     inode(a).is_some_and(|inode_a| Some(inode_a) == inode(b))
 }
 
@@ -134,24 +127,17 @@ pub fn find_mount_at<'a>(
     mounts: &'a [MountInfo],
     point: &Path,
 ) -> io::Result<Option<&'a MountInfo>> {
-    let file = File::options()
-        .read(true)
-        .custom_flags(libc::O_PATH)
-        .open(point)?;
+    let file = File::options().read(true).custom_flags(libc::O_PATH).open(point)?;
 
     let fdinfo = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
     let Some(id) = parse_mount_id(&fdinfo) else {
         return Ok(None);
     };
-    Ok(mounts
-        .iter()
-        .find(|mount| mount.id == id && mount.point == point))
+    Ok(mounts.iter().find(|mount| mount.id == id && mount.point == point))
 }
 
 fn parse_mount_id(fdinfo: &str) -> Option<u64> {
-    let value = fdinfo
-        .lines()
-        .find_map(|line| line.strip_prefix("mnt_id:"))?;
+    let value = fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
     value.trim().parse().ok()
 }
 
@@ -169,9 +155,7 @@ pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path)
     // mount point therefore lies below the last one that was kept.
     let mut topmost: Vec<&Path> = Vec::new();
     for point in points {
-        let is_nested = topmost
-            .last()
-            .is_some_and(|ancestor| point.starts_with(ancestor));
+        let is_nested = topmost.last().is_some_and(|ancestor| point.starts_with(ancestor));
         if !is_nested {
             topmost.push(point);
         }
@@ -192,9 +176,7 @@ fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
     let _mount_options = fields.next()?;
 
     let optional_fields: Vec<&[u8]> = fields.by_ref().take_while(|field| *field != b"-").collect();
-    let shared = optional_fields
-        .iter()
-        .any(|field| field.starts_with(b"shared:"));
+    let shared = optional_fields.iter().any(|field| field.starts_with(b"shared:"));
 
     let mut next_field = || fields.next().map(unescape_octal);
     let mut next_text = || next_field().map(|field| String::from_utf8_lossy(&field).into_owned());
@@ -218,13 +200,7 @@ fn unescape_octal(field: &[u8]) -> Vec<u8> {
     loop {
         match rest {
             [] => return out,
-            [
-                b'\\',
-                high @ b'0'..=b'3',
-                middle @ b'0'..=b'7',
-                low @ b'0'..=b'7',
-                tail @ ..,
-            ] => {
+            [b'\\', high @ b'0'..=b'3', middle @ b'0'..=b'7', low @ b'0'..=b'7', tail @ ..] => {
                 out.push((high - b'0') << 6 | (middle - b'0') << 3 | (low - b'0'));
                 rest = tail;
             }
@@ -263,10 +239,7 @@ mod tests {
         assert_eq!((mount.id, mount.kind.as_str()), (36, "ext3"));
         assert_eq!(mount.device, (98, 0));
         assert!(mount.shared);
-        assert_eq!(
-            (mount.source.as_str(), mount.options.as_str()),
-            ("/dev/root", "rw")
-        );
+        assert_eq!((mount.source.as_str(), mount.options.as_str()), ("/dev/root", "rw"));
 
         let plain = parse_mountinfo_line(b"1 0 8:1 / / rw - ext4 /dev/sda1 rw").unwrap();
         assert!(!plain.shared);
@@ -279,23 +252,14 @@ mod tests {
         let mounts = list().unwrap();
         let proc = find_mount_at(&mounts, Path::new("/proc")).unwrap().unwrap();
         assert_eq!(proc.kind, "proc");
-        assert_eq!(
-            find_mount_at(&mounts, Path::new("/proc/self")).unwrap(),
-            None
-        );
+        assert_eq!(find_mount_at(&mounts, Path::new("/proc/self")).unwrap(), None);
         assert!(find_mount_at(&mounts, Path::new("/proc/none")).is_err());
     }
 
     #[test]
     fn only_the_topmost_mounts_are_given() {
-        let mounts = [
-            "/sys",
-            "/sys/fs/cgroup/cpu",
-            "/sys/fs/cgroup",
-            "/sys/fs/cgroup-x",
-            "/sysfs",
-        ]
-        .map(sample_mount);
+        let mounts = ["/sys", "/sys/fs/cgroup/cpu", "/sys/fs/cgroup", "/sys/fs/cgroup-x", "/sysfs"]
+            .map(sample_mount);
         assert_eq!(
             topmost_mount_points_below(&mounts, Path::new("/sys")),
             [Path::new("/sys/fs/cgroup"), Path::new("/sys/fs/cgroup-x")]

@@ -48,13 +48,10 @@ fn parse_mac(reply: RouteNetlinkMessage) -> Option<Mac> {
     let RouteNetlinkMessage::NewNeighbour(message) = reply else {
         return None;
     };
-    message
-        .attributes
-        .into_iter()
-        .find_map(|attribute| match attribute {
-            NeighbourAttribute::LinkLayerAddress(bytes) => bytes.try_into().ok().map(Mac),
-            _ => None,
-        })
+    message.attributes.into_iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::LinkLayerAddress(bytes) => bytes.try_into().ok().map(Mac),
+        _ => None,
+    })
 }
 
 /// Lists the permanent neighbour entries of all links, as link index, IP address and MAC.
@@ -74,9 +71,7 @@ pub fn list_dynamic(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAdd
 
 /// Deletes a neighbour entry. Returns whether the entry existed.
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(build_neighbour_message(
-        link, ip,
-    )))
+    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(build_neighbour_message(link, ip)))
 }
 
 /// Adds a proxy entry, like `ip neigh add proxy`. If `proxy_ndp` and forwarding are enabled, the
@@ -89,8 +84,5 @@ pub fn add_ndp_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> Ke
 }
 
 fn add_or_replace(netlink: &mut NetlinkSocket, message: NeighbourMessage) -> KernelResult<()> {
-    netlink.send_change(
-        &RouteNetlinkMessage::NewNeighbour(message),
-        NLM_F_CREATE | NLM_F_REPLACE,
-    )
+    netlink.send_change(&RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
 }

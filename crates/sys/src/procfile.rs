@@ -172,12 +172,7 @@ impl OpenFileCache {
         let (parent_path, directory_name) = directory.to_str()?.rsplit_once('/')?;
         let parent = self.find_or_open_parent(parent_path)?;
         let relative_path = [directory_name, name].join("/");
-        let fd = openat(
-            parent,
-            relative_path.as_str(),
-            OFlag::O_CLOEXEC,
-            Mode::empty(),
-        );
+        let fd = openat(parent, relative_path.as_str(), OFlag::O_CLOEXEC, Mode::empty());
         fd.ok().map(File::from)
     }
 
@@ -201,9 +196,7 @@ impl OpenFileCache {
         if self.keeps_files_open() {
             return self.read_and_keep_open(directory, name);
         }
-        self.open_via_parent_dir(directory, name)
-            .and_then(read_opened_file)
-            .unwrap_or_default()
+        self.open_via_parent_dir(directory, name).and_then(read_opened_file).unwrap_or_default()
     }
 
     fn read_and_keep_open(&self, directory: &Path, name: &'static str) -> String {
@@ -224,8 +217,7 @@ impl OpenFileCache {
         let text = read_opened_file(OffsetReader::new(&file)).unwrap_or_default();
 
         if has_room {
-            self.lock_for_write()
-                .insert_open_file(directory, name, file);
+            self.lock_for_write().insert_open_file(directory, name, file);
         }
 
         text
@@ -247,8 +239,7 @@ impl OpenFileCache {
         }
 
         let text = self::read(directory.join(name)).unwrap_or_default();
-        self.lock_for_write()
-            .insert_setting(directory, name, text.clone());
+        self.lock_for_write().insert_setting(directory, name, text.clone());
         text
     }
 
@@ -258,9 +249,7 @@ impl OpenFileCache {
         let mut entries = self.lock_for_write();
         let should_keep = |directory: &OsString| should_keep(Path::new(directory));
         entries.open.retain(|directory, _| should_keep(directory));
-        entries
-            .settings
-            .retain(|directory, _| should_keep(directory));
+        entries.settings.retain(|directory, _| should_keep(directory));
         entries.count = entries.open.values().map(Vec::len).sum();
     }
 }
@@ -301,9 +290,7 @@ mod tests {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             self.reads += 1;
             let limit = self.unread.len().min(buffer.len());
-            let size = self.unread[..limit]
-                .rfind('\n')
-                .map_or(0, |index| index + 1);
+            let size = self.unread[..limit].rfind('\n').map_or(0, |index| index + 1);
             let (page, rest) = self.unread.split_at(size);
 
             buffer[..size].copy_from_slice(page.as_bytes());
@@ -319,10 +306,7 @@ mod tests {
         // 10,000 lines fill 17 pages, and a short 18th read shows the end.
         for (lines, reads) in [(0, 1), (1, 1), (lines_below_half_a_page, 1), (10_000, 18)] {
             let text = line.repeat(lines);
-            let mut file = FakeSeqFile {
-                unread: &text,
-                reads: 0,
-            };
+            let mut file = FakeSeqFile { unread: &text, reads: 0 };
             assert_eq!(read_opened_file(&mut file).unwrap(), text);
             assert_eq!(file.reads, reads, "{lines} lines");
         }
@@ -332,10 +316,7 @@ mod tests {
     fn a_file_that_is_kept_open_returns_its_current_contents() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("number");
-        for files in [
-            OpenFileCache::default(),
-            OpenFileCache::new_with_raised_fd_limit(),
-        ] {
+        for files in [OpenFileCache::default(), OpenFileCache::new_with_raised_fd_limit()] {
             for text in ["1\n", "2\n"] {
                 std::fs::write(&path, text).unwrap();
                 assert_eq!(files.read(directory.path(), "number"), text);

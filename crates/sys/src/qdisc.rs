@@ -157,10 +157,7 @@ impl SharedRateLimit {
     /// Returns whether `link` has this limit. Any other queue will do too, such as the tbf's own
     /// FIFO, but a tbf whose queue was deleted drops everything.
     pub fn is_on_link(&self, qdiscs: &[Qdisc], link: u32) -> bool {
-        let root = ShapingQdiscs {
-            netem: None,
-            tbf: Some(self.tbf),
-        };
+        let root = ShapingQdiscs { netem: None, tbf: Some(self.tbf) };
         let is_right_queue = |queue: &Qdisc| match queue.fq_codel {
             Some(actual) if queue.handle == FQ_CODEL_HANDLE => {
                 self.queue.matches_within_rounding(&actual)
@@ -234,12 +231,7 @@ impl fmt::Display for RootQdiscOwnership {
             Self::KernelDefault => f.write_str("none"),
             Self::Netpipe(_) => f.write_str("another one"),
             Self::Foreign(kind, handle) => {
-                write!(
-                    f,
-                    "{} {:x}:",
-                    netpipe_spec::escape_and_truncate(kind),
-                    handle >> 16
-                )
+                write!(f, "{} {:x}:", netpipe_spec::escape_and_truncate(kind), handle >> 16)
             }
         }
     }
@@ -271,10 +263,7 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
         return RootQdiscOwnership::KernelDefault;
     };
     if let Some(tbf) = root.netpipe_tbf() {
-        return RootQdiscOwnership::Netpipe(ShapingQdiscs {
-            netem: None,
-            tbf: Some(tbf),
-        });
+        return RootQdiscOwnership::Netpipe(ShapingQdiscs { netem: None, tbf: Some(tbf) });
     }
     let Some(mut netem) = root.netpipe_netem() else {
         return RootQdiscOwnership::Foreign(root.kind.clone(), root.handle);
@@ -286,18 +275,13 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
     let tbf = child.and_then(Qdisc::netpipe_tbf);
     let has_foreign_child = child.is_some() && tbf.is_none();
     netem.has_foreign_options |= has_foreign_child;
-    RootQdiscOwnership::Netpipe(ShapingQdiscs {
-        netem: Some(netem),
-        tbf,
-    })
+    RootQdiscOwnership::Netpipe(ShapingQdiscs { netem: Some(netem), tbf })
 }
 
 /// Finds the link's qdisc below `parent`, unless it is the default. The default qdisc always has
 /// handle 0, whichever kind the administrator has chosen for it.
 fn find_configured_qdisc(qdiscs: &[Qdisc], link: u32, parent: u32) -> Option<&Qdisc> {
-    qdiscs
-        .iter()
-        .find(|qdisc| qdisc.link == link && qdisc.parent == parent && qdisc.handle != 0)
+    qdiscs.iter().find(|qdisc| qdisc.link == link && qdisc.parent == parent && qdisc.handle != 0)
 }
 
 impl Qdisc {
@@ -331,17 +315,8 @@ pub fn set_tbf(
     under_netem: bool,
     tbf: &Tbf,
 ) -> KernelResult<()> {
-    let parent = if under_netem {
-        NETEM_CLASS_ID
-    } else {
-        TC_H_ROOT
-    };
-    replace(
-        netlink,
-        build_tc_message(link, TBF_HANDLE, parent),
-        "tbf",
-        encode_tbf_options(tbf),
-    )
+    let parent = if under_netem { NETEM_CLASS_ID } else { TC_H_ROOT };
+    replace(netlink, build_tc_message(link, TBF_HANDLE, parent), "tbf", encode_tbf_options(tbf))
 }
 
 /// Returns whether another program has replaced the queue of netpipe's tbf.
@@ -414,21 +389,9 @@ pub(super) fn parse_qdisc_message(body: &[u8]) -> Option<Qdisc> {
         handle: u32_at(TCM_HANDLE_OFFSET)?,
         parent: u32_at(TCM_PARENT_OFFSET)?,
         kind: parse_string_lossy(kind),
-        netem: if kind == b"netem" {
-            parse_netem_options(options)
-        } else {
-            None
-        },
-        tbf: if kind == b"tbf" {
-            parse_tbf_options(options)
-        } else {
-            None
-        },
-        fq_codel: if kind == b"fq_codel" {
-            parse_fq_codel_options(options)
-        } else {
-            None
-        },
+        netem: if kind == b"netem" { parse_netem_options(options) } else { None },
+        tbf: if kind == b"tbf" { parse_tbf_options(options) } else { None },
+        fq_codel: if kind == b"fq_codel" { parse_fq_codel_options(options) } else { None },
     })
 }
 
@@ -494,9 +457,7 @@ fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
 fn parse_tbf_options(options: &[u8]) -> Option<Tbf> {
     let parameters = find_attribute(options, TCA_TBF_PARMS)?;
     let rate32 = parse_u32_at(parameters, TBF_RATE_OFFSET).map(u64::from)?;
-    let rate = find_attribute(options, TCA_TBF_RATE64)
-        .and_then(parse_u64)
-        .unwrap_or(rate32);
+    let rate = find_attribute(options, TCA_TBF_RATE64).and_then(parse_u64).unwrap_or(rate32);
 
     // The kernel reports the burst as the time that sending it takes, so convert that back to
     // bytes.
@@ -533,10 +494,7 @@ pub fn burst_to_ticks(rate: u64, burst: u32) -> u64 {
 }
 
 fn u32s_to_bytes(numbers: &[u32]) -> Vec<u8> {
-    numbers
-        .iter()
-        .flat_map(|number| number.to_ne_bytes())
-        .collect()
+    numbers.iter().flat_map(|number| number.to_ne_bytes()).collect()
 }
 
 /// Encodes the netem options. Every option that netpipe configures is included even if it is zero,
@@ -567,11 +525,9 @@ pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
     let burst_ticks = u32::try_from(burst_to_ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
     let mut parameters = vec![0; TBF_QOPT_BYTES];
     parameters[TBF_LINKLAYER_OFFSET] = TC_LINKLAYER_ETHERNET;
-    for (offset, value) in [
-        (TBF_RATE_OFFSET, rate32),
-        (TBF_LIMIT_OFFSET, tbf.limit),
-        (TBF_BUFFER_OFFSET, burst_ticks),
-    ] {
+    for (offset, value) in
+        [(TBF_RATE_OFFSET, rate32), (TBF_LIMIT_OFFSET, tbf.limit), (TBF_BUFFER_OFFSET, burst_ticks)]
+    {
         parameters[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
     }
 
@@ -606,27 +562,13 @@ mod tests {
             gap: 1,
             has_foreign_options: false,
         };
-        assert_eq!(
-            parse_netem_options(&encode_netem_options(&netem)),
-            Some(netem)
-        );
+        assert_eq!(parse_netem_options(&encode_netem_options(&netem)), Some(netem));
 
-        for (rate, burst) in [
-            (125, 1600),
-            (1_250_000, 12_500),
-            (12_500_000_000, 125_000_000),
-        ] {
-            let tbf = Tbf {
-                rate,
-                burst,
-                limit: 100_000,
-            };
+        for (rate, burst) in [(125, 1600), (1_250_000, 12_500), (12_500_000_000, 125_000_000)] {
+            let tbf = Tbf { rate, burst, limit: 100_000 };
             let parsed = parse_tbf_options(&encode_tbf_options(&tbf)).unwrap();
             assert!(tbf.matches_within_rounding(&parsed), "{parsed:?}");
-            let double_burst = Tbf {
-                burst: burst * 2,
-                ..tbf
-            };
+            let double_burst = Tbf { burst: burst * 2, ..tbf };
             assert!(!double_burst.matches_within_rounding(&parsed), "{parsed:?}");
         }
     }
@@ -638,11 +580,7 @@ mod tests {
             assert_eq!(parse_netem_options(&encoded[..length]), None);
         }
 
-        let encoded = encode_tbf_options(&Tbf {
-            rate: 125,
-            burst: 1600,
-            limit: 1,
-        });
+        let encoded = encode_tbf_options(&Tbf { rate: 125, burst: 1600, limit: 1 });
         for length in 0..40 {
             assert_eq!(parse_tbf_options(&encoded[..length]), None);
         }

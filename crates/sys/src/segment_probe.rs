@@ -83,11 +83,7 @@ pub struct ProbeLinkAndVlanTag<'a> {
 impl ProbeLinkAndVlanTag<'_> {
     pub(super) fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         if let Some(id) = self.tag {
-            let tag = [
-                self.protocol.ethertype().to_be_bytes(),
-                id.get().to_be_bytes(),
-            ]
-            .concat();
+            let tag = [self.protocol.ethertype().to_be_bytes(), id.get().to_be_bytes()].concat();
             frame.splice(MACS_BYTES..MACS_BYTES, tag);
         }
         // Treat a frame that cannot be sent as lost.
@@ -123,9 +119,8 @@ pub fn probe_for_broadcast_loop(
         interrupt,
     };
 
-    let looping_outlet = probe
-        .run_rounds()
-        .or_else(|| probe.find_loop_hidden_by_storm(&taps, expects_storm));
+    let looping_outlet =
+        probe.run_rounds().or_else(|| probe.find_loop_hidden_by_storm(&taps, expects_storm));
 
     // Closing a packet socket is slow, so hand all of them to the background together.
     taps.push(probe.socket);
@@ -164,10 +159,7 @@ impl FrameId {
     }
 
     fn from_bytes([round, high, low]: [u8; 3]) -> Self {
-        Self {
-            round,
-            outlet_index: u16::from_be_bytes([high, low]),
-        }
+        Self { round, outlet_index: u16::from_be_bytes([high, low]) }
     }
 }
 
@@ -201,13 +193,7 @@ impl LoopProbe<'_> {
             let Some(Mac(source_mac)) = outlet.link.mac else {
                 return false;
             };
-            let frame = self.build_frame(
-                source_mac,
-                FrameId {
-                    round,
-                    outlet_index,
-                },
-            );
+            let frame = self.build_frame(source_mac, FrameId { round, outlet_index });
             outlet.send_frame(&self.socket, frame);
         }
         true
@@ -226,9 +212,7 @@ impl LoopProbe<'_> {
     fn parse_frame_id(&self, frame: &[u8]) -> Option<FrameId> {
         // Search for the token instead of reading it at a fixed offset, because the frame may come
         // back with or without a VLAN tag.
-        let token_offset = frame
-            .windows(self.token.len())
-            .position(|bytes| bytes == self.token)?;
+        let token_offset = frame.windows(self.token.len()).position(|bytes| bytes == self.token)?;
         let after_token = &frame[token_offset + self.token.len()..];
         Some(FrameId::from_bytes(*after_token.first_chunk()?))
     }
@@ -276,9 +260,7 @@ impl LoopProbe<'_> {
         // As a last resort, judge by other hosts' broadcasts. The result is the first outlet on the
         // stormy link.
         let storm_link = taps.iter().find_map(sniff_for_link_with_broadcast_storm)?;
-        self.outlets
-            .iter()
-            .position(|outlet| outlet.link.index as LinkIndex == storm_link)
+        self.outlets.iter().position(|outlet| outlet.link.index as LinkIndex == storm_link)
     }
 }
 
@@ -424,9 +406,7 @@ fn wait_for_matching_frame<T>(
             Ok(_) => {}
             // The socket does not block, so a failed read normally means that no frame is waiting
             // yet.
-            Err(_) => interrupt
-                .wait_any_readable(&[socket.as_fd()], Some(deadline))
-                .ok()?,
+            Err(_) => interrupt.wait_any_readable(&[socket.as_fd()], Some(deadline)).ok()?,
         }
     }
     None

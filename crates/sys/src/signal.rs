@@ -53,9 +53,7 @@ impl Interrupt {
         for signal in TERMINATION_SIGNALS {
             install_signal_handler(signal)?;
         }
-        Ok(Self {
-            stream: Some(Arc::new(stream.into())),
-        })
+        Ok(Self { stream: Some(Arc::new(stream.into())) })
     }
 
     /// Restores the default action for the termination signals. Fails if a signal has already
@@ -220,10 +218,9 @@ impl InterruptibleRetryTimer {
     /// deadline has passed. Fails if a signal arrives before or during the sleep.
     pub fn sleep_before_retry(&self) -> Result<bool> {
         match self.deadline.checked_duration_since(Instant::now()) {
-            Some(remaining) => self
-                .interrupt
-                .sleep_for(self.interval.min(remaining))
-                .map(|()| true),
+            Some(remaining) => {
+                self.interrupt.sleep_for(self.interval.min(remaining)).map(|()| true)
+            }
             None => Ok(false),
         }
     }
@@ -314,22 +311,13 @@ mod tests {
             let error = interrupt.fail_if_interrupted().unwrap_err();
             assert_eq!(error.exit_code(), 128 + signal as i32);
 
-            interrupt
-                .wait_readable(&idle_socket, Duration::from_secs(60))
-                .unwrap_err();
+            interrupt.wait_readable(&idle_socket, Duration::from_secs(60)).unwrap_err();
             let minute = Duration::from_mins(1);
-            interrupt
-                .retry_timer(minute, minute)
-                .sleep_before_retry()
-                .unwrap_err();
+            interrupt.retry_timer(minute, minute).sleep_before_retry().unwrap_err();
             Interrupt::default().fail_if_interrupted().unwrap();
 
             interrupt.clear_received_signal();
-            assert!(
-                !interrupt
-                    .wait_readable(&idle_socket, Duration::ZERO)
-                    .unwrap()
-            );
+            assert!(!interrupt.wait_readable(&idle_socket, Duration::ZERO).unwrap());
         }
 
         let signaller = std::thread::spawn(|| raise(Signal::SIGINT).unwrap());

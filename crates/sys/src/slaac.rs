@@ -65,21 +65,12 @@ pub fn solicit_and_await_addresses(
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<Vec<SlaacAddress>> {
-    let usable = wait_for_usable_addresses(
-        link,
-        deadline,
-        interrupt,
-        Solicit::From(source),
-        is_from_slaac,
-    )?;
+    let usable =
+        wait_for_usable_addresses(link, deadline, interrupt, Solicit::From(source), is_from_slaac)?;
     let router = find_default_router(link)?;
     Ok(usable
         .iter()
-        .map(|address| SlaacAddress {
-            ip: address.ip,
-            lifetimes: address.lifetimes,
-            router,
-        })
+        .map(|address| SlaacAddress { ip: address.ip, lifetimes: address.lifetimes, router })
         .collect())
 }
 
@@ -155,9 +146,7 @@ fn wait_for_usable_addresses(
                 next_solicitation.min(deadline)
             }
         };
-        monitor
-            .wait_for_change(interrupt, Some(wake_at))
-            .or_fail_with(address_read_error_text)?;
+        monitor.wait_for_change(interrupt, Some(wake_at)).or_fail_with(address_read_error_text)?;
     }
 }
 
@@ -183,11 +172,5 @@ fn send_router_solicitation(link: u32, source: Ipv6Addr) -> nix::Result<()> {
     let _ = bind(socket.as_raw_fd(), &address(source));
 
     let destination = address(ALL_ROUTERS_MULTICAST);
-    sendto(
-        socket.as_raw_fd(),
-        &message,
-        &destination,
-        MsgFlags::empty(),
-    )
-    .map(drop)
+    sendto(socket.as_raw_fd(), &message, &destination, MsgFlags::empty()).map(drop)
 }

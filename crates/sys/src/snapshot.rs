@@ -38,10 +38,7 @@ pub fn begin() -> SnapshotGuard {
     if is_outermost {
         TABLES.set(Some(Tables::new()));
     }
-    SnapshotGuard {
-        is_outermost,
-        _stays_on_thread: PhantomData,
-    }
+    SnapshotGuard { is_outermost, _stays_on_thread: PhantomData }
 }
 
 pub fn end() {

@@ -21,10 +21,7 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
     };
     match target.to_str().and_then(|text| text.parse().ok()) {
         Some(id) => Ok(Some(id)),
-        None => Err(Error::new(
-            ErrorKind::InvalidData,
-            "its target is not an id",
-        )),
+        None => Err(Error::new(ErrorKind::InvalidData, "its target is not an id")),
     }
 }
 

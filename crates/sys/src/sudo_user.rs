@@ -56,11 +56,7 @@ pub fn set_command_to_run_as_invoker(command: &mut Command) -> Result<()> {
         command.pre_exec(move || {
             // Block SIGINT rather than ignoring it: ssh installs a handler anyway when it shares a
             // connection (ControlMaster).
-            sigprocmask(
-                SigmaskHow::SIG_BLOCK,
-                Some(&SigSet::from(Signal::SIGINT)),
-                None,
-            )?;
+            sigprocmask(SigmaskHow::SIG_BLOCK, Some(&SigSet::from(Signal::SIGINT)), None)?;
             if let Some(identity) = &identity {
                 identity.assume()?;
             }
@@ -74,10 +70,7 @@ pub fn set_command_to_run_as_invoker(command: &mut Command) -> Result<()> {
 fn read_proc_status_numbers(pid: u32, key: &str) -> Vec<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(key));
-    line.unwrap_or_default()
-        .split_whitespace()
-        .filter_map(|word| word.parse().ok())
-        .collect()
+    line.unwrap_or_default().split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
 pub(crate) fn parent_of(pid: u32) -> Option<u32> {
@@ -106,11 +99,7 @@ fn find_sudo_invoker() -> Option<SudoInvoker> {
     // sudo runs as two processes when it allocates a pseudo-terminal, so find the outermost.
     let ancestors = std::iter::successors(Some(parent_id()), |pid| parent_of(*pid));
     let outermost = ancestors.take_while(|pid| is_sudo_process(*pid)).last()?;
-    Some(SudoInvoker {
-        user: user.into(),
-        group: group.into(),
-        sudo_pid: outermost,
-    })
+    Some(SudoInvoker { user: user.into(), group: group.into(), sudo_pid: outermost })
 }
 
 /// Returns the user's supplementary groups. They are read from the process that called sudo if
@@ -121,19 +110,13 @@ fn supplementary_groups(invoker: &SudoInvoker) -> Vec<Gid> {
     if let Some(shell) = parent_of(invoker.sudo_pid)
         && read_proc_status_numbers(shell, "Uid:").first() == Some(&invoker.user.as_raw())
     {
-        return read_proc_status_numbers(shell, "Groups:")
-            .into_iter()
-            .map(Gid::from)
-            .collect();
+        return read_proc_status_numbers(shell, "Groups:").into_iter().map(Gid::from).collect();
     }
 
     // The process that called sudo has gone or belongs to someone else, so look the groups up by
     // the user's name.
-    let name = std::env::var("SUDO_USER")
-        .ok()
-        .and_then(|name| CString::new(name).ok());
-    name.and_then(|name| getgrouplist(&name, invoker.group).ok())
-        .unwrap_or_default()
+    let name = std::env::var("SUDO_USER").ok().and_then(|name| CString::new(name).ok());
+    name.and_then(|name| getgrouplist(&name, invoker.group).ok()).unwrap_or_default()
 }
 
 fn copy_environment_of_sudo(command: &mut Command, sudo_pid: u32) -> Result<()> {

@@ -16,9 +16,7 @@ fn key_to_proc_path(key: &str) -> PathBuf {
 
 /// Reads a sysctl, or returns `None` if that fails. `key` has slashes, as in `net/ipv4/ip_forward`.
 pub fn get(key: &str) -> Option<String> {
-    procfile::read(key_to_proc_path(key))
-        .ok()
-        .map(|text| text.trim_end().to_owned())
+    procfile::read(key_to_proc_path(key)).ok().map(|text| text.trim_end().to_owned())
 }
 
 /// Writes a sysctl. If /proc is read-only, succeeds as long as the sysctl already has this value.
@@ -65,13 +63,11 @@ pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -
 
     let mut request = AttributeWriter::with_header(&[libc::AF_INET as u8, 0, 0, 0]);
     request.put(NETCONFA_IFINDEX, &ifindex.to_ne_bytes());
-    let replies = netlink.send_request(
-        NetlinkRequest::new(RTM_GETNETCONF, 0, &request.0),
-        |reply| {
+    let replies =
+        netlink.send_request(NetlinkRequest::new(RTM_GETNETCONF, 0, &request.0), |reply| {
             let value = find_attribute(reply.get(NETCONFMSG_BYTES..)?, NETCONFA_RP_FILTER)?;
             Some(i32::from_ne_bytes(value.try_into().ok()?).to_string())
-        },
-    );
+        });
     replies.ok()?.pop()
 }
 
@@ -91,10 +87,7 @@ mod tests {
         }
 
         for unsupported_key in ["net/ipv4/conf/lo/rp_filter", "net/ipv4/conf/all/forwarding"] {
-            assert_eq!(
-                get_global_rp_filter_by_netlink(&mut netlink, unsupported_key),
-                None
-            );
+            assert_eq!(get_global_rp_filter_by_netlink(&mut netlink, unsupported_key), None);
         }
         assert_eq!(
             get_global_rp_filter_by_netlink(&mut netlink, "net/ipv6/conf/all/accept_ra"),

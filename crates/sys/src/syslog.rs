@@ -7,10 +7,7 @@ const DAEMON_WARNING_PRIORITY: &str = "<28>";
 
 /// Sends a warning to /dev/log. The message is dropped if sending fails or would block.
 pub fn send_warning(text: &str) {
-    let line = format!(
-        "{DAEMON_WARNING_PRIORITY}netpipe[{}]: {text}",
-        std::process::id()
-    );
+    let line = format!("{DAEMON_WARNING_PRIORITY}netpipe[{}]: {text}", std::process::id());
     if let Ok(socket) = UnixDatagram::unbound()
         && socket.set_nonblocking(true).is_ok()
     {

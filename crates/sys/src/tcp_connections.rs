@@ -250,8 +250,5 @@ fn read_pingpong_mode_socket_inodes(proc_file: &str) -> BTreeSet<u32> {
         let is_pingpong = column(ACK_MODE_COLUMN)? & 1 == 1;
         is_pingpong.then_some(column(INODE_COLUMN)?)
     };
-    text.unwrap_or_default()
-        .lines()
-        .filter_map(inode_if_pingpong)
-        .collect()
+    text.unwrap_or_default().lines().filter_map(inode_if_pingpong).collect()
 }

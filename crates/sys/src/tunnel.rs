@@ -136,9 +136,7 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
     }
 
     let mut message: LinkMessage = builder.build();
-    message
-        .attributes
-        .push(build_link_info(tunnel.encap, info_data));
+    message.attributes.push(build_link_info(tunnel.encap, info_data));
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
@@ -149,28 +147,17 @@ pub fn set_remote_ip(
     tunnel: &KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    let encap = TunnelEncapParams {
-        remote: Some(remote),
-        ..tunnel.encap.clone()
-    };
+    let encap = TunnelEncapParams { remote: Some(remote), ..tunnel.encap.clone() };
 
     let mut builder = LinkUnspec::new_with_ifindex(tunnel.link.index);
     let mut data = AttributeWriter::default();
     // VXLAN and Geneve keep the settings that a message omits, so they get just the new address.
     match encap.kind {
-        TunnelKind::Vxlan => put_ip_attribute(
-            &mut data,
-            ifla_vxlan::GROUP,
-            ifla_vxlan::GROUP6,
-            encap.remote,
-        ),
+        TunnelKind::Vxlan => {
+            put_ip_attribute(&mut data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote)
+        }
         TunnelKind::Geneve => {
-            put_ip_attribute(
-                &mut data,
-                ifla_geneve::REMOTE,
-                ifla_geneve::REMOTE6,
-                encap.remote,
-            );
+            put_ip_attribute(&mut data, ifla_geneve::REMOTE, ifla_geneve::REMOTE6, encap.remote);
         }
         // Resend all settings, because GRE resets any that the message omits (`ipgre_netlink_parms`
         // in net/ipv4/ip_gre.c).
@@ -240,10 +227,7 @@ fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAtt
 
 fn put_ip_attribute(attrs: &mut AttributeWriter, v4_type: u16, v6_type: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
-        attrs.put(
-            if ip.is_ipv4() { v4_type } else { v6_type },
-            &ip_to_bytes(ip),
-        );
+        attrs.put(if ip.is_ipv4() { v4_type } else { v6_type }, &ip_to_bytes(ip));
     }
 }
 
@@ -271,10 +255,9 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
     // GRE has separate keys for incoming and outgoing packets, and netpipe uses the same key for
     // both.
     if let Some(key) = encap.id {
-        for (flags_attribute, key_attribute) in [
-            (ifla_gre::IFLAGS, ifla_gre::IKEY),
-            (ifla_gre::OFLAGS, ifla_gre::OKEY),
-        ] {
+        for (flags_attribute, key_attribute) in
+            [(ifla_gre::IFLAGS, ifla_gre::IKEY), (ifla_gre::OFLAGS, ifla_gre::OKEY)]
+        {
             attrs.put(flags_attribute, &ifla_gre::GRE_KEY_FLAG.to_be_bytes());
             attrs.put(key_attribute, &key.to_be_bytes());
         }
@@ -290,14 +273,8 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
         TOS_INHERIT => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
     };
-    attrs.put(
-        ifla_gre::FLOWINFO,
-        &(u32::from(traffic_class) << TRAFFIC_CLASS_SHIFT).to_be_bytes(),
-    );
-    attrs.put(
-        ifla_gre::FLAGS,
-        &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | inherit_flag).to_ne_bytes(),
-    );
+    attrs.put(ifla_gre::FLOWINFO, &(u32::from(traffic_class) << TRAFFIC_CLASS_SHIFT).to_be_bytes());
+    attrs.put(ifla_gre::FLAGS, &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | inherit_flag).to_ne_bytes());
 }
 
 fn put_vxlan_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, dev: Option<u32>) {
@@ -317,20 +294,12 @@ fn put_vxlan_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, 
     attrs.put(ifla_vxlan::TOS, &[encap.tos]);
     attrs.put(ifla_vxlan::LEARNING, &[u8::from(encap.learning)]);
     // Always set the port: the kernel defaults to 8472, which predates the IANA assignment.
-    attrs.put(
-        ifla_vxlan::PORT,
-        &encap.port.unwrap_or_default().to_be_bytes(),
-    );
+    attrs.put(ifla_vxlan::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
 fn put_geneve_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams) {
     attrs.put(ifla_geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip_attribute(
-        attrs,
-        ifla_geneve::REMOTE,
-        ifla_geneve::REMOTE6,
-        encap.remote,
-    );
+    put_ip_attribute(attrs, ifla_geneve::REMOTE, ifla_geneve::REMOTE6, encap.remote);
     // A TTL of 0 means that the inner packet's TTL is inherited. Geneve's `TTL_INHERIT` attribute
     // needs a value, unlike VXLAN's.
     match encap.ttl {
@@ -338,10 +307,7 @@ fn put_geneve_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams)
         ttl => attrs.put(ifla_geneve::TTL, &[ttl]),
     }
     attrs.put(ifla_geneve::TOS, &[encap.tos]);
-    attrs.put(
-        ifla_geneve::PORT,
-        &encap.port.unwrap_or_default().to_be_bytes(),
-    );
+    attrs.put(ifla_geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
 /// Parses a link message. Returns `None` unless the link is a tunnel of a kind that netpipe knows.
@@ -365,12 +331,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     // The interface index 0 means that the tunnel is not bound to a link.
     let dev = dev.filter(|index| *index != 0);
     let fragments = encap.kind.is_gre() && find_attribute(data, ifla_gre::IGNORE_DF) == Some(&[1]);
-    Some(KernelTunnel {
-        link,
-        encap,
-        dev,
-        fragments,
-    })
+    Some(KernelTunnel { link, encap, dev, fragments })
 }
 
 pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
@@ -415,11 +376,8 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
     // Only tunnels over IPv6 report flow information, which holds their traffic class.
     if let Some(flow_info) = flow_info {
         let inherits_class = flags & ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
-        encap.tos = if inherits_class {
-            TOS_INHERIT
-        } else {
-            (flow_info >> TRAFFIC_CLASS_SHIFT) as u8
-        };
+        encap.tos =
+            if inherits_class { TOS_INHERIT } else { (flow_info >> TRAFFIC_CLASS_SHIFT) as u8 };
     }
     // The kernel reports a key attribute even for a tunnel without a key, so the flag decides
     // whether there is one.
@@ -527,17 +485,12 @@ mod tests {
 
     #[test]
     fn truncated_attributes_never_panic() {
-        let encoded = encode_info_data(
-            &sample_encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"),
-            Some(7),
-        )
-        .0;
+        let encoded =
+            encode_info_data(&sample_encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"), Some(7)).0;
 
         for end in 0..encoded.len() {
-            let _ = (
-                parse_vxlan_attributes(&encoded[..end]),
-                parse_geneve_attributes(&encoded[..end]),
-            );
+            let _ =
+                (parse_vxlan_attributes(&encoded[..end]), parse_geneve_attributes(&encoded[..end]));
             let _ = parse_gre_attributes(TunnelKind::Gre, &encoded[..end]);
         }
     }

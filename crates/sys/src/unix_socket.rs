@@ -24,10 +24,8 @@ pub fn connect_with_deadline(
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<io::Result<UnixStream>> {
-    let timer = interrupt.retry_timer(
-        deadline.saturating_duration_since(Instant::now()),
-        CONNECT_RETRY_INTERVAL,
-    );
+    let timer = interrupt
+        .retry_timer(deadline.saturating_duration_since(Instant::now()), CONNECT_RETRY_INTERVAL);
 
     // A blocking connect(2) could not be interrupted: the signal handlers use SA_RESTART.
     // SO_SNDTIMEO would prevent the restart (signal(7)), but would miss a signal that arrives just
@@ -69,27 +67,19 @@ mod tests {
         let path = dir.path().join("full.sock");
         let interrupt = Interrupt::default();
         let soon = || Instant::now() + Duration::from_millis(50);
-        let no_listener = connect_with_deadline(&path, soon(), &interrupt)
-            .unwrap()
-            .unwrap_err();
+        let no_listener = connect_with_deadline(&path, soon(), &interrupt).unwrap().unwrap_err();
         assert_eq!(no_listener.kind(), ErrorKind::NotFound);
 
         let listener = UnixListener::bind(&path).unwrap();
         // The kernel queues one more connection than the backlog allows.
         listen(&listener, Backlog::new(0).unwrap()).unwrap();
-        let first = connect_with_deadline(&path, soon(), &interrupt)
-            .unwrap()
-            .unwrap();
-        let queue_full = connect_with_deadline(&path, soon(), &interrupt)
-            .unwrap()
-            .unwrap_err();
+        let first = connect_with_deadline(&path, soon(), &interrupt).unwrap().unwrap();
+        let queue_full = connect_with_deadline(&path, soon(), &interrupt).unwrap().unwrap_err();
         assert_eq!(queue_full.kind(), ErrorKind::WouldBlock);
 
         let late = Instant::now() + Duration::from_secs(30);
         let waiting = std::thread::spawn(move || {
-            connect_with_deadline(&path, late, &Interrupt::default())
-                .unwrap()
-                .is_ok()
+            connect_with_deadline(&path, late, &Interrupt::default()).unwrap().is_ok()
         });
         // Accepting the first connection makes room in the queue for the waiting thread.
         drop((listener.accept().unwrap(), first));

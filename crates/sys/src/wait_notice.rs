@@ -41,10 +41,7 @@ pub fn describe_process(pid: u32) -> String {
     if words.is_empty() {
         format!("process {pid}")
     } else {
-        format!(
-            "`{}` (process {pid})",
-            netpipe_spec::escape_and_truncate(&words.join(" "))
-        )
+        format!("`{}` (process {pid})", netpipe_spec::escape_and_truncate(&words.join(" ")))
     }
 }
 
@@ -53,9 +50,6 @@ mod tests {
     #[test]
     fn a_process_is_described_with_its_number() {
         let shown = super::describe_process(std::process::id());
-        assert!(
-            shown.ends_with(&format!("(process {})", std::process::id())),
-            "{shown}"
-        );
+        assert!(shown.ends_with(&format!("(process {})", std::process::id())), "{shown}");
     }
 }

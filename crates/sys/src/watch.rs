@@ -46,10 +46,7 @@ pub fn open_clock_change_watch() -> io::Result<TimerFd> {
     let timer = TimerFd::new(ClockId::CLOCK_REALTIME, TimerFlags::TFD_CLOEXEC)?;
     // The timer must never expire, so set it far in the future. Stay a little below the maximum
     // time, because libraries such as libfaketime add an offset.
-    let never = Expiration::OneShot(TimeSpec::new(
-        libc::c_long::MAX - libc::c_long::MAX / 1024,
-        0,
-    ));
+    let never = Expiration::OneShot(TimeSpec::new(libc::c_long::MAX - libc::c_long::MAX / 1024, 0));
     let flags = TimerSetTimeFlags::TFD_TIMER_ABSTIME | TimerSetTimeFlags::TFD_TIMER_CANCEL_ON_SET;
     timer.set(never, flags)?;
     Ok(timer)

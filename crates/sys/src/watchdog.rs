@@ -52,12 +52,8 @@ pub fn watch_process_and_kill_if_hung(pid: u32, pidfd: &OwnedFd) {
     let pid = Pid::from_raw(pid.cast_signed());
     // A pidfd becomes readable when its process exits, so a timeout (`Ok(false)`) means that it
     // still runs.
-    let is_still_running = || {
-        matches!(
-            Interrupt::default().wait_readable(pidfd, CHECK_INTERVAL),
-            Ok(false)
-        )
-    };
+    let is_still_running =
+        || matches!(Interrupt::default().wait_readable(pidfd, CHECK_INTERVAL), Ok(false));
     // The id of a process's main thread equals its pid.
     watch_thread_and_kill_if_hung(pid, pid, is_still_running);
 }
@@ -104,11 +100,8 @@ pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Outpu
 
 /// Extends systemd's start timeout during startup, and pings its watchdog afterwards.
 fn ping_systemd(is_starting: bool) {
-    let notification = if is_starting {
-        ExtendTimeoutUsec(START_TIMEOUT_EXTENSION_MICROS)
-    } else {
-        Watchdog
-    };
+    let notification =
+        if is_starting { ExtendTimeoutUsec(START_TIMEOUT_EXTENSION_MICROS) } else { Watchdog };
     let _ = sd_notify::notify(&[notification]);
 }
 
@@ -160,9 +153,7 @@ impl HangDetector {
     fn check_for_hang(&mut self) -> bool {
         let status = reread(self.status_file.as_mut()).unwrap_or_default();
         let cpu_centisecs = parse_cpu_ticks(&reread(self.stat_file.as_mut()).unwrap_or_default());
-        let switches_line = status
-            .lines()
-            .find(|line| line.starts_with("voluntary_ctxt"));
+        let switches_line = status.lines().find(|line| line.starts_with("voluntary_ctxt"));
 
         // A new voluntary context switch shows that the thread is alive, and counts as a heartbeat.
         // An unreadable status file counts too, because it is no evidence of a hang.

@@ -109,13 +109,9 @@ pub fn configure_device(
     let mut peers: Vec<_> = removed_keys.iter().map(encode_peer_removal).collect();
     peers.extend(encode_peer_updates(&current_peers, updated_peers));
 
-    let device_attributes = vec![
-        Attribute::PrivateKey(private_key.0),
-        Attribute::ListenPort(port),
-    ];
-    let peer_messages = peers
-        .chunks(MAX_PEERS_PER_MESSAGE)
-        .map(|chunk| vec![Attribute::Peers(chunk.to_vec())]);
+    let device_attributes = vec![Attribute::PrivateKey(private_key.0), Attribute::ListenPort(port)];
+    let peer_messages =
+        peers.chunks(MAX_PEERS_PER_MESSAGE).map(|chunk| vec![Attribute::Peers(chunk.to_vec())]);
     for mut attributes in [device_attributes].into_iter().chain(peer_messages) {
         attributes.push(Attribute::IfName(name.to_string()));
         let request = build_genl_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
@@ -166,8 +162,7 @@ fn parse_peer(raw_peer: WireguardPeer) -> KernelWireguardPeer {
             PeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(endpoint),
             PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive = seconds,
             PeerAttribute::AllowedIps(allowed_ips) => {
-                peer.allowed
-                    .extend(allowed_ips.iter().filter_map(parse_allowed_ip));
+                peer.allowed.extend(allowed_ips.iter().filter_map(parse_allowed_ip));
             }
             _ => {}
         }
@@ -213,10 +208,7 @@ fn encode_peer_updates(
         // The peer has an allowed subnet that none of the updated peers should have afterwards.
         // Nothing will take that subnet away from it, so its list must be replaced.
         let loses_an_ip = current_peers.get(&peer.key).is_some_and(|current| {
-            current
-                .allowed
-                .iter()
-                .any(|subnet| !desired_ips.contains(subnet))
+            current.allowed.iter().any(|subnet| !desired_ips.contains(subnet))
         });
         encoded.push(encode_peer(peer, loses_an_ip));
     }

@@ -111,11 +111,7 @@ fn prepare_new_addresses<'r>(
         if !record.awaits_engine_move() {
             warn_of_blocked_agentless_hosts(ctx, ip, &progress, &lagging_hosts);
         }
-        blocks.extend(
-            lagging_hosts
-                .into_keys()
-                .map(|host| Block { tenant, ip, host }),
-        );
+        blocks.extend(lagging_hosts.into_keys().map(|host| Block { tenant, ip, host }));
     }
     Ok(blocks)
 }
@@ -146,9 +142,7 @@ fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
     };
     edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
         for Block { tenant, ip, host } in blocks {
-            hosts_cut_off_from_ip_mut(blocklist, tenant, ip)
-                .entry(host)
-                .or_insert(cause);
+            hosts_cut_off_from_ip_mut(blocklist, tenant, ip).entry(host).or_insert(cause);
         }
         Ok(())
     })?;
@@ -188,10 +182,8 @@ fn find_release(
 
     // A restored store may lack the record of the release, so treat every host as lagging until it
     // has reported progress again.
-    let by_unknown_owners = AddressRelease {
-        owners: FreedIpPreviousOwners::default(),
-        revision: FIRST_REVISION,
-    };
+    let by_unknown_owners =
+        AddressRelease { owners: FreedIpPreviousOwners::default(), revision: FIRST_REVISION };
     Ok(is_store_restored.then_some(by_unknown_owners))
 }
 
@@ -239,10 +231,7 @@ fn hosts_behind_revision(
 
 fn read_host_numbers(ctx: &Context) -> Result<BTreeMap<String, HostNumber>> {
     let records_by_name = mesh::read_fabric_hosts(ctx)?.0;
-    Ok(records_by_name
-        .into_iter()
-        .map(|(name, (node, _vtep))| (name, node.number))
-        .collect())
+    Ok(records_by_name.into_iter().map(|(name, (node, _vtep))| (name, node.number)).collect())
 }
 
 fn format_ip_cut_off_from_host(ip: IpAddr, host: &str) -> String {
@@ -279,14 +268,10 @@ pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
             let Some(blocked_hosts) = blocked_by_ip.get(&ip) else {
                 continue;
             };
-            let blocked_names = host_numbers
-                .iter()
-                .filter(|(_, number)| blocked_hosts.contains_key(*number));
+            let blocked_names =
+                host_numbers.iter().filter(|(_, number)| blocked_hosts.contains_key(*number));
             lines.extend(blocked_names.map(|(name, _)| {
-                format!(
-                    "in tenant `{tenant}`, {}",
-                    format_ip_cut_off_from_host(ip, name)
-                )
+                format!("in tenant `{tenant}`, {}", format_ip_cut_off_from_host(ip, name))
             }));
         }
     }
@@ -294,9 +279,7 @@ pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
 }
 
 fn list_attached_ips(ctx: &Context, tenant: &TenantName) -> Result<Vec<IpAddr>> {
-    let records = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
+    let records = ctx.registry()?.find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
     let mut ips = Vec::new();
     for record in records {
         ips.extend(record.tenant_addresses().map(|(_, ip)| ip));
@@ -323,9 +306,7 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
     let blocklist = read_reused_ip_blocklist_file(ctx)?;
     let mut regained_addresses = Vec::new();
     for (tenant, ip) in record.tenant_addresses() {
-        let is_blocked = blocklist
-            .get(tenant)
-            .is_some_and(|addresses| addresses.contains_key(&ip));
+        let is_blocked = blocklist.get(tenant).is_some_and(|addresses| addresses.contains_key(&ip));
         if !is_blocked {
             continue;
         }

@@ -39,10 +39,7 @@ pub struct ConvergePlan {
 impl From<Vec<PlannedChange>> for ConvergePlan {
     fn from(changes: Vec<PlannedChange>) -> Self {
         let nat_undo_states = [None, None];
-        Self {
-            changes,
-            nat_undo_states,
-        }
+        Self { changes, nat_undo_states }
     }
 }
 
@@ -64,11 +61,8 @@ impl ConvergePlan {
             let (Some(network), Err(_)) = (&change.network, &change.steps) else {
                 return Ok(None);
             };
-            let Some(netpipe_spec::NetworkSpec {
-                bridge: Some(bridge),
-                nat,
-                ..
-            }) = ctx.registry()?.network(network)?
+            let Some(netpipe_spec::NetworkSpec { bridge: Some(bridge), nat, .. }) =
+                ctx.registry()?.network(network)?
             else {
                 return Ok(None);
             };
@@ -85,11 +79,7 @@ impl ConvergePlan {
     }
 
     pub fn into_descriptions(self) -> Vec<String> {
-        Vec::from_iter(
-            self.changes
-                .into_iter()
-                .filter_map(|change| change.description),
-        )
+        Vec::from_iter(self.changes.into_iter().filter_map(|change| change.description))
     }
 
     /// Returns the shell commands that are equivalent to the plan's steps. Omits changes that could
@@ -149,11 +139,7 @@ pub(crate) struct PlannedChange {
 
 impl PlannedChange {
     pub(crate) fn new(description: String, steps: Vec<Step>) -> Self {
-        Self {
-            description: Some(description),
-            network: None,
-            steps: Ok(steps),
-        }
+        Self { description: Some(description), network: None, steps: Ok(steps) }
     }
 
     pub(crate) fn from_step(
@@ -165,11 +151,7 @@ impl PlannedChange {
     }
 
     pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
-        Self::from_step(
-            item.format_missing_message(),
-            netns,
-            RouterStep::Add(item.clone()),
-        )
+        Self::from_step(item.format_missing_message(), netns, RouterStep::Add(item.clone()))
     }
 
     pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
@@ -188,11 +170,7 @@ impl PlannedChange {
             Ok(_) => description,
             Err(error) => format!("network `{name}`: {error}"),
         };
-        Some(Self {
-            description: Some(description),
-            network: Some(name.clone()),
-            steps,
-        })
+        Some(Self { description: Some(description), network: Some(name.clone()), steps })
     }
 
     pub(crate) fn writes_nft_table(&self) -> bool {
@@ -217,10 +195,7 @@ impl PlannedChange {
     }
 
     pub(crate) fn without_description(self) -> Self {
-        Self {
-            description: None,
-            ..self
-        }
+        Self { description: None, ..self }
     }
 }
 

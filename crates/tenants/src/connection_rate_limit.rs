@@ -76,10 +76,8 @@ impl ConntrackSizeAndTenantShares {
         // from also being measured against the default rate.
         for (uplink, &burst) in &self.larger_limits {
             let from_uplink = || match_ifname(Source, uplink.as_str());
-            let over_rate = NftExpr::OverRateLimit {
-                per_minute: burst.div_ceil(TIME_WAIT_MINUTES),
-                burst,
-            };
+            let over_rate =
+                NftExpr::OverRateLimit { per_minute: burst.div_ceil(TIME_WAIT_MINUTES), burst };
             rules.push(
                 rule!("above the tenant's rate" => from_uplink(), over_rate, goto_shared_quota()),
             );
@@ -162,11 +160,7 @@ pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
 pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
     let key = [NftValue::Link(uplink.to_string())];
     let no_value = [];
-    let to_add = [SetElement::new(
-        drops_by_tenant_uplink_set().name,
-        &key,
-        &no_value,
-    )];
+    let to_add = [SetElement::new(drops_by_tenant_uplink_set().name, &key, &no_value)];
     let to_delete = [];
 
     let Some(table) = OpenNftTable::open(NAT_TABLE)? else {

@@ -140,8 +140,7 @@ pub fn plan_convergence_to_depth(
             if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
                 let description =
                     "an interrupted command has left connections with their old translation";
-                plan.changes
-                    .push(PlannedChange::new(description.into(), Vec::new()));
+                plan.changes.push(PlannedChange::new(description.into(), Vec::new()));
             }
             plan
         }
@@ -289,9 +288,7 @@ fn apply_mesh_changes(ctx: &Context, tenant: &TenantName, changes: &[MeshChange]
 /// failure is only a warning, because the caller's change works without NAT.
 pub fn sync_nat_with_host_routing(ctx: &Context) {
     if let Err(error) = converge(ctx, ConvergeScope::HostRouting) {
-        ctx.warn(format!(
-            "cannot update the NAT settings: {error}; see `netpipe check`"
-        ));
+        ctx.warn(format!("cannot update the NAT settings: {error}; see `netpipe check`"));
     }
 }
 
@@ -528,10 +525,7 @@ fn converge_changed_networks(
 
     // If the host is itself connected to a tenant, its routes and filter rules follow the tenant's
     // networks.
-    let affects_tenant = before
-        .iter()
-        .chain(after)
-        .any(|(_, spec)| spec.tenant.is_some());
+    let affects_tenant = before.iter().chain(after).any(|(_, spec)| spec.tenant.is_some());
     if affects_tenant && !host_member::compare::list_host_attachments(ctx)?.is_empty() {
         changed |= host_member::compare::converge_host_member(ctx)?;
     }

@@ -36,10 +36,7 @@ pub(crate) fn find_chain_with_bypassed_rule(
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
     // Simulate any source address, so that a rule counts whichever clients it is meant for.
-    let published_flow = SimulatedFlow {
-        has_any_source: true,
-        ..flow.clone()
-    };
+    let published_flow = SimulatedFlow { has_any_source: true, ..flow.clone() };
     let published_drops = DropRules {
         reachable: find_reachable_drops(simulator, &published_flow)?,
         matching: find_matching_drops(simulator, &published_flow)?,

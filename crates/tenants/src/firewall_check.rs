@@ -117,10 +117,7 @@ pub fn check_ports_published_on_all_hosts(
         // The host forwards a fabric-wide port to a tenant's address, which shows whose port it is.
         let leads_to_tenant = |port: &PortForward| {
             let family = IpFamily::from_ip(port.to.ip());
-            port.to.ip()
-                == managed_networks
-                    .snat_range
-                    .tenant_address(tenant_number, family)
+            port.to.ip() == managed_networks.snat_range.tenant_address(tenant_number, family)
         };
 
         let forwards = PortForwardMaps {
@@ -141,10 +138,7 @@ fn build_outbound_sample_flows(
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<Vec<SimulatedFlow>> {
-    let Some(spec) = managed_networks
-        .networks
-        .get(name)
-        .filter(|spec| spec.has_outbound_nat())
+    let Some(spec) = managed_networks.networks.get(name).filter(|spec| spec.has_outbound_nat())
     else {
         return Ok(Vec::new());
     };
@@ -160,9 +154,7 @@ fn build_outbound_sample_flows(
             (Some(tenant_number), _) => OutboundSource {
                 description: "tenants".to_owned(),
                 link: names::host_uplink_ifname(tenant_number),
-                address: managed_networks
-                    .snat_range
-                    .tenant_address(tenant_number, family),
+                address: managed_networks.snat_range.tenant_address(tenant_number, family),
                 rule_link_pattern: names::UPLINK_IFNAME_PATTERN,
                 rule_subnet: managed_networks.snat_range.subnet(family),
             },
@@ -315,11 +307,7 @@ fn find_router_forward<'f>(
     host_forward: &PortForward,
 ) -> Option<&'f PortForward> {
     let container_forwards = forwards.routers.values().flatten();
-    let backend_forwards = forwards
-        .backends
-        .values()
-        .flatten()
-        .map(|(_, forward)| forward);
+    let backend_forwards = forwards.backends.values().flatten().map(|(_, forward)| forward);
     // The router's entry listens on the port to which the host's entry leads.
     container_forwards.chain(backend_forwards).find(|forward| {
         forward.transport == host_forward.transport

@@ -59,11 +59,7 @@ impl FlowJournalEntry {
     fn create_locked_file(directory: &Path, cleanups: Vec<ConntrackCleanup>) -> io::Result<Self> {
         static FILE_NAME_COUNTER: AtomicU64 = AtomicU64::new(0);
         let count = FILE_NAME_COUNTER.fetch_add(1, Ordering::Relaxed);
-        let name = format!(
-            "{}-{}-{count}",
-            since_epoch().as_micros(),
-            std::process::id()
-        );
+        let name = format!("{}-{}-{count}", since_epoch().as_micros(), std::process::id());
         let temp_path = directory.join(name);
         let path = temp_path.with_extension(ENTRY_FILE_EXTENSION);
 
@@ -76,11 +72,7 @@ impl FlowJournalEntry {
             return Err(error);
         }
 
-        Ok(Self {
-            path,
-            cleanups,
-            _lock: file,
-        })
+        Ok(Self { path, cleanups, _lock: file })
     }
 
     /// Deletes the connections that this journal entry lists. Call this after a change has failed,
@@ -121,10 +113,7 @@ fn read_entries_of_dead_processes(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.path())
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == ENTRY_FILE_EXTENSION)
-        })
+        .filter(|path| path.extension().is_some_and(|extension| extension == ENTRY_FILE_EXTENSION))
         .filter_map(read_if_abandoned)
         .collect()
 }

@@ -40,22 +40,14 @@ impl<'a> GatewayUpdate<'a> {
     };
 
     pub(crate) fn for_router(tenant: &'a TenantName) -> Self {
-        Self {
-            tenant: Some(tenant),
-            ..Self::NAT_ONLY
-        }
+        Self { tenant: Some(tenant), ..Self::NAT_ONLY }
     }
 }
 
 /// Converges the host's NAT and, if `update` has a tenant, that tenant's router. NAT is skipped if
 /// only its published ports or tunnels differ.
 pub(crate) fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Result<bool> {
-    let GatewayUpdate {
-        tenant,
-        fatal_networks,
-        removed_networks,
-        policy,
-    } = update;
+    let GatewayUpdate { tenant, fatal_networks, removed_networks, policy } = update;
     let (mut managed_networks, locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
     // `range_changed` says that the tenants have got a new range of source addresses, under which
     // the host sees them. NAT's rules contain that range.

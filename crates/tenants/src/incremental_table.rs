@@ -47,9 +47,7 @@ impl PatchableNftTableDefinition {
         let Some(netns) = router else {
             return Ok(None);
         };
-        netns
-            .run_inside(|| OpenNftTable::open(self.name))?
-            .or_fail_with(self.read_error_message())
+        netns.run_inside(|| OpenNftTable::open(self.name))?.or_fail_with(self.read_error_message())
     }
 
     pub fn open_for_tenant(
@@ -107,12 +105,7 @@ impl PatchableNftTableDefinition {
         let Self { name, noun, .. } = self;
         let description = format!("the nftables table `{name}` of the {noun}s {problem}");
         let replacement = NftTablePatch::new_replacement(layout, desired);
-        Ok(Some(self.patch_to_change(
-            store,
-            tenant,
-            description,
-            replacement,
-        )))
+        Ok(Some(self.patch_to_change(store, tenant, description, replacement)))
     }
 
     fn read_whole_table(
@@ -123,9 +116,7 @@ impl PatchableNftTableDefinition {
         let Some(mut table) = table else {
             return Ok((TableCondition::Missing, NftTableSnapshot::default()));
         };
-        let snapshot = table
-            .read_snapshot(layout)
-            .or_fail_with(self.read_error_message())?;
+        let snapshot = table.read_snapshot(layout).or_fail_with(self.read_error_message())?;
         Ok(match snapshot {
             Some(snapshot) => (TableCondition::Intact, snapshot),
             None => (TableCondition::Damaged, NftTableSnapshot::default()),
@@ -159,10 +150,8 @@ pub(crate) fn group_attachments_by_tenant<'r>(
     records: &[&'r AttachmentRecord],
 ) -> BTreeMap<&'r TenantName, Vec<&'r AttachmentRecord>> {
     let mut by_tenant: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for record in records
-        .iter()
-        .flat_map(|record| [Some(*record), record.replaces.as_deref()])
-        .flatten()
+    for record in
+        records.iter().flat_map(|record| [Some(*record), record.replaces.as_deref()]).flatten()
     {
         if let Some(tenant) = &record.tenant {
             by_tenant.entry(tenant).or_default().push(record);

@@ -58,10 +58,8 @@ pub fn has_this_host_applied_networks(
             tenants_with_router.insert(tenant.clone());
         }
     }
-    let mut components: Vec<_> = tenants_with_router
-        .into_iter()
-        .map(ConvergeComponentId::Router)
-        .collect();
+    let mut components: Vec<_> =
+        tenants_with_router.into_iter().map(ConvergeComponentId::Router).collect();
     if !components.is_empty() {
         components.push(ConvergeComponentId::Nat);
     }
@@ -106,11 +104,7 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
 /// existing networks. Returns the hosts that have not done so in time.
 fn wait_for_hosts_of_tenant(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    let names = Vec::from_iter(
-        managed_networks
-            .networks_of_tenant(tenant)
-            .map(|(name, _)| name),
-    );
+    let names = Vec::from_iter(managed_networks.networks_of_tenant(tenant).map(|(name, _)| name));
 
     let mut latest_revision = 0;
     for name in &names {
@@ -125,6 +119,5 @@ fn wait_for_hosts_of_tenant(ctx: &Context, tenant: &TenantName) -> Result<BTreeS
     for hosts_by_ip in mesh.locations.into_values() {
         hosts.extend(hosts_by_ip.into_values());
     }
-    ctx.records
-        .wait_for_hosts_to_apply(hosts, latest_revision, &ctx.interrupt)
+    ctx.records.wait_for_hosts_to_apply(hosts, latest_revision, &ctx.interrupt)
 }

@@ -32,15 +32,10 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
     let mut records = Vec::new();
     for (name, record) in ctx.registry()?.network_record_results()? {
         let Ok(record) = record else { continue };
-        records.push((
-            name,
-            of_network::add_awaited_report(ctx, &record)?.unwrap_or(record),
-        ));
+        records.push((name, of_network::add_awaited_report(ctx, &record)?.unwrap_or(record)));
     }
-    let mut managed_networks = ManagedNetworks {
-        overlay: ctx.fabric_overlay(),
-        ..ManagedNetworks::from_records(records)
-    };
+    let mut managed_networks =
+        ManagedNetworks { overlay: ctx.fabric_overlay(), ..ManagedNetworks::from_records(records) };
 
     if !managed_networks.tenants.is_empty() {
         managed_networks.conntrack_size = conntrack::load_module_and_read_max_entries();
@@ -57,17 +52,12 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
 /// Returns the tenants that have a router on this host, whether or not they have networks.
 pub fn list_tenants_with_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
     let netns_names = named_netns::list_names()?;
-    if !netns_names
-        .iter()
-        .any(|name| name.starts_with(ROUTER_NETNS_PREFIX))
-    {
+    if !netns_names.iter().any(|name| name.starts_with(ROUTER_NETNS_PREFIX)) {
         return Ok(BTreeSet::new());
     }
 
     let store = ctx.store_id()?;
-    let tenants = netns_names
-        .iter()
-        .filter_map(|name| names::parse_tenant_from_netns(name, store));
+    let tenants = netns_names.iter().filter_map(|name| names::parse_tenant_from_netns(name, store));
     Ok(tenants.collect())
 }
 
@@ -145,17 +135,13 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
 
     let belongs_to_tenant = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
     let uplink = names::host_uplink_ifname(former_number);
-    let attachments = ctx
-        .registry()?
-        .find_attachments_on_link(&uplink, belongs_to_tenant)?;
+    let attachments = ctx.registry()?.find_attachments_on_link(&uplink, belongs_to_tenant)?;
     if attachments.is_empty() {
         return Ok(());
     }
 
-    Err(
-        Error::conflict("containers of a removed tenant of the same name are on the router")
-            .with_hint("disconnect them: netpipe check --repair"),
-    )
+    Err(Error::conflict("containers of a removed tenant of the same name are on the router")
+        .with_hint("disconnect them: netpipe check --repair"))
 }
 
 /// Returns whether this host is in a fabric and has a router for the tenant that it does not need.
@@ -177,9 +163,7 @@ pub fn open_fabric_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
 /// left.
 pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let netns_names = named_netns::list_names()?;
-    let may_have_hub = netns_names
-        .iter()
-        .any(|name| name.starts_with(HUB_NETNS_PREFIX));
+    let may_have_hub = netns_names.iter().any(|name| name.starts_with(HUB_NETNS_PREFIX));
     Ok(ctx.fabric_overlay().is_some()
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
@@ -195,10 +179,7 @@ pub fn require_router_attach_point(
             .with_hint("specify it as the link, `net:NAME`; see `netpipe network list`")
     };
     let name = network.ok_or_else(not_routed)?;
-    let record = ctx
-        .registry()?
-        .network_record(name)?
-        .ok_or_else(not_routed)?;
+    let record = ctx.registry()?.network_record(name)?.ok_or_else(not_routed)?;
     if !record.spec.is_routed() {
         return Err(not_routed());
     }
@@ -212,17 +193,10 @@ pub fn require_router_attach_point(
         ctx.fabric_overlay(),
     )
     .ok_or_else(not_routed)?;
-    let mtu = attach_point
-        .mtu
-        .or_else(|| find_default_route_mtu(ctx).map(choose_standalone_network_mtu));
+    let mtu =
+        attach_point.mtu.or_else(|| find_default_route_mtu(ctx).map(choose_standalone_network_mtu));
     let uplink = names::host_uplink_ifname(tenant_number);
-    Ok((
-        uplink,
-        RouterAttachPoint {
-            mtu,
-            ..attach_point
-        },
-    ))
+    Ok((uplink, RouterAttachPoint { mtu, ..attach_point }))
 }
 
 fn find_default_route_mtu(ctx: &Context) -> Option<u32> {
@@ -231,9 +205,8 @@ fn find_default_route_mtu(ctx: &Context) -> Option<u32> {
         let destination = sample_external_address(family == IpFamily::V6);
         route_get::lookup_route_to_ip(&mut host, destination, None)
     };
-    let route = route_to_internet(IpFamily::V4)
-        .or_else(|_| route_to_internet(IpFamily::V6))
-        .ok()?;
+    let route =
+        route_to_internet(IpFamily::V4).or_else(|_| route_to_internet(IpFamily::V6)).ok()?;
 
     let link = link::get_by_index(&mut host, route.link).ok()??;
     Some(route.path_mtu(link.mtu))
@@ -249,9 +222,7 @@ fn may_have_machines_behind_bridge(
     let Some(vlan) = spec.vlan else {
         return Ok(false);
     };
-    Ok(
-        (ctx.has_host_link(bridge)? && of_network::is_users_bridge(ctx, bridge)?)
-            || of_network::has_port_in_vlan(ctx, bridge, vlan)?
-            || (spec.is_carried_by_fabric() && of_network::has_tunnel_in_vlan(ctx, bridge, vlan)?),
-    )
+    Ok((ctx.has_host_link(bridge)? && of_network::is_users_bridge(ctx, bridge)?)
+        || of_network::has_port_in_vlan(ctx, bridge, vlan)?
+        || (spec.is_carried_by_fabric() && of_network::has_tunnel_in_vlan(ctx, bridge, vlan)?))
 }

@@ -90,11 +90,7 @@ pub(crate) fn list_joined_vlans(
     let describe = |(name, spec): (&NetworkName, &NetworkSpec)| {
         let (bridge, vlan) = fabric_vlan_of(spec)?;
         let network = name.clone();
-        Some(JoinedVlan {
-            network,
-            bridge,
-            vlan,
-        })
+        Some(JoinedVlan { network, bridge, vlan })
     };
     joined.filter_map(describe).collect()
 }
@@ -109,12 +105,7 @@ pub(crate) fn leave_looping_vlans(
 ) -> Result<()> {
     let ctx = &ctx.to_uninterruptible();
     let mut outcome = Ok(());
-    for JoinedVlan {
-        network,
-        bridge,
-        vlan,
-    } in joined
-    {
+    for JoinedVlan { network, bridge, vlan } in joined {
         let Some(mut bridge) = LiveBridge::read(ctx, bridge.as_str()) else {
             continue;
         };
@@ -129,9 +120,7 @@ pub(crate) fn leave_looping_vlans(
         if fatal_networks.is_none_or(|names| names.contains(network)) {
             outcome = outcome.and(Err(error));
         } else {
-            ctx.warn_once(format!(
-                "the fabric does not carry `{network}` here, for {error}"
-            ));
+            ctx.warn_once(format!("the fabric does not carry `{network}` here, for {error}"));
         }
     }
     outcome
@@ -175,8 +164,7 @@ impl LastToJoin {
         };
         let mut hosts = BTreeSet::from_iter(mesh::read_fabric_hosts(ctx)?.0.into_keys());
         hosts.remove(&ctx.host);
-        ctx.records
-            .wait_for_hosts_to_apply(hosts, stored.mod_revision, &ctx.interrupt)?;
+        ctx.records.wait_for_hosts_to_apply(hosts, stored.mod_revision, &ctx.interrupt)?;
         Ok(())
     }
 }

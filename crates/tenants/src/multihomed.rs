@@ -59,11 +59,8 @@ pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &Networ
     // An automatic address has not been chosen yet. Its subnet stands in for it, which is enough to
     // find the gateway.
     let static_addresses = request.static_addresses().map(|address| address.ip);
-    let auto_subnets: &[IpNetwork] = if request.wants_auto_address() {
-        &network.subnets
-    } else {
-        &[]
-    };
+    let auto_subnets: &[IpNetwork] =
+        if request.wants_auto_address() { &network.subnets } else { &[] };
     let addresses = static_addresses.chain(auto_subnets.iter().copied());
     let routes = build_default_routes_for_table(addresses, network, REPLY_ROUTING_TABLE);
     request.routes.extend(routes);
@@ -85,10 +82,8 @@ pub fn build_backend_reply_routes(
 
     // Add no routes for an engine's internal network: only the lack of a default route keeps its
     // containers from reaching the outside.
-    let is_internal_in_engine = record
-        .engine_network
-        .as_ref()
-        .is_some_and(|engine_network| engine_network.internal);
+    let is_internal_in_engine =
+        record.engine_network.as_ref().is_some_and(|engine_network| engine_network.internal);
     if is_internal_in_engine && !network.internal {
         return Vec::new();
     }
@@ -104,9 +99,7 @@ pub fn build_backend_reply_routes(
 /// table.
 pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &NetworkSpec) {
     if record.routes.iter().all(|route| route.table.is_none()) {
-        record
-            .routes
-            .extend(build_backend_reply_routes(record, network));
+        record.routes.extend(build_backend_reply_routes(record, network));
     }
 }
 
@@ -142,9 +135,7 @@ pub fn add_service_routes_to_record(
         .min();
     let metric = Some(lowest_metric.map_or(MAX_SERVICE_ROUTE_METRIC, |lowest| lowest - 1));
 
-    record
-        .routes
-        .retain(|route| !is_host_route_to_service_ip(route));
+    record.routes.retain(|route| !is_host_route_to_service_ip(route));
     for &service_ip in service_ips {
         let Some(link_address) = find_address_of_same_family(&record.addresses, service_ip) else {
             continue;
@@ -162,10 +153,7 @@ pub fn add_service_routes_to_record(
 }
 
 fn find_address_of_same_family(addresses: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {
-    addresses
-        .iter()
-        .copied()
-        .find(|address| address.is_ipv4() == ip.is_ipv4())
+    addresses.iter().copied().find(|address| address.is_ipv4() == ip.is_ipv4())
 }
 
 /// Updates the routes in `new_record` after its network's subnets or gateways have changed from
@@ -184,11 +172,7 @@ pub(crate) fn update_derived_routes_in_record(
     let old_tables = build_reply_tables(old_record, old_network);
     let new_tables = build_reply_tables(new_record, new_network);
     let routes = &mut new_record.routes;
-    replace_routes_in_place(
-        routes,
-        &old_tables.published_ports,
-        new_tables.published_ports,
-    );
+    replace_routes_in_place(routes, &old_tables.published_ports, new_tables.published_ports);
     replace_routes_in_place(routes, &old_tables.backend, new_tables.backend);
 
     replace_ipv6_subnet_routes(new_record, old_network, new_network);
@@ -230,10 +214,7 @@ fn replace_ipv6_subnet_routes(
     let old_routes = managed_network::ipv6_subnet_routes_via_gateway(old_network);
     let mut new_routes = managed_network::ipv6_subnet_routes_via_gateway(new_network);
     new_routes.retain(|route| {
-        record
-            .addresses
-            .iter()
-            .any(|address| address.contains(route.destination.ip()))
+        record.addresses.iter().any(|address| address.contains(route.destination.ip()))
     });
 
     record.routes.retain(|route| !old_routes.contains(route));
@@ -267,10 +248,7 @@ fn build_default_routes_for_table(
 
     let mut routes: Vec<RouteSpec> = Vec::new();
     for route in defaults {
-        if routes
-            .iter()
-            .all(|existing| existing.destination != route.destination)
-        {
+        if routes.iter().all(|existing| existing.destination != route.destination) {
             routes.push(route);
         }
     }
@@ -292,9 +270,7 @@ pub fn port_publishers_without_reply_table(
 ) -> impl Iterator<Item = &AttachmentRecord> {
     let has_table =
         |record: &AttachmentRecord| record.routes.iter().any(|route| route.table.is_some());
-    records
-        .iter()
-        .filter(move |record| !record.publish.is_empty() && !has_table(record))
+    records.iter().filter(move |record| !record.publish.is_empty() && !has_table(record))
 }
 
 /// Returns whether the default routes that `request` inherits from its network need a higher
@@ -303,15 +279,11 @@ pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentR
     // A user who asks for a default route or names a gateway gets exactly that.
     let requests_default_route = request.default_route
         || !request.gateways.is_empty()
-        || request
-            .static_addresses()
-            .any(|address| address.gateway.is_some());
+        || request.static_addresses().any(|address| address.gateway.is_some());
 
     !requests_default_route
         && request.publish.is_empty()
-        && port_publishers_without_reply_table(records)
-            .next()
-            .is_some()
+        && port_publishers_without_reply_table(records).next().is_some()
 }
 
 /// Returns a warning if `steps` delete the default route on which another interface's published
@@ -326,11 +298,7 @@ pub fn ports_lose_default_route_warning(
     };
     let ifname = port_publishers_without_reply_table(records)
         .map(|record| &record.owner.ifname)
-        .find(|ifname| {
-            steps
-                .iter()
-                .any(|step| deletes_default_route_of(step, ifname))
-        })?;
+        .find(|ifname| steps.iter().any(|step| deletes_default_route_of(step, ifname)))?;
 
     Some(format!(
         "the published ports of `{ifname}` lose their default route, and cannot answer: attach \

@@ -90,15 +90,8 @@ impl NetnsDiff {
             }
             steps.push(self.netns.wrap_step(RouterStep::AddTunnel(tunnel.clone())));
 
-            let problem = if existing.is_some() {
-                "has other settings"
-            } else {
-                "is missing"
-            };
-            changes.push(PlannedChange::new(
-                format!("its tunnel `{name}` {problem}"),
-                steps,
-            ));
+            let problem = if existing.is_some() { "has other settings" } else { "is missing" };
+            changes.push(PlannedChange::new(format!("its tunnel `{name}` {problem}"), steps));
             self.recreated_links.insert(name.clone());
         }
         changes
@@ -117,13 +110,10 @@ impl NetnsDiff {
         for address in obstacles.iter().filter(|object| is_ipv4_address(object)) {
             let link = address.link_name();
             let is_on_link = |object: &NetnsConfigObject| object.link_name() == link;
-            let has_other_ipv4_address = self
-                .actual
-                .iter()
-                .any(|object| is_ipv4_address(object) && is_on_link(object));
+            let has_other_ipv4_address =
+                self.actual.iter().any(|object| is_ipv4_address(object) && is_on_link(object));
             if !has_other_ipv4_address {
-                self.actual
-                    .retain(|object| !(is_on_link(object) && is_ipv4_route(object)));
+                self.actual.retain(|object| !(is_on_link(object) && is_ipv4_route(object)));
             }
         }
 
@@ -142,8 +132,7 @@ impl NetnsDiff {
         are_remote_records_current: bool,
     ) -> Vec<PlannedChange> {
         // The objects on a recreated link vanish with the old link, so treat them as missing.
-        self.actual
-            .retain(|object| !is_on_any_link(object, &self.recreated_links));
+        self.actual.retain(|object| !is_on_any_link(object, &self.recreated_links));
 
         let mut changes = self.plan_address_conflict_removal();
         changes.extend(self.plan_additions(are_remote_records_current));
@@ -157,18 +146,13 @@ impl NetnsDiff {
         let protected_keys: BTreeSet<_> = if are_remote_records_current {
             BTreeSet::new()
         } else {
-            self.actual
-                .iter()
-                .filter_map(NetnsConfigObject::replacement_key)
-                .collect()
+            self.actual.iter().filter_map(NetnsConfigObject::replacement_key).collect()
         };
 
         let mut changes = Vec::new();
         for object in self.desired.difference(&self.actual) {
             let replaces_protected_entry = is_on_tunnel(object)
-                && object
-                    .replacement_key()
-                    .is_some_and(|key| protected_keys.contains(&key));
+                && object.replacement_key().is_some_and(|key| protected_keys.contains(&key));
             // Namespace-wide sysctls are skipped because `plan_global_sysctls` has planned them.
             if object.is_global_sysctl() || replaces_protected_entry {
                 continue;
@@ -188,29 +172,21 @@ impl NetnsDiff {
 
     /// Plans to delete the surplus objects, except those that adding a desired object replaces.
     fn plan_deletions(&self, are_remote_records_current: bool) -> Vec<PlannedChange> {
-        let desired_links: BTreeSet<_> = self
-            .desired
-            .iter()
-            .filter_map(NetnsConfigObject::link_name)
-            .collect();
-        let replaced_keys: BTreeSet<_> = self
-            .desired
-            .iter()
-            .filter_map(NetnsConfigObject::replacement_key)
-            .collect();
+        let desired_links: BTreeSet<_> =
+            self.desired.iter().filter_map(NetnsConfigObject::link_name).collect();
+        let replaced_keys: BTreeSet<_> =
+            self.desired.iter().filter_map(NetnsConfigObject::replacement_key).collect();
 
         let mut changes = Vec::new();
         for object in self.actual.difference(&self.desired) {
             // Leave a link alone if no desired object mentions it. Such a link may be a container's
             // port that has no record, which is kept.
-            let is_on_unrecorded_port = object
-                .link_name()
-                .is_some_and(|link| !desired_links.contains(link));
+            let is_on_unrecorded_port =
+                object.link_name().is_some_and(|link| !desired_links.contains(link));
             // An object that shares its key with a desired one is overwritten when that one is
             // added.
-            let is_replaced = object
-                .replacement_key()
-                .is_some_and(|key| replaced_keys.contains(&key));
+            let is_replaced =
+                object.replacement_key().is_some_and(|key| replaced_keys.contains(&key));
             // Outdated records may lack a new container. So if the records may be outdated, keep
             // the entries on tunnels.
             let may_be_newer_than_records = !are_remote_records_current && is_on_tunnel(object);
@@ -316,10 +292,7 @@ fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterN
     }
     for (mark, route) in &netns_dump.marked {
         if let Some(link) = route.link.and_then(name_of) {
-            objects.insert(NetnsConfigObject::MarkedRoute(
-                *mark,
-                route.with_link(Some(link)),
-            ));
+            objects.insert(NetnsConfigObject::MarkedRoute(*mark, route.with_link(Some(link))));
         }
     }
 }
@@ -348,12 +321,10 @@ fn blocks_adding_desired_address(
     if desired.contains(object) {
         return false;
     }
-    let mut desired_addresses = desired
-        .iter()
-        .filter_map(|desired_object| match desired_object {
-            NetnsConfigObject::Address(link, address) => Some((link, *address)),
-            _ => None,
-        });
+    let mut desired_addresses = desired.iter().filter_map(|desired_object| match desired_object {
+        NetnsConfigObject::Address(link, address) => Some((link, *address)),
+        _ => None,
+    });
 
     match object {
         NetnsConfigObject::Address(old_link, old) => desired_addresses
@@ -386,9 +357,7 @@ fn is_ipv4_route(object: &NetnsConfigObject) -> bool {
 }
 
 fn is_on_tunnel(object: &NetnsConfigObject) -> bool {
-    object
-        .link_name()
-        .is_some_and(|link| names::is_tunnel_ifname(link.as_str()))
+    object.link_name().is_some_and(|link| names::is_tunnel_ifname(link.as_str()))
 }
 
 fn is_on_any_link(object: &NetnsConfigObject, links: &BTreeSet<IfName>) -> bool {

@@ -62,12 +62,7 @@ pub(crate) use rule;
 
 /// Returns a chain without a hook, which packets reach only by a jump or goto.
 pub(crate) fn regular_chain(name: &'static str, rules: Vec<NftRule>) -> NftChain {
-    NftChain {
-        name,
-        hook: None,
-        is_nat: false,
-        rules,
-    }
+    NftChain { name, hook: None, is_nat: false, rules }
 }
 
 /// Returns a chain that is attached to `hook`. The chain is a NAT chain if `priority` is one of
@@ -127,10 +122,7 @@ pub(crate) fn build_unsolicited_input_drop_rules(
     rules.extend(
         NDP_ICMPV6_TYPES.map(|kind| rule!("neighbour discovery" => NftExpr::Icmp6(kind), Accept)),
     );
-    rules.extend([
-        rule!("answers" => NftExpr::Established, Accept),
-        rule!(comment => Drop),
-    ]);
+    rules.extend([rule!("answers" => NftExpr::Established, Accept), rule!(comment => Drop)]);
     rules
 }
 

@@ -20,11 +20,7 @@ pub(crate) fn read_table(
     name: &'static str,
     with_elements: bool,
 ) -> Result<Option<NftTableSnapshot>> {
-    let scope = if with_elements {
-        NftReadScope::ChainsAndSets
-    } else {
-        NftReadScope::Chains
-    };
+    let scope = if with_elements { NftReadScope::ChainsAndSets } else { NftReadScope::Chains };
     NftTableSnapshot::read(NftFamily::Inet, name, scope)
         .or_fail_with(|| format!("cannot read the nftables table `{name}`"))
 }
@@ -54,12 +50,7 @@ pub(crate) fn plan_rules_only_table_change(
     }
 
     let translated_subnets = Vec::new();
-    Ok(plan_table_change(
-        router,
-        existing,
-        table,
-        translated_subnets,
-    ))
+    Ok(plan_table_change(router, existing, table, translated_subnets))
 }
 
 /// Plans to replace the table, or to edit its set elements if only those differ. Returns `None` if
@@ -73,11 +64,7 @@ pub(crate) fn plan_table_change(
     let name = table.name;
     let plan_write = |problem: &str, table, old_elements| {
         let description = format!("the nftables table `{name}` {problem}");
-        let step = RouterStep::WriteTable {
-            table,
-            before: old_elements,
-            translated,
-        };
+        let step = RouterStep::WriteTable { table, before: old_elements, translated };
         PlannedChange::from_step(description, netns, step)
     };
 
@@ -102,11 +89,7 @@ fn plan_element_edit(
     // Edit a router's table without an nftables event: an event would make the agent compare all of
     // the router's access lists.
     let is_quiet = name == ROUTER_TABLE;
-    let step = RouterStep::EditTable {
-        name,
-        edit,
-        is_quiet,
-    };
+    let step = RouterStep::EditTable { name, edit, is_quiet };
     Some(PlannedChange::from_step(description, netns, step))
 }
 
@@ -138,10 +121,7 @@ fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String
     let description = match PortForward::from_element(first) {
         Some(port) if edit.added.is_empty() => format!("{port} is published without a record"),
         Some(port) => format!("{port} is not published"),
-        None => format!(
-            "an entry of `{}` in the nftables table `{table}` differs",
-            first.set
-        ),
+        None => format!("an entry of `{}` in the nftables table `{table}` differs", first.set),
     };
 
     Some(match edit.removed.len() + edit.added.len() {

@@ -164,9 +164,8 @@ fn attempt_release(
     // A user that did not create the object has nothing to do if `sharing` is empty: the record
     // does not list that user, and only the creator removes such an object.
     let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
-    let recorded_users = record
-        .as_ref()
-        .map_or_default(NetworkBridgeOrTunnelRecord::recorded_users);
+    let recorded_users =
+        record.as_ref().map_or_default(NetworkBridgeOrTunnelRecord::recorded_users);
     if !is_creator && recorded_users.sharing.is_empty() {
         return Ok(ReleaseAttempt::NothingRemoved);
     }
@@ -208,9 +207,8 @@ fn attempt_removal(
         && !network.spec.is_managed()
         && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records
     {
-        let is_deleted = ctx
-            .registry()?
-            .delete_networks_if_unused(&[(name, network)], usage_on_all_hosts)?;
+        let is_deleted =
+            ctx.registry()?.delete_networks_if_unused(&[(name, network)], usage_on_all_hosts)?;
         if !is_deleted {
             return Ok(ReleaseAttempt::ReadAgain);
         }
@@ -219,11 +217,7 @@ fn attempt_removal(
     }
 
     let existed = delete_object_despite_claims(ctx, object)?;
-    Ok(if existed {
-        ReleaseAttempt::Removed
-    } else {
-        ReleaseAttempt::NothingRemoved
-    })
+    Ok(if existed { ReleaseAttempt::Removed } else { ReleaseAttempt::NothingRemoved })
 }
 
 /// Removes a network, bridge or tunnel regardless of its recorded users, and returns whether it

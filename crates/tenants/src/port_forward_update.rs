@@ -35,10 +35,7 @@ pub(super) fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord
     for tenant in tenants.into_iter().flatten() {
         // A port that is published on every host of a fabric needs extra rules, with which the
         // router answers through the host that the client has connected to.
-        if publishing_records
-            .iter()
-            .any(|record| record.has_fabric_ports())
-        {
+        if publishing_records.iter().any(|record| record.has_fabric_ports()) {
             changes.extend(fabric_ports::plan_ingress_setup_or_teardown(
                 ctx,
                 &managed_networks,

@@ -29,10 +29,7 @@ pub(super) fn remove_router_if_unused(
         };
         return converge_gateway(
             ctx,
-            GatewayUpdate {
-                policy,
-                ..GatewayUpdate::for_router(tenant)
-            },
+            GatewayUpdate { policy, ..GatewayUpdate::for_router(tenant) },
         );
     }
 

@@ -21,10 +21,7 @@ fn network_records_from_json(networks: &[(&str, Value)]) -> Vec<(NetworkName, Ne
     let to_record = |(name, fields): &(&str, Value)| {
         let mut fields = fields.clone();
         fields["version"] = 1.into();
-        (
-            name.parse().unwrap(),
-            serde_json::from_value(fields).unwrap(),
-        )
+        (name.parse().unwrap(), serde_json::from_value(fields).unwrap())
     };
     networks.iter().map(to_record).collect()
 }
@@ -80,10 +77,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
             "version": 1, "address": format!("172.16.{high}.{low}"), "mtu": 1500,
             "behind_nat": false, "leaving": false, "member_fails": false, "subnets": [],
         });
-        (
-            format!("h{number}"),
-            serde_json::from_value(json!([node, vtep])).unwrap(),
-        )
+        (format!("h{number}"), serde_json::from_value(json!([node, vtep])).unwrap())
     };
     // This host is h1. The containers are spread over the other hosts.
     let container_location = |nth: u32| {
@@ -98,10 +92,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
         ..Mesh::default()
     };
     let overlay = sample_overlay(1500);
-    let managed_networks = ManagedNetworks {
-        overlay: Some(overlay),
-        ..one_tenant_networks()
-    };
+    let managed_networks = ManagedNetworks { overlay: Some(overlay), ..one_tenant_networks() };
 
     let objects = BTreeSet::from_iter(
         managed_networks.build_remote_routing_objects(&"acme".parse().unwrap(), &mesh),
@@ -127,9 +118,7 @@ fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
 
     assert_eq!(one_tenant.nat_config(), two_tenants.nat_config());
     let [acme, emca] = ["acme", "emca"].map(|name| {
-        two_tenants
-            .build_desired_router(&name.parse().unwrap(), sample_store_id())
-            .unwrap()
+        two_tenants.build_desired_router(&name.parse().unwrap(), sample_store_id()).unwrap()
     });
 
     assert_eq!(
@@ -146,9 +135,8 @@ fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
     let managed_networks =
         ManagedNetworks::from_records(network_records_from_json(&[("shop", network)]));
 
-    let router = managed_networks
-        .build_desired_router(&"acme".parse().unwrap(), sample_store_id())
-        .unwrap();
+    let router =
+        managed_networks.build_desired_router(&"acme".parse().unwrap(), sample_store_id()).unwrap();
 
     assert!(router.uplink.is_none() && router.outside.is_empty());
     assert!(!managed_networks.nat_config().is_needed());
@@ -182,24 +170,14 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
     // Each forward survives the conversion to an nftables map element and back.
     let router_forwards = forwards.routers.values().next().unwrap();
     for forward in forwards.host.iter().chain(router_forwards) {
-        assert_eq!(
-            PortForward::from_element(&forward.nft_map_element()),
-            Some(*forward)
-        );
+        assert_eq!(PortForward::from_element(&forward.nft_map_element()), Some(*forward));
     }
 
     // The host forwards a port to the router's uplink, and the router forwards it to the container.
     let follow_forward = |outer: &PortForward| {
         assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
-        let inner = router_forwards
-            .iter()
-            .find(|inner| inner.port == outer.to.port())
-            .unwrap();
-        (
-            outer.address.map(|ip| ip.to_string()),
-            outer.port,
-            inner.to.to_string(),
-        )
+        let inner = router_forwards.iter().find(|inner| inner.port == outer.to.port()).unwrap();
+        (outer.address.map(|ip| ip.to_string()), outer.port, inner.to.to_string())
     };
 
     let mut mappings: Vec<_> = forwards.host.iter().map(follow_forward).collect();
@@ -221,11 +199,9 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
 
 #[test]
 fn uplinks_stay_in_their_range() {
-    for (number, family) in [
-        (1, IpFamily::V4),
-        (names::MAX_TENANTS, IpFamily::V4),
-        (names::MAX_TENANTS, IpFamily::V6),
-    ] {
+    for (number, family) in
+        [(1, IpFamily::V4), (names::MAX_TENANTS, IpFamily::V4), (names::MAX_TENANTS, IpFamily::V6)]
+    {
         let [host, router] = names::uplink_address_pair(number, family);
         assert!(names::uplink_supernet(family).contains(router.ip()));
         assert!(host.contains(router.ip()));
@@ -240,22 +216,13 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
             .map(|subnet| subnet.to_string())
     };
 
-    assert_eq!(
-        choose_subnet(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
-        "10.64.8.0/22"
-    );
+    assert_eq!(choose_subnet(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(), "10.64.8.0/22");
     assert_eq!(choose_subnet(&["10.0.0.0/8"]).unwrap(), "172.16.0.0/22");
-    assert_eq!(
-        choose_subnet(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
-        None
-    );
+    assert_eq!(choose_subnet(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]), None);
 
     let first = allocation::find_free_subnet_for_new_network(true, &[], "seed").unwrap();
     assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
-    assert_ne!(
-        allocation::find_free_subnet_for_new_network(true, &[first], "seed"),
-        Some(first)
-    );
+    assert_ne!(allocation::find_free_subnet_for_new_network(true, &[first], "seed"), Some(first));
 }
 
 #[test]
@@ -278,10 +245,8 @@ fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
 #[test]
 fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
     for (path_mtu, uplink_mtu) in [(9000, 8950), (1400, 1500)] {
-        let managed_networks = ManagedNetworks {
-            overlay: Some(sample_overlay(path_mtu)),
-            ..one_tenant_networks()
-        };
+        let managed_networks =
+            ManagedNetworks { overlay: Some(sample_overlay(path_mtu)), ..one_tenant_networks() };
 
         let router =
             managed_networks.build_desired_router(&"acme".parse().unwrap(), StoreId::random());

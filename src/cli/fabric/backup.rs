@@ -26,11 +26,8 @@ pub(super) fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &P
         out.print_warning(&warning);
     }
 
-    let line = format!(
-        "saved: {}, with the CA and {} keys of the store",
-        file.display(),
-        saved.keys
-    );
+    let line =
+        format!("saved: {}, with the CA and {} keys of the store", file.display(), saved.keys);
     out.print_json_or_line(&saved, &line);
     Ok(())
 }
@@ -64,10 +61,7 @@ pub(super) fn restore_from_backup(
         membership.name, membership.address
     );
     if !restored.hosts.is_empty() {
-        line = format!(
-            "{line}, and the hosts {}",
-            join_with_commas(&restored.hosts)
-        );
+        line = format!("{line}, and the hosts {}", join_with_commas(&restored.hosts));
     }
     out.print_json_or_line(&view, &line);
 

@@ -110,9 +110,7 @@ fn print_token_ids_expiry_and_uses(admin: &FabricAdminClient, out: &ConsolePrint
         vec![
             id.to_string(),
             format!("in {}h{:02}m", minutes / 60, minutes % 60),
-            token
-                .uses
-                .map_or("any".into(), |uses_left| uses_left.to_string()),
+            token.uses.map_or("any".into(), |uses_left| uses_left.to_string()),
         ]
     });
     out.print_table(&split_column_names("ID EXPIRES USES"), rows);

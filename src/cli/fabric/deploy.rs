@@ -49,11 +49,8 @@ pub struct FabricAddArgs {
 
 impl FabricAddArgs {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let destinations: Vec<SshDestination> = self
-            .hosts
-            .iter()
-            .map(|text| text.parse())
-            .collect::<Result<_>>()?;
+        let destinations: Vec<SshDestination> =
+            self.hosts.iter().map(|text| text.parse()).collect::<Result<_>>()?;
         if self.advertise.is_some() && destinations.len() > 1 {
             return Err(Error::usage("--advertise is the address of one host")
                 .with_hint("add each host with a command of its own"));
@@ -82,9 +79,7 @@ impl FabricAddArgs {
             let transport = membership.fabric.transport;
             let name = &membership.name;
             let address = membership.address;
-            out.print_line(&format!(
-                "created: fabric over {transport}, with {name} at {address}"
-            ));
+            out.print_line(&format!("created: fabric over {transport}, with {name} at {address}"));
             install_man_pages_if_systemd(out);
         }
 

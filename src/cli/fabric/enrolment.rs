@@ -93,11 +93,8 @@ pub(super) fn join_fabric(
         netpipe_fabric::join(global, &token, underlay, interrupt)
     })?;
 
-    let change = if enrolment.is_new {
-        EnrolmentChange::Joined
-    } else {
-        EnrolmentChange::Unchanged
-    };
+    let change =
+        if enrolment.is_new { EnrolmentChange::Joined } else { EnrolmentChange::Unchanged };
     let token_for_other_hosts = None;
     probe_and_print_enrolment(out, &enrolment, change, token_for_other_hosts)
 }
@@ -108,10 +105,8 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     let Some(membership) = &ctx.membership else {
         return;
     };
-    if let Some(warning) = membership
-        .fabric
-        .transport
-        .unencrypted_traffic_warning(&[membership.address])
+    if let Some(warning) =
+        membership.fabric.transport.unencrypted_traffic_warning(&[membership.address])
     {
         ctx.warn(format!("{warning}; {}", fabric_view::ENCRYPT_HINT));
     }
@@ -153,9 +148,7 @@ pub(super) struct PendingManPages {
 impl PendingManPages {
     pub(super) fn start_rendering() -> Self {
         let render = || setup::render_man_and_completions(&SetupPaths::for_this_host());
-        Self {
-            render_thread: systemd::is_init_system().then(|| std::thread::spawn(render)),
-        }
+        Self { render_thread: systemd::is_init_system().then(|| std::thread::spawn(render)) }
     }
 
     /// Installs the files if `enrolment` has installed the systemd units.
@@ -281,9 +274,7 @@ fn print_enrolment_summary(
     ));
 
     if let Some(port) = membership.fixed.port {
-        out.print_line(&format!(
-            "port: this host has UDP port {port} for WireGuard"
-        ));
+        out.print_line(&format!("port: this host has UDP port {port} for WireGuard"));
     }
     if imported_count > 0 {
         out.print_line(&format!(
@@ -306,8 +297,5 @@ fn print_join_command(change: EnrolmentChange, token: &JoinToken, out: &ConsoleP
         "next: each further host needs its own token, from `netpipe fabric token`\non one other \
          host, within an hour"
     };
-    out.print_line(&format!(
-        "{instruction}:\n{}",
-        command!("netpipe fabric join", token)
-    ));
+    out.print_line(&format!("{instruction}:\n{}", command!("netpipe fabric join", token)));
 }

@@ -28,11 +28,8 @@ pub(super) fn leave_fabric(
     for warning in &warnings {
         out.print_warning(warning);
     }
-    let line = if was_member {
-        "left: the fabric"
-    } else {
-        "unchanged: this host is not in a fabric"
-    };
+    let line =
+        if was_member { "left: the fabric" } else { "unchanged: this host is not in a fabric" };
     out.print_json_or_line(&json!({ "left": was_member }), line);
     Ok(())
 }

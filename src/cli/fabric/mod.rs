@@ -212,11 +212,7 @@ pub struct UnderlayAddressAndMtuArgs {
 
 impl From<UnderlayAddressAndMtuArgs> for UnderlayOptions {
     fn from(UnderlayAddressAndMtuArgs { advertise, mtu }: UnderlayAddressAndMtuArgs) -> Self {
-        Self {
-            advertise,
-            mtu,
-            port: None,
-        }
+        Self { advertise, mtu, port: None }
     }
 }
 
@@ -232,39 +228,17 @@ impl FabricCommand {
                     out.write_raw(reply.as_bytes());
                 })
             }
-            Self::Init {
-                own: underlay,
-                transport,
-                port,
-                control_port,
-                recover,
-            } => {
-                let init_options = FabricInitOptions {
-                    transport,
-                    port,
-                    control_port,
-                    recover,
-                };
+            Self::Init { own: underlay, transport, port, control_port, recover } => {
+                let init_options = FabricInitOptions { transport, port, control_port, recover };
                 init_fabric(global, out, init_options, underlay)
             }
             Self::Token(tokens) => tokens.run(global, out),
             Self::RotateCa => credentials::rotate_ca(global, out),
-            Self::Join {
-                token,
-                own: underlay,
-                port,
-            } => {
-                let underlay = UnderlayOptions {
-                    port,
-                    ..underlay.into()
-                };
+            Self::Join { token, own: underlay, port } => {
+                let underlay = UnderlayOptions { port, ..underlay.into() };
                 join_fabric(global, out, &token, underlay)
             }
-            Self::Leave {
-                force,
-                yes,
-                timeout,
-            } => {
+            Self::Leave { force, yes, timeout } => {
                 // Leaving cuts this host's containers off from the other hosts, so a user at a
                 // terminal is asked first.
                 if !force && !yes && out.is_interactive() {
@@ -274,10 +248,9 @@ impl FabricCommand {
                 leave_fabric(global, out, force, timeout)
             }
             Self::Backup { file } => save_backup(global, out, &file),
-            Self::Restore {
-                file,
-                own: underlay,
-            } => restore_from_backup(global, out, &file, underlay.into()),
+            Self::Restore { file, own: underlay } => {
+                restore_from_backup(global, out, &file, underlay.into())
+            }
             Self::Status => status::probe_and_print_fabric_status(global, out),
             Self::Controller => run_controller(global),
         }

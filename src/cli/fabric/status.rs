@@ -59,29 +59,15 @@ fn fabric_status_from_report(health: HealthReport, local_host: &str) -> Result<F
 fn print_fabric_status(status: &FabricStatus, local_host: &str, out: &ConsolePrinter) {
     out.print_json(status);
 
-    let FabricStatus {
-        transport,
-        port,
-        mtu,
-        store,
-        hosts,
-        faults,
-        ..
-    } = status;
+    let FabricStatus { transport, port, mtu, store, hosts, faults, .. } = status;
     let port_text = port.map_or_default(|port| format!(" at UDP port {port}"));
-    out.print_line(&format!(
-        "fabric over {transport}{port_text}, MTU {mtu}; store: {store}"
-    ));
+    out.print_line(&format!("fabric over {transport}{port_text}, MTU {mtu}; store: {store}"));
     let header = split_column_names("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
     out.print_table(&header, hosts.iter().map(|host| format_host_row(out, host)));
 
     for finding in faults {
         let host = escape_and_truncate(finding.host.as_deref().unwrap_or(local_host));
-        out.print_line(&format!(
-            "{host}: {}\n  hint: {}",
-            finding.detail,
-            finding.fix_hint()
-        ));
+        out.print_line(&format!("{host}: {}\n  hint: {}", finding.detail, finding.fix_hint()));
     }
     for finding in &status.warnings {
         out.print_warning(&format!("{}; {}", finding.detail, finding.fix_hint()));
@@ -104,11 +90,7 @@ fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String>
         None => String::new(),
     };
     let role = if host.drained {
-        format!(
-            "{} ({})",
-            host.role.as_str(),
-            out.colourize(StatusColour::Warn, "drained")
-        )
+        format!("{} ({})", host.role.as_str(), out.colourize(StatusColour::Warn, "drained"))
     } else {
         host.role.as_str().into()
     };

@@ -73,10 +73,8 @@ mod tests {
     fn each_network_has_a_colour_of_its_own() {
         let names: Vec<String> = (0..60).map(|n| format!("net{n}")).collect();
         let palette = NetworkPalette::new(names.iter().map(String::as_str).collect());
-        let mut colours: Vec<String> = names
-            .iter()
-            .map(|name| palette.colour_for(Some(name)))
-            .collect();
+        let mut colours: Vec<String> =
+            names.iter().map(|name| palette.colour_for(Some(name))).collect();
 
         assert!(colours.iter().all(|colour| colour.len() == 7));
         colours.sort();

@@ -35,19 +35,11 @@ struct InterfaceTextRow {
 
 impl InterfaceTextRow {
     fn normal(text: String) -> Self {
-        Self {
-            ifname: String::new(),
-            text,
-            faint: false,
-        }
+        Self { ifname: String::new(), text, faint: false }
     }
 
     fn faint(text: String) -> Self {
-        Self {
-            ifname: String::new(),
-            text,
-            faint: true,
-        }
+        Self { ifname: String::new(), text, faint: true }
     }
 }
 
@@ -75,17 +67,10 @@ pub(super) fn build_container_boxes<'g>(
 ) -> Vec<ContainerBox<'g>> {
     let mut boxes: Vec<ContainerBox<'g>> = graph
         .nodes_on_host(host, NodeKind::Container)
-        .map(|node| ContainerBox {
-            node,
-            rows: Vec::new(),
-            edge_rows: Vec::new(),
-            parent_id: None,
-        })
+        .map(|node| ContainerBox { node, rows: Vec::new(), edge_rows: Vec::new(), parent_id: None })
         .collect();
 
-    let ids = boxes
-        .iter()
-        .map(|container_box| container_box.node.id.as_str());
+    let ids = boxes.iter().map(|container_box| container_box.node.id.as_str());
     let index_by_id: HashMap<&str, usize> = ids.zip(0..).collect();
     for edge in &graph.edges {
         if !matches!(edge.kind, EdgeKind::Attachment | EdgeKind::VethPair) {
@@ -108,11 +93,7 @@ pub(super) fn build_container_boxes<'g>(
 
 impl<'g> ContainerBox<'g> {
     fn add_interface_rows(&mut self, edge: &'g GraphEdge, is_peer_end: bool) {
-        self.edge_rows.push(EdgeRow {
-            index: self.rows.len(),
-            edge,
-            is_peer_end,
-        });
+        self.edge_rows.push(EdgeRow { index: self.rows.len(), edge, is_peer_end });
         if edge.kind == EdgeKind::Attachment && self.parent_id.is_none() {
             self.parent_id = edge.to.as_deref();
         }
@@ -127,11 +108,10 @@ impl<'g> ContainerBox<'g> {
     /// Returns the distance from the box's left edge to the addresses, which follow the widest
     /// interface name.
     fn address_column_offset(&self) -> i32 {
-        let widths = self.rows.iter().map(|row| {
-            FontStyle::Code
-                .text_width(&row.ifname)
-                .min(MAX_IFNAME_WIDTH_PX)
-        });
+        let widths = self
+            .rows
+            .iter()
+            .map(|row| FontStyle::Code.text_width(&row.ifname).min(MAX_IFNAME_WIDTH_PX));
         TEXT_INDENT_PX + widths.max().unwrap_or(0) + IFNAME_GAP_PX
     }
 
@@ -152,9 +132,7 @@ fn build_interface_rows(edge: &GraphEdge, is_peer_end: bool) -> Vec<InterfaceTex
     let (ifname, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
     let mut rows = Vec::new();
 
-    push_truncated_list(&mut rows, addresses, |ip| {
-        InterfaceTextRow::normal(ip.to_owned())
-    });
+    push_truncated_list(&mut rows, addresses, |ip| InterfaceTextRow::normal(ip.to_owned()));
     // The edge's published ports belong to its `from` end, so the peer's box does not show them.
     if !is_peer_end {
         push_truncated_list(&mut rows, &edge.publish, |port| {
@@ -217,13 +195,7 @@ pub(super) fn build_container_box_text_labels(
             labels.push(new_text_label(left, y, FontStyle::Code, ifname, false));
         }
         let text = FontStyle::Code.truncate_to_width(&row.text, area.w - indent - 10);
-        labels.push(new_text_label(
-            area.x + indent,
-            y,
-            FontStyle::Code,
-            text,
-            row.faint,
-        ));
+        labels.push(new_text_label(area.x + indent, y, FontStyle::Code, text, row.faint));
     }
     labels
 }

@@ -79,10 +79,8 @@ fn format_edge(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
 ) -> String {
-    let mut style = format_style_for_state(
-        &palette.colour_for(edge_network_name(graph, edge)),
-        edge.state,
-    );
+    let mut style =
+        format_style_for_state(&palette.colour_for(edge_network_name(graph, edge)), edge.state);
     if edge.kind == EdgeKind::Tunnel {
         style += ", penwidth=3";
     }

@@ -129,9 +129,7 @@ pub fn draw_host<'g>(
     builder.draw_router_vlan_links();
 
     let title_width = FontStyle::Name.text_width(host_name) + 2 * PADDING_PX + CAPTION_ROOM_PX;
-    let width = (port_extent.right + PADDING_PX)
-        .max(title_width)
-        .max(MIN_HOST_WIDTH_PX);
+    let width = (port_extent.right + PADDING_PX).max(title_width).max(MIN_HOST_WIDTH_PX);
     let min_bottom = HEADER_HEIGHT_PX + MIN_BODY_HEIGHT_PX;
     let height = bottom.max(port_extent.bottom).max(min_bottom) + PADDING_PX;
     builder.draw_host_frame(host_name, width, height);
@@ -141,10 +139,7 @@ pub fn draw_host<'g>(
     for (x, _) in builder.tunnel_anchors.values_mut() {
         *x = (*x).max(port_extent.right);
     }
-    HostDrawing {
-        diagram: builder.diagram,
-        tunnel_anchors: builder.tunnel_anchors,
-    }
+    HostDrawing { diagram: builder.diagram, tunnel_anchors: builder.tunnel_anchors }
 }
 
 fn lay_out_columns(
@@ -154,22 +149,14 @@ fn lay_out_columns(
 ) -> (Column, Column) {
     let container_column = Column {
         x: PADDING_PX + veth_arc_margin(graph, containers),
-        width: containers
-            .iter()
-            .map(ContainerBox::width)
-            .max()
-            .unwrap_or(0),
+        width: containers.iter().map(ContainerBox::width).max().unwrap_or(0),
     };
 
     let has_one_column = containers.is_empty() || parents.is_empty();
     let gap = if has_one_column { 0 } else { COLUMN_GAP_PX };
     let parent_column = Column {
         x: container_column.right() + gap,
-        width: parents
-            .iter()
-            .map(ParentDeviceBox::width)
-            .max()
-            .unwrap_or(0),
+        width: parents.iter().map(ParentDeviceBox::width).max().unwrap_or(0),
     };
     (container_column, parent_column)
 }
@@ -181,15 +168,12 @@ fn veth_arc_margin(graph: &NetworkGraph, containers: &[ContainerBox<'_>]) -> i32
     const MAX_NESTED_ARCS: i32 = 6;
 
     let is_container = |id: &str| containers.iter().any(|container| container.node.id == id);
-    let veth_count = edges_of_kind(graph, EdgeKind::VethPair)
-        .filter(|edge| is_container(&edge.from))
-        .count();
+    let veth_count =
+        edges_of_kind(graph, EdgeKind::VethPair).filter(|edge| is_container(&edge.from)).count();
     if veth_count == 0 {
         return 0;
     }
-    let arc_count = i32::try_from(veth_count)
-        .unwrap_or(MAX_NESTED_ARCS)
-        .min(MAX_NESTED_ARCS);
+    let arc_count = i32::try_from(veth_count).unwrap_or(MAX_NESTED_ARCS).min(MAX_NESTED_ARCS);
     BASE_MARGIN_PX + ARC_STEP_PX * arc_count
 }
 
@@ -280,17 +264,12 @@ impl<'g> HostDrawingBuilder<'g> {
 
         let segments = || parents.iter().flat_map(|parent| &parent.segments);
         let is_drawn = |id: &str| segments().any(|segment| segment.id == id);
-        let unattached = containers
-            .iter()
-            .filter(|container| !container.parent_id.is_some_and(is_drawn));
+        let unattached =
+            containers.iter().filter(|container| !container.parent_id.is_some_and(is_drawn));
         let containers_bottom = self.draw_container_column(unattached, container_column, y);
         // If no such container was drawn, the drawing ends at the last parent device, without the
         // gap that was added below it.
-        if containers_bottom > y {
-            containers_bottom
-        } else {
-            y - PARENT_GAP_PX
-        }
+        if containers_bottom > y { containers_bottom } else { y - PARENT_GAP_PX }
     }
 
     /// Draws one parent device at `top`, with the containers of each segment beside that segment.
@@ -376,10 +355,7 @@ impl<'g> HostDrawingBuilder<'g> {
         let (_, y) = self.find_interface_anchor(&edge.from, edge.ifname.as_deref())?;
         let container_area = self.node_areas.get(edge.from.as_str())?;
         let target_area = self.node_areas.get(edge.to.as_deref()?)?;
-        Some([
-            (container_area.right(), y),
-            left_edge_anchor(target_area, y),
-        ])
+        Some([(container_area.right(), y), left_edge_anchor(target_area, y)])
     }
 
     fn find_veth_arc_ends(&self, edge: &'g GraphEdge) -> Option<[Point; 2]> {
@@ -439,9 +415,7 @@ impl<'g> HostDrawingBuilder<'g> {
             // Other hosts are known only from the records, so they are never `Up`.
             GraphElementState::Up => "this host",
             GraphElementState::Down => "down",
-            _ => node
-                .and_then(|node| node.about.as_deref())
-                .unwrap_or("host"),
+            _ => node.and_then(|node| node.about.as_deref()).unwrap_or("host"),
         };
 
         let x = PADDING_PX + FontStyle::Name.text_width(&title) + CAPTION_GAP_PX;
@@ -473,10 +447,9 @@ impl<'g> HostDrawingBuilder<'g> {
 
         self.node_areas.insert(&segment.id, area);
         let tooltip = match segment.kind {
-            NodeKind::Vlan => format!(
-                "VLAN {} of {}\n{network_label}",
-                segment.name, parent.node.name
-            ),
+            NodeKind::Vlan => {
+                format!("VLAN {} of {}\n{network_label}", segment.name, parent.node.name)
+            }
             NodeKind::Network => {
                 format!("network {label} of {}\n{network_label}", parent.node.name)
             }
@@ -526,19 +499,12 @@ impl<'g> HostDrawingBuilder<'g> {
     fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> PortColumnExtent {
         let ports = self.list_ports_top_to_bottom(host);
         let Some(widest) = ports.iter().map(|(_, node)| port_box_width(node)).max() else {
-            return PortColumnExtent {
-                right: parents_right,
-                bottom: 0,
-            };
+            return PortColumnExtent { right: parents_right, bottom: 0 };
         };
         let width = widest.clamp(MIN_PORT_WIDTH_PX, MAX_PORT_WIDTH_PX);
         // Without containers and parents, the earlier columns end where they start.
         let is_first_column = parents_right <= PADDING_PX;
-        let gap = if is_first_column {
-            0
-        } else {
-            PORT_COLUMN_GAP_PX
-        };
+        let gap = if is_first_column { 0 } else { PORT_COLUMN_GAP_PX };
         let left = parents_right + gap;
 
         // Go down the column. A port moves down to its preferred height, but never up into the
@@ -552,21 +518,13 @@ impl<'g> HostDrawingBuilder<'g> {
             self.draw_port_box(node, area);
             y = area.bottom() + BOX_GAP_PX;
         }
-        PortColumnExtent {
-            right: left + width,
-            bottom: y - BOX_GAP_PX,
-        }
+        PortColumnExtent { right: left + width, bottom: y - BOX_GAP_PX }
     }
 
     /// Returns the nodes of the port column, each with the preferred y coordinate of its centre.
     fn list_ports_top_to_bottom(&self, host: &'g str) -> Vec<(i32, &'g GraphNode)> {
         let mut ports = Vec::new();
-        for kind in [
-            NodeKind::Tunnel,
-            NodeKind::Nic,
-            NodeKind::Uplink,
-            NodeKind::Service,
-        ] {
+        for kind in [NodeKind::Tunnel, NodeKind::Nic, NodeKind::Uplink, NodeKind::Service] {
             for node in self.graph.nodes_on_host(host, kind) {
                 let is_drawn = self.node_areas.contains_key(node.id.as_str());
                 // A NIC with segments has already been drawn as a parent device, and is not
@@ -609,11 +567,7 @@ impl<'g> HostDrawingBuilder<'g> {
             Some(NodeKind::Bridge) => area.h > TALL_BRIDGE_PX,
             _ => false,
         };
-        let y = if leaves_at_header {
-            area.y + HEADER_MIDDLE_PX
-        } else {
-            area.center_y()
-        };
+        let y = if leaves_at_header { area.y + HEADER_MIDDLE_PX } else { area.center_y() };
         Some((area.right(), y))
     }
 
@@ -641,8 +595,7 @@ impl<'g> HostDrawingBuilder<'g> {
             });
         }
 
-        self.tunnel_anchors
-            .insert(node.id.clone(), (area.right(), area.center_y()));
+        self.tunnel_anchors.insert(node.id.clone(), (area.right(), area.center_y()));
         let kind = node.kind.label();
         let about = node.about.as_deref().unwrap_or(kind);
         self.diagram.boxes.push(DiagramBox {
@@ -673,10 +626,7 @@ impl<'g> HostDrawingBuilder<'g> {
                 + FIRST_ROW_MIDDLE_PX
                 + ROW_HEIGHT_PX * i32::try_from(row.index).unwrap_or(0);
             let (name, _) = edge_ifname_and_addresses(edge, row.is_peer_end);
-            let key = (
-                container.node.id.as_str(),
-                name.unwrap_or_default().to_owned(),
-            );
+            let key = (container.node.id.as_str(), name.unwrap_or_default().to_owned());
             self.interface_anchors.insert(key, (area.x, y));
             tooltip_lines.push(format_edge_tooltip(edge, row.is_peer_end));
             networks.push(edge.network.as_deref());
@@ -712,12 +662,7 @@ fn build_segment_labels(area: Rect, title: &str, subtitle: &str) -> Vec<TextLabe
     let max_width = area.w - TEXT_MARGINS_PX;
     let title = FontStyle::Plain.truncate_to_width(title, max_width);
     if subtitle.is_empty() {
-        return vec![TextLabel::normal(
-            x,
-            centred_baseline,
-            FontStyle::Plain,
-            title,
-        )];
+        return vec![TextLabel::normal(x, centred_baseline, FontStyle::Plain, title)];
     }
 
     let y = centred_baseline - LINE_HEIGHT_PX / 2;
@@ -742,10 +687,7 @@ fn format_port_address_and_kind(node: &GraphNode) -> String {
         return format!("{first}, {about}");
     }
     // Without an address, use the description. For a tunnel, cut it off before the endpoints.
-    let end = [" from ", " to "]
-        .iter()
-        .filter_map(|word| about.find(word))
-        .min();
+    let end = [" from ", " to "].iter().filter_map(|word| about.find(word)).min();
     about[..end.unwrap_or(about.len())].to_owned()
 }
 
@@ -754,11 +696,7 @@ fn format_edge_tooltip(edge: &GraphEdge, is_peer_end: bool) -> String {
     let mut parts = vec![name.unwrap_or_default().to_owned()];
     parts.extend(addresses.iter().cloned());
     parts.extend(edge.vlan.as_ref().map(|vlan| format!("VLAN {vlan}")));
-    parts.extend(
-        edge.network
-            .as_ref()
-            .map(|network| format!("network {network}")),
-    );
+    parts.extend(edge.network.as_ref().map(|network| format!("network {network}")));
     parts.extend(edge.publish.iter().map(|port| format!("port {port}")));
     if !is_peer_end {
         parts.extend(edge.shape.clone());

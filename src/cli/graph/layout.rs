@@ -54,13 +54,8 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     let placed_peers = place_peers(graph, &peers, &placed_hosts.anchors, lane, legend_bottom);
 
     for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
-        let line = build_tunnel_line(
-            graph,
-            palette,
-            edge,
-            &placed_hosts.anchors,
-            &placed_peers.areas,
-        );
+        let line =
+            build_tunnel_line(graph, palette, edge, &placed_hosts.anchors, &placed_peers.areas);
         diagram.lines.extend(line);
     }
     for peer in peers {
@@ -70,22 +65,15 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     }
 
     diagram.width = width;
-    diagram.height = legend_bottom
-        .max(placed_hosts.bottom)
-        .max(placed_peers.bottom)
-        + MARGIN_PX;
+    diagram.height = legend_bottom.max(placed_hosts.bottom).max(placed_peers.bottom) + MARGIN_PX;
     diagram
 }
 
 fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDrawing> {
-    let mut names: Vec<&str> = nodes_of_kind(graph, NodeKind::Host)
-        .map(|node| node.name.as_str())
-        .collect();
+    let mut names: Vec<&str> =
+        nodes_of_kind(graph, NodeKind::Host).map(|node| node.name.as_str()).collect();
     names.sort_by(|a, b| compare_natural_order(a, b));
-    names
-        .iter()
-        .map(|name| host_layout::draw_host(graph, palette, name))
-        .collect()
+    names.iter().map(|name| host_layout::draw_host(graph, palette, name)).collect()
 }
 
 fn max_width<'h>(hosts: impl Iterator<Item = &'h HostDrawing>) -> i32 {
@@ -165,15 +153,9 @@ fn place_hosts(
     lane: TunnelLane,
     top: i32,
 ) -> PlacedHosts {
-    let mut placed = PlacedHosts {
-        anchors: HashMap::new(),
-        bottom: top,
-    };
+    let mut placed = PlacedHosts { anchors: HashMap::new(), bottom: top };
     let mut row_top = top;
-    for (mut host, side) in hosts
-        .into_iter()
-        .zip([Side::Left, Side::Right].into_iter().cycle())
-    {
+    for (mut host, side) in hosts.into_iter().zip([Side::Left, Side::Right].into_iter().cycle()) {
         // Both columns touch the lane. A host on the right is mirrored, so that its tunnels face
         // the lane too.
         let host_left = match side {
@@ -188,11 +170,7 @@ fn place_hosts(
         for (node_id, (anchor_x, anchor_y)) in host.tunnel_anchors {
             placed.anchors.insert(
                 node_id,
-                TunnelAnchor {
-                    x: anchor_x + host_left,
-                    y: anchor_y + row_top,
-                    side,
-                },
+                TunnelAnchor { x: anchor_x + host_left, y: anchor_y + row_top, side },
             );
         }
         placed.bottom = placed.bottom.max(row_top + host.diagram.height);
@@ -231,18 +209,11 @@ fn place_peers<'g>(
     // If no host in the right column has an anchor, the peers' boxes are at the lane's right edge.
     // Otherwise they are centred.
     let all_from_left = anchors.values().all(|anchor| anchor.side == Side::Left);
-    let mut placed = PlacedPeers {
-        areas: BTreeMap::new(),
-        bottom: top,
-    };
+    let mut placed = PlacedPeers { areas: BTreeMap::new(), bottom: top };
     for (preferred_y, peer) in sorted_peers {
         let box_width = peer_box_width(peer);
         let spare_width = lane.width - box_width;
-        let indent = if all_from_left {
-            spare_width
-        } else {
-            spare_width / 2
-        };
+        let indent = if all_from_left { spare_width } else { spare_width / 2 };
         let y = placed.bottom.max(preferred_y - PEER_HEIGHT_PX / 2);
         let area = Rect::new(lane.x + indent, y, box_width, PEER_HEIGHT_PX);
         placed.bottom = area.bottom() + PEER_GAP_PX;
@@ -289,18 +260,8 @@ fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) ->
         state: GraphElementState::Recorded,
         tooltip: format!("{} {}", caption, peer.name),
         labels: vec![
-            TextLabel::normal(
-                x,
-                area.y + NAME_BASELINE_PX,
-                FontStyle::Code,
-                peer.name.clone(),
-            ),
-            TextLabel::faint(
-                x,
-                area.y + CAPTION_BASELINE_PX,
-                FontStyle::Small,
-                caption.to_owned(),
-            ),
+            TextLabel::normal(x, area.y + NAME_BASELINE_PX, FontStyle::Code, peer.name.clone()),
+            TextLabel::faint(x, area.y + CAPTION_BASELINE_PX, FontStyle::Small, caption.to_owned()),
         ],
     }
 }
@@ -329,9 +290,7 @@ fn build_tunnel_line(
 
     let tunnel_node = graph.find_node(&edge.from)?;
     let about = tunnel_node.about.as_deref().unwrap_or_default();
-    let remote_name = graph
-        .find_node(remote_id)
-        .map_or("", |remote| remote.name.as_str());
+    let remote_name = graph.find_node(remote_id).map_or("", |remote| remote.name.as_str());
     Some(ConnectorLine {
         from: (start_anchor.x, start_anchor.y),
         to: end_point,
@@ -349,10 +308,7 @@ fn format_object_counts(graph: &NetworkGraph, network_count: usize) -> String {
     }
     [
         format_count_with_noun(nodes_of_kind(graph, NodeKind::Host).count(), "host"),
-        format_count_with_noun(
-            nodes_of_kind(graph, NodeKind::Container).count(),
-            "container",
-        ),
+        format_count_with_noun(nodes_of_kind(graph, NodeKind::Container).count(), "container"),
         format_count_with_noun(network_count, "network"),
     ]
     .join(" · ")
@@ -430,12 +386,8 @@ impl LegendEntry {
         const TEXT_INDENT_PX: i32 = 22;
         const BASELINE_PX: i32 = 13;
 
-        let label = TextLabel::normal(
-            x + TEXT_INDENT_PX,
-            y + BASELINE_PX,
-            FontStyle::Plain,
-            self.text,
-        );
+        let label =
+            TextLabel::normal(x + TEXT_INDENT_PX, y + BASELINE_PX, FontStyle::Plain, self.text);
         DiagramBox {
             kind: DiagramBoxKind::Key,
             area: Rect::new(x, y + SWATCH_TOP_PX, SWATCH_WIDTH_PX, SWATCH_HEIGHT_PX),
@@ -466,10 +418,9 @@ fn legend_entries(
         });
     }
 
-    for (state, text) in [
-        (GraphElementState::Missing, "recorded, and missing"),
-        (GraphElementState::Down, "down"),
-    ] {
+    for (state, text) in
+        [(GraphElementState::Missing, "recorded, and missing"), (GraphElementState::Down, "down")]
+    {
         let is_used = graph.nodes.iter().any(|node| node.state == state)
             || graph.edges.iter().any(|edge| edge.state == state);
         if is_used {

@@ -43,10 +43,8 @@ pub fn render(graph: &NetworkGraph) -> String {
             continue;
         };
         let _ = writeln!(out, "  {line}");
-        let style = format_style_for_state(
-            &palette.colour_for(edge_network_name(graph, edge)),
-            edge.state,
-        );
+        let style =
+            format_style_for_state(&palette.colour_for(edge_network_name(graph, edge)), edge.state);
         let _ = writeln!(styles, "  linkStyle {link_count} {style}");
         link_count += 1;
     }

@@ -132,9 +132,7 @@ impl GraphCommand {
             return Ok(());
         }
 
-        let oversized = graphs
-            .iter()
-            .find(|graph| graph.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
+        let oversized = graphs.iter().find(|graph| graph.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
         let drawing = match (format, oversized) {
             (OutputFormat::Svg, Some(graph)) => {
                 let tenant = &graph.tenant;
@@ -168,10 +166,7 @@ fn nodes_on_host<'g>(
     graph: &'g NetworkGraph,
     host: &'g GraphNode,
 ) -> impl Iterator<Item = &'g GraphNode> {
-    graph
-        .nodes
-        .iter()
-        .filter(|node| node.host == host.host && node.id != host.id)
+    graph.nodes.iter().filter(|node| node.host == host.host && node.id != host.id)
 }
 
 fn format_node_title(node: &GraphNode) -> String {
@@ -215,9 +210,7 @@ fn format_edge_label(edge: &GraphEdge) -> String {
 }
 
 fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option<&'g str> {
-    edge.network
-        .as_deref()
-        .or_else(|| graph.find_node(&edge.from)?.network.as_deref())
+    edge.network.as_deref().or_else(|| graph.find_node(&edge.from)?.network.as_deref())
 }
 
 fn compare_by_y_then_name(

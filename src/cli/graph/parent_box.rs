@@ -88,25 +88,16 @@ pub(super) fn format_segment_labels(
     segment: &GraphNode,
 ) -> (String, String) {
     if segment.kind == NodeKind::Network {
-        return (
-            segment.name.clone(),
-            segment.about.clone().unwrap_or_default(),
-        );
+        return (segment.name.clone(), segment.about.clone().unwrap_or_default());
     }
 
-    let has_vlans = parent
-        .segments
-        .iter()
-        .any(|segment| segment.kind == NodeKind::Vlan);
+    let has_vlans = parent.segments.iter().any(|segment| segment.kind == NodeKind::Vlan);
     let label = match segment.kind {
         NodeKind::Vlan => format!("VLAN {}", segment.name),
         _ if has_vlans => "untagged".into(),
         _ => "no VLANs".into(),
     };
-    let network = segment
-        .network
-        .clone()
-        .filter(|network| *network != parent.node.name);
+    let network = segment.network.clone().filter(|network| *network != parent.node.name);
     (label, network.unwrap_or_default())
 }
 

@@ -124,11 +124,5 @@ impl Diagram {
 }
 
 pub fn new_text_label(x: i32, y: i32, font: FontStyle, text: String, faint: bool) -> TextLabel {
-    TextLabel {
-        x,
-        y,
-        font,
-        text,
-        faint,
-    }
+    TextLabel { x, y, font, text, faint }
 }

@@ -37,10 +37,7 @@ fn diagram_to_svg(diagram: &Diagram) -> String {
     // Draw back to front: hosts and parent devices, then lines, then the other boxes, and last the
     // dots at the ends of the lines.
     let is_behind = |diagram_box: &&DiagramBox| {
-        matches!(
-            diagram_box.kind,
-            DiagramBoxKind::Host | DiagramBoxKind::Parent
-        )
+        matches!(diagram_box.kind, DiagramBoxKind::Host | DiagramBoxKind::Parent)
     };
     let (behind, in_front): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
         diagram.boxes.iter().partition(is_behind);
@@ -116,10 +113,7 @@ fn draw_label(out: &mut String, label: &TextLabel) {
     let y = label.y;
     let text = escape_xml(&label.text);
 
-    let _ = write!(
-        out,
-        "<text x=\"{x}\" y=\"{y}\" class=\"{class}{faint}\">{text}</text>"
-    );
+    let _ = write!(out, "<text x=\"{x}\" y=\"{y}\" class=\"{class}{faint}\">{text}</text>");
 }
 
 fn draw_line(out: &mut String, line: &ConnectorLine) {
@@ -147,10 +141,7 @@ fn draw_line_end_dots(out: &mut String, line: &ConnectorLine) {
             GraphElementState::Down => WARNING_AMBER,
             GraphElementState::Up | GraphElementState::Recorded => line.colour.as_str(),
         };
-        let _ = writeln!(
-            out,
-            "<circle cx=\"{x}\" cy=\"{y}\" r=\"{radius}\" fill=\"{colour}\"/>"
-        );
+        let _ = writeln!(out, "<circle cx=\"{x}\" cy=\"{y}\" r=\"{radius}\" fill=\"{colour}\"/>");
     }
 }
 

@@ -38,17 +38,11 @@ pub fn sample_attachment_edge(
 }
 
 /// Each tenant's name, VLAN and the second byte of its subnet.
-const SAMPLE_TENANTS: [(&str, &str, u8); 3] = [
-    ("acme", "10", 10),
-    ("globex", "20", 20),
-    ("initech", "30", 30),
-];
+const SAMPLE_TENANTS: [(&str, &str, u8); 3] =
+    [("acme", "10", 10), ("globex", "20", 20), ("initech", "30", 30)];
 
-const CONTAINER_NAMES: [&[&str]; 3] = [
-    &["web", "api", "db", "cache"],
-    &["shop", "search", "queue"],
-    &["mail", "wiki", "ci"],
-];
+const CONTAINER_NAMES: [&[&str]; 3] =
+    [&["web", "api", "db", "cache"], &["shop", "search", "queue"], &["mail", "wiki", "ci"]];
 
 pub fn sample_graph() -> NetworkGraph {
     let mut graph = NetworkGraph::default();
@@ -134,22 +128,14 @@ fn add_container(
     segment_id: &str,
 ) -> String {
     let (network, vlan, subnet) = SAMPLE_TENANTS[tenant_index];
-    let name = format!(
-        "{}{}",
-        CONTAINER_NAMES[tenant_index][number],
-        host_index + 1
-    );
+    let name = format!("{}{}", CONTAINER_NAMES[tenant_index][number], host_index + 1);
     let container = add_node(graph, sample_node(NodeKind::Container, host, &name, state));
 
     let host_part = number * 2 + host_index + 5;
     let v4 = format!("10.{subnet}.0.{host_part}/24");
     let v6 = format!("fd00:{subnet}::{host_part}/64");
     let addresses = [v4.as_str(), v6.as_str()];
-    let addresses = if number == 0 {
-        &addresses[..]
-    } else {
-        &addresses[..1]
-    };
+    let addresses = if number == 0 { &addresses[..] } else { &addresses[..1] };
     let mut edge = sample_attachment_edge(&container, Some(segment_id), "eth1", addresses);
     edge.state = state;
     edge.vlan = Some(vlan.to_owned());

@@ -39,10 +39,8 @@ fn is_nested_in(inner: &DiagramBox, outer: &DiagramBox) -> bool {
 fn assert_no_overlaps(graph: &NetworkGraph) {
     let diagram = lay_out_graph(graph);
     let canvas = Rect::new(0, 0, diagram.width, diagram.height);
-    let (legend, diagram_boxes): (Vec<&DiagramBox>, Vec<&DiagramBox>) = diagram
-        .boxes
-        .iter()
-        .partition(|diagram_box| diagram_box.kind == DiagramBoxKind::Key);
+    let (legend, diagram_boxes): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
+        diagram.boxes.iter().partition(|diagram_box| diagram_box.kind == DiagramBoxKind::Key);
 
     for (index, diagram_box) in diagram_boxes.iter().enumerate() {
         assert!(is_inside(diagram_box.area, canvas), "{diagram_box:?}");
@@ -57,11 +55,7 @@ fn assert_no_overlaps(graph: &NetworkGraph) {
             let w = label.font.text_width(&label.text);
             let h = label.font.size_px();
             let text = Rect::new(label.x, label.y - h, w, h);
-            assert!(
-                is_inside(text, diagram_box.area),
-                "{label:?} in {:?}",
-                diagram_box.area
-            );
+            assert!(is_inside(text, diagram_box.area), "{label:?} in {:?}", diagram_box.area);
         }
     }
 
@@ -96,10 +90,7 @@ fn everything_is_in_it() {
     let texts = extract_svg_texts(&graph);
     assert_eq!(nodes_of_kind(&graph, NodeKind::Container).count(), 20);
 
-    let names = graph
-        .nodes
-        .iter()
-        .filter(|node| node.kind != NodeKind::Vlan);
+    let names = graph.nodes.iter().filter(|node| node.kind != NodeKind::Vlan);
     let mut expected_texts: Vec<&str> = names.map(|node| node.name.as_str()).collect();
     for edge in &graph.edges {
         let addresses = edge.addresses.iter().chain(&edge.peer_addresses);
@@ -193,11 +184,7 @@ fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host
         graph.nodes.push(node);
     }
 
-    for edge in sample
-        .edges
-        .iter()
-        .filter(|edge| edge.from.contains("osaka"))
-    {
+    for edge in sample.edges.iter().filter(|edge| edge.from.contains("osaka")) {
         let mut edge = edge.clone();
         edge.from = rename(&edge.from);
         let to = edge.to.as_deref().map(rename);
@@ -214,9 +201,7 @@ fn add_tunnels_to_peers(graph: &mut NetworkGraph, host: &str, count: usize) {
         let name = format!("2001:db8:1234:5678:9abc:def0:1234:{count}{number}");
         let peer = sample_node(NodeKind::Peer, "", &name, GraphElementState::Recorded);
 
-        graph
-            .edges
-            .push(GraphEdge::new(EdgeKind::Tunnel, &tunnel.id, &peer.id, up));
+        graph.edges.push(GraphEdge::new(EdgeKind::Tunnel, &tunnel.id, &peer.id, up));
         graph.nodes.extend([tunnel, peer]);
     }
 }
@@ -254,11 +239,7 @@ fn is_safely_quoted(text: &str) -> bool {
 
 #[test]
 fn mermaid_is_a_flowchart() {
-    for graph in [
-        sample_graph(),
-        graph_with_hostile_names(),
-        NetworkGraph::default(),
-    ] {
+    for graph in [sample_graph(), graph_with_hostile_names(), NetworkGraph::default()] {
         let text = mermaid::render(&graph);
         let mut lines = text.lines();
         assert_eq!(lines.next(), Some("flowchart LR"));
@@ -346,12 +327,7 @@ fn a_router_has_its_networks_leg_and_way_out() {
             backend: Some("healthy"),
             ..sample_attachment_edge(&web.id, Some(&shop.id), "eth0", &["10.1.0.2/24"])
         },
-        GraphEdge::new(
-            EdgeKind::Port,
-            &uplink.id,
-            &router.id,
-            GraphElementState::Up,
-        ),
+        GraphEdge::new(EdgeKind::Port, &uplink.id, &router.id, GraphElementState::Up),
         GraphEdge::new(
             EdgeKind::RouterVlanLink,
             &old.id,
@@ -364,14 +340,9 @@ fn a_router_has_its_networks_leg_and_way_out() {
     assert_no_overlaps(&graph);
     assert_eq!(lay_out_graph(&graph).lines.len(), graph.edges.len());
     let texts = extract_svg_texts(&graph);
-    let service_texts = [
-        "service front",
-        "10.1.0.254, 1 of 2 healthy",
-        "service front: healthy",
-    ];
-    for expected in ["shop", "outside", "port 8080:80/tcp", "and 2 more"]
-        .into_iter()
-        .chain(service_texts)
+    let service_texts = ["service front", "10.1.0.254, 1 of 2 healthy", "service front: healthy"];
+    for expected in
+        ["shop", "outside", "port 8080:80/tcp", "and 2 more"].into_iter().chain(service_texts)
     {
         assert!(texts.iter().any(|text| text == expected), "{expected}");
     }

@@ -40,10 +40,8 @@ impl FontStyle {
     }
 
     pub fn text_width(self, text: &str) -> i32 {
-        let hundredths: i32 = text
-            .chars()
-            .map(|character| self.relative_char_width(character))
-            .sum();
+        let hundredths: i32 =
+            text.chars().map(|character| self.relative_char_width(character)).sum();
         hundredths * self.size_px() / 100 + 1
     }
 
@@ -113,10 +111,7 @@ mod tests {
     fn numbers_count() {
         let mut names = ["web10", "web2", "web", "web02", "a", "web2b", "10", "9"];
         names.sort_by(|a, b| compare_natural_order(a, b));
-        assert_eq!(
-            names,
-            ["9", "10", "a", "web", "web02", "web2", "web2b", "web10"]
-        );
+        assert_eq!(names, ["9", "10", "a", "web", "web02", "web2", "web2b", "web10"]);
     }
 
     #[test]

@@ -10,20 +10,15 @@ use netpipe_context::OriginalAttachArgv;
 use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
 fn parses_as_address_spec_list(word: &str) -> bool {
-    word.split(',')
-        .all(|item| item.parse::<AddressSpec>().is_ok())
+    word.split(',').all(|item| item.parse::<AddressSpec>().is_ok())
 }
 
 /// Returns whether an argument in an address position is an interface name, rather than a misspelt
 /// keyword such as `dhcp`.
 fn looks_like_link_name(word: &str) -> bool {
     let parse_error = word.parse::<AddressSpec>().err();
-    let is_misspelt = |error: &Error| {
-        error
-            .hints()
-            .iter()
-            .any(|hint| hint.contains("did you mean"))
-    };
+    let is_misspelt =
+        |error: &Error| error.hints().iter().any(|hint| hint.contains("did you mean"));
     word.parse::<IfName>().is_ok() && parse_error.is_some_and(|error| !is_misspelt(&error))
 }
 

@@ -150,10 +150,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         commands: TOP_LEVEL,
         words: "connect plug add create",
         placeholders: &["CONTAINER", "LINK", "ADDRESS"],
-        tips: &[
-            ATTACH_TIP,
-            "to create a network: `netpipe network add NAME`",
-        ],
+        tips: &[ATTACH_TIP, "to create a network: `netpipe network add NAME`"],
     },
     Guess {
         commands: &["network"],

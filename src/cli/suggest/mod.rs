@@ -153,10 +153,7 @@ fn tips_for_unknown_argument(root: &Command, line: &TypedLine<'_>, word: &str) -
     let own_options: Vec<_> = options()
         .filter(|option| !option.is_global_set() && !option.is_hide_set())
         .filter_map(|option| {
-            Some(format!(
-                "--{}",
-                option.get_long().filter(|name| *name != "help")?
-            ))
+            Some(format!("--{}", option.get_long().filter(|name| *name != "help")?))
         })
         .collect();
     if word.starts_with('-') && (1..=MAX_LISTED_OPTIONS).contains(&own_options.len()) {

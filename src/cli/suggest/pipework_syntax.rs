@@ -20,20 +20,11 @@ pub(super) fn tips_for_pipework_syntax(words: &[&str]) -> Vec<String> {
     match words {
         // The arguments are in netpipe's order, and only the word `attach` is missing.
         [target, link, address] if is_link(link) && !is_link(target) => {
-            vec![format!(
-                "write `{}`",
-                command!("netpipe attach", target, link, address)
-            )]
+            vec![format!("write `{}`", command!("netpipe attach", target, link, address))]
         }
         [link, target, address] => vec![
-            format!(
-                "write `{}`",
-                command!("netpipe attach", target, link, address)
-            ),
-            format!(
-                "as with pipework: `{}`",
-                command!("netpipe pipework", link, target, address)
-            ),
+            format!("write `{}`", command!("netpipe attach", target, link, address)),
+            format!("as with pipework: `{}`", command!("netpipe pipework", link, target, address)),
         ],
         words => vec![format!("write `{}`", command!("netpipe pipework", ..words))],
     }
@@ -46,14 +37,8 @@ mod tests {
     #[test]
     fn pipeworks_words_are_known() {
         for (text, first) in [
-            (
-                "br0 web 10.0.0.5/24",
-                "write `netpipe attach web br0 10.0.0.5/24`",
-            ),
-            (
-                "web br0 10.0.0.5/24",
-                "write `netpipe attach web br0 10.0.0.5/24`",
-            ),
+            ("br0 web 10.0.0.5/24", "write `netpipe attach web br0 10.0.0.5/24`"),
+            ("web br0 10.0.0.5/24", "write `netpipe attach web br0 10.0.0.5/24`"),
             (
                 "br0 -i eth2 web 10.0.0.5/24 @10",
                 "write `netpipe pipework br0 -i eth2 web 10.0.0.5/24 @10`",

@@ -12,9 +12,8 @@ use netpipe_base::command;
 const OPTIONS: &str = "OPTIONS";
 
 /// Words that continue a guessed command, as in `link show` or `ip route`, and are no names.
-const COMMAND_WORDS: [&str; 10] = [
-    "add", "del", "get", "link", "list", "ls", "rm", "route", "set", "show",
-];
+const COMMAND_WORDS: [&str; 10] =
+    ["add", "del", "get", "link", "list", "ls", "rm", "route", "set", "show"];
 
 const BRIDGE_PREFIXES: [&str; 3] = ["br", "ovs", "ovsbr"];
 const NIC_PREFIXES: [&str; 4] = ["eth", "eno", "enp", "ens"];
@@ -85,10 +84,7 @@ impl PlaceholderValues {
         operands: &[&str],
         options: &[&str],
     ) -> Option<Self> {
-        if operands
-            .first()
-            .is_some_and(|word| COMMAND_WORDS.contains(word))
-        {
+        if operands.first().is_some_and(|word| COMMAND_WORDS.contains(word)) {
             return None;
         }
 
@@ -113,10 +109,7 @@ impl PlaceholderValues {
         let mut text = String::new();
         // Between the braces, the pieces alternate between plain text and placeholders.
         for (index, piece) in template.split(['{', '}']).enumerate() {
-            let value = self
-                .0
-                .iter()
-                .find(|(name, _)| index % 2 == 1 && *name == piece);
+            let value = self.0.iter().find(|(name, _)| index % 2 == 1 && *name == piece);
             match value {
                 Some((_, value)) if value.is_empty() => text.truncate(text.trim_end().len()),
                 Some((_, value)) => text.push_str(value),

@@ -16,9 +16,8 @@ pub(super) fn format_intended_names<'n>(
     if word.len() <= 2 {
         return None;
     }
-    let names: Vec<_> = names
-        .filter(|name| !is_opposite(word, name) && !is_opposite(name, word))
-        .collect();
+    let names: Vec<_> =
+        names.filter(|name| !is_opposite(word, name) && !is_opposite(name, word)).collect();
 
     let intended: Vec<_> = if let Some(closest) = find_similar_name(word, names.iter().copied()) {
         let distance = strsim::osa_distance(word, closest);
@@ -28,25 +27,18 @@ pub(super) fn format_intended_names<'n>(
         };
         names.into_iter().filter(is_as_close).collect()
     } else {
-        let longer_names: Vec<_> = names
-            .into_iter()
-            .filter(|name| name.starts_with(word))
-            .collect();
+        let longer_names: Vec<_> =
+            names.into_iter().filter(|name| name.starts_with(word)).collect();
         if longer_names.len() != 1 {
             return None;
         }
         longer_names
     };
 
-    let quoted: Vec<_> = intended
-        .iter()
-        .map(|name| format!("'{prefix}{name}'"))
-        .collect();
+    let quoted: Vec<_> = intended.iter().map(|name| format!("'{prefix}{name}'")).collect();
     Some(quoted.join(" or "))
 }
 
 fn is_opposite(negated: &str, name: &str) -> bool {
-    NEGATING_PREFIXES
-        .iter()
-        .any(|prefix| negated.strip_prefix(prefix) == Some(name))
+    NEGATING_PREFIXES.iter().any(|prefix| negated.strip_prefix(prefix) == Some(name))
 }

@@ -12,9 +12,7 @@ fn split_args(line: &str) -> Vec<OsString> {
 
 fn render_usage_error(line: &str) -> String {
     let args = split_args(&format!("netpipe {line}"));
-    let error = build_clap_command()
-        .try_get_matches_from(&args)
-        .unwrap_err();
+    let error = build_clap_command().try_get_matches_from(&args).unwrap_err();
     add_corrected_command_hint(&args, error).to_string()
 }
 
@@ -25,14 +23,8 @@ fn a_wrong_guess_names_the_right_command() {
         ("capture web", "exec web -- tcpdump -ni any"),
         ("link a b", "attach a veth:b ADDRESS --peer-address PEER"),
         ("limit web 10mbit", "shape web --rate 10mbit"),
-        (
-            "publish web 8080:80",
-            "attach web net:NETWORK --publish 8080:80",
-        ),
-        (
-            "ip add web 10.0.0.9/24",
-            "attach web LINK 10.0.0.9/24 --ifname IFNAME",
-        ),
+        ("publish web 8080:80", "attach web net:NETWORK --publish 8080:80"),
+        ("ip add web 10.0.0.9/24", "attach web LINK 10.0.0.9/24 --ifname IFNAME"),
         (
             "attach web br0 10.0.0.5/24 --nat",
             "network add br0 --bridge br0 --subnet 10.0.0.0/24 --nat",
@@ -53,10 +45,7 @@ fn a_wrong_guess_names_the_right_command() {
         ("network --subnet 10.1.0.0/24 add shop", "network add"),
         ("join abc", "fabric join …"),
         ("web eth0 10.0.0.5/24", "attach web eth0 10.0.0.5/24"),
-        (
-            "attach engine1 lan --ip 10.0.0.5/24",
-            "attach engine1 lan 10.0.0.5/24",
-        ),
+        ("attach engine1 lan --ip 10.0.0.5/24", "attach engine1 lan 10.0.0.5/24"),
         ("ip web", "list web"),
         ("fabric remove h3", "host del h3"),
         ("tenant add acme", "network add acme"),
@@ -69,10 +58,7 @@ fn a_wrong_guess_names_the_right_command() {
         ("capture 'my web'", "exec 'my web' -- tcpdump -ni any"),
     ] {
         let text = render_usage_error(guess);
-        assert!(
-            text.contains(&format!("`netpipe {command}`")),
-            "{guess}: {text}"
-        );
+        assert!(text.contains(&format!("`netpipe {command}`")), "{guess}: {text}");
     }
 }
 
@@ -93,11 +79,7 @@ fn a_tip_has_all_of_the_users_arguments_or_none() {
     ] {
         let text = render_usage_error(guess);
         assert!(!text.contains("www"), "{guess}: {text}");
-        assert_eq!(
-            text.contains("the other options"),
-            loses_options,
-            "{guess}: {text}"
-        );
+        assert_eq!(text.contains("the other options"), loses_options, "{guess}: {text}");
     }
 }
 
@@ -117,17 +99,11 @@ fn only_a_typing_error_gets_a_similar_name() {
         ("funnelweb", "`netpipe help commands`"),
         ("bridge add br0 --speed 10", "the options are: --"),
         ("bridge br0", "the subcommands are: add, del"),
-        (
-            "attach web br0 auto --probe",
-            "for example: `netpipe attach ",
-        ),
+        ("attach web br0 auto --probe", "for example: `netpipe attach "),
         ("attach web", "for example: `netpipe attach "),
     ] {
         let text = render_usage_error(line);
-        assert!(
-            text.contains(tip) && text.matches("tip:").count() == 1,
-            "{line}: {text}"
-        );
+        assert!(text.contains(tip) && text.matches("tip:").count() == 1, "{line}: {text}");
     }
 }
 

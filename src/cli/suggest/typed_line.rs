@@ -84,19 +84,12 @@ impl<'a> TypedLine<'a> {
 /// Finds an option by its name as typed, such as `--mtu` or `-i`.
 fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
     command.get_arguments().find(|arg| {
-        let is_long = arg
-            .get_long()
-            .is_some_and(|long| name == format!("--{long}"));
-        is_long
-            || arg
-                .get_short()
-                .is_some_and(|short| name == format!("-{short}"))
+        let is_long = arg.get_long().is_some_and(|long| name == format!("--{long}"));
+        is_long || arg.get_short().is_some_and(|short| name == format!("-{short}"))
     })
 }
 
 /// Returns false if a word has control characters, is very long, or may be a secret.
 pub(super) fn are_safe_to_repeat(words: &[&str]) -> bool {
-    words
-        .iter()
-        .all(|word| !may_reveal_secret(word) && escape_and_truncate(word) == *word)
+    words.iter().all(|word| !may_reveal_secret(word) && escape_and_truncate(word) == *word)
 }

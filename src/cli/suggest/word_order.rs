@@ -14,20 +14,14 @@ use netpipe_spec::escape_and_truncate;
 /// container or no attachment.
 pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
     const VERBS: [&str; 5] = ["list", "ls", "show", "inspect", "rm"];
-    const GROUPS: [&str; 7] = [
-        "bridge", "hosts", "network", "service", "tenant", "tunnel", "vlan",
-    ];
+    const GROUPS: [&str; 7] = ["bridge", "hosts", "network", "service", "tenant", "tunnel", "vlan"];
 
     // Each command passes here, so rule most out before the definition of all commands is built.
     let command = args.get(1)?.to_str()?;
     let noun = args.get(2)?.to_str()?;
-    let is_group = GROUPS
-        .iter()
-        .any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
-    let words: Vec<&str> = args[1..]
-        .iter()
-        .map(|arg| arg.to_str())
-        .collect::<Option<_>>()?;
+    let is_group =
+        GROUPS.iter().any(|group| noun == *group || noun.strip_suffix('s') == Some(group));
+    let words: Vec<&str> = args[1..].iter().map(|arg| arg.to_str()).collect::<Option<_>>()?;
     let corrected = if VERBS.contains(&command) && is_group {
         swap_verb_and_group(&build_full_command(), &words)?
     } else {
@@ -50,17 +44,13 @@ pub(super) fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<Stri
     let group = root.find_subcommand(noun.trim_suffix('s'));
     let group = group.or_else(|| root.find_subcommand(noun))?;
     let subcommand = group.find_subcommand(verb)?;
-    Some(format_command(
-        &[group.get_name(), subcommand.get_name()],
-        rest,
-    ))
+    Some(format_command(&[group.get_name(), subcommand.get_name()], rest))
 }
 
 /// Corrects `route add web …` to `netpipe route web add …`, and likewise `rule` and `tc`.
 fn put_container_first(words: &[&str]) -> Option<String> {
-    const IPROUTE_VERBS: [&str; 10] = [
-        "add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush",
-    ];
+    const IPROUTE_VERBS: [&str; 10] =
+        ["add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush"];
     const IPROUTE_KEYWORDS: [&str; 7] = ["default", "from", "to", "table", "dev", "iif", "oif"];
     let is_container = |word: &str| {
         word.starts_with(char::is_alphabetic)
@@ -77,11 +67,9 @@ fn put_container_first(words: &[&str]) -> Option<String> {
                 _ => (command, "CONTAINER", verb, rest),
             }
         }
-        [
-            command @ "tc",
-            object @ ("qdisc" | "class" | "filter"),
-            rest @ ..,
-        ] => (command, "CONTAINER", object, rest),
+        [command @ "tc", object @ ("qdisc" | "class" | "filter"), rest @ ..] => {
+            (command, "CONTAINER", object, rest)
+        }
         _ => return None,
     };
     Some(format_command(&[command, container, verb], rest))
@@ -115,9 +103,7 @@ pub(super) fn tip_for_early_option(root: &Command, words: &[&str], option: &str)
         }
     }
 
-    let has_option = command
-        .get_arguments()
-        .any(|arg| arg.get_long() == Some(name));
+    let has_option = command.get_arguments().any(|arg| arg.get_long() == Some(name));
     has_option.then(|| format!("put {option} after `{}`", path.join(" ")))
 }
 

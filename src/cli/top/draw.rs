@@ -50,19 +50,11 @@ struct TableColumn {
 
 impl TableColumn {
     const fn new(field: Field, header: &'static str, width: Constraint) -> Self {
-        Self {
-            field,
-            header,
-            width,
-            min_terminal_width: 0,
-        }
+        Self { field, header, width, min_terminal_width: 0 }
     }
 
     const fn shown_from(self, min_terminal_width: u16) -> Self {
-        Self {
-            min_terminal_width,
-            ..self
-        }
+        Self { min_terminal_width, ..self }
     }
 }
 
@@ -72,12 +64,8 @@ const TABLE_COLUMNS: [TableColumn; 13] = [
     TableColumn::new(Field::Tenants, "TENANT", Constraint::Fill(1)).shown_from(80),
     TableColumn::new(Field::Services, "SERVICE", Constraint::Fill(2)).shown_from(100),
     TableColumn::new(Field::Cpu, "CPU", Constraint::Length(6)),
-    TableColumn::new(
-        Field::CpuHistory,
-        "LAST MINUTE",
-        Constraint::Length(SPARKLINE_BARS),
-    )
-    .shown_from(100),
+    TableColumn::new(Field::CpuHistory, "LAST MINUTE", Constraint::Length(SPARKLINE_BARS))
+        .shown_from(100),
     TableColumn::new(Field::Memory, "MEMORY", Constraint::Length(8)),
     TableColumn::new(Field::Received, "RECEIVES", Constraint::Length(10)).shown_from(70),
     TableColumn::new(Field::Sent, "SENDS", Constraint::Length(10)).shown_from(70),
@@ -90,10 +78,8 @@ const TABLE_COLUMNS: [TableColumn; 13] = [
 pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     // The header has up to two optional lines, one about health and one about services. Build them
     // first, because its height depends on them.
-    let health = screen
-        .health
-        .as_deref()
-        .map(|text| Text::raw(text.replace(char::is_control, " ")));
+    let health =
+        screen.health.as_deref().map(|text| Text::raw(text.replace(char::is_control, " ")));
     let services = format_healthy_backend_counts(screen);
     let header_lines =
         HOST_SUMMARY_LINES + u16::from(health.is_some()) + u16::from(services.is_some());
@@ -227,10 +213,8 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
 }
 
 fn visible_columns(screen: &ScreenState, terminal_width: u16) -> Vec<TableColumn> {
-    let has_tenants = screen
-        .containers()
-        .iter()
-        .any(|container| !container_tenant_names(container).is_empty());
+    let has_tenants =
+        screen.containers().iter().any(|container| !container_tenant_names(container).is_empty());
 
     let mut columns = Vec::new();
     for column in TABLE_COLUMNS {
@@ -256,20 +240,13 @@ fn draw_group_headings(
     for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
-            frame.render_widget(
-                Paragraph::new(format!("{name} ({count})")).style(bold),
-                row_area,
-            );
+            frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row_area);
         }
     }
 }
 
 fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
-    if screen.colours {
-        Style::new().fg(colour)
-    } else {
-        Style::new()
-    }
+    if screen.colours { Style::new().fg(colour) } else { Style::new() }
 }
 
 fn build_container_row(
@@ -277,9 +254,7 @@ fn build_container_row(
     container: &ContainerStats,
     columns: &[TableColumn],
 ) -> Row<'static> {
-    let cells = columns
-        .iter()
-        .map(|column| format_cell(column.field, screen, container));
+    let cells = columns.iter().map(|column| format_cell(column.field, screen, container));
     let style = match container.state.as_str() {
         "running" => Style::new(),
         _ => Style::new().add_modifier(Modifier::DIM),
@@ -341,11 +316,8 @@ fn format_primary_address(container: &ContainerStats) -> String {
 }
 
 fn container_tenant_names(container: &ContainerStats) -> Vec<&str> {
-    let mut names: Vec<_> = container
-        .interfaces
-        .iter()
-        .filter_map(|interface| interface.tenant.as_deref())
-        .collect();
+    let mut names: Vec<_> =
+        container.interfaces.iter().filter_map(|interface| interface.tenant.as_deref()).collect();
     names.sort_unstable();
     names.dedup();
     names
@@ -377,16 +349,11 @@ fn draw_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
     /// Two lines for the border, and two for text that wraps.
     const EXTRA_LINES: usize = 4;
 
-    let height = u16::try_from(lines.len() + EXTRA_LINES)
-        .unwrap_or(u16::MAX)
-        .min(area.height);
+    let height = u16::try_from(lines.len() + EXTRA_LINES).unwrap_or(u16::MAX).min(area.height);
     let box_area = Rect { height, ..area };
     frame.render_widget(Clear, box_area);
     let text = Paragraph::new(lines.join("\n")).wrap(Wrap { trim: false });
-    frame.render_widget(
-        text.block(Block::bordered().title("press any key to close")),
-        box_area,
-    );
+    frame.render_widget(text.block(Block::bordered().title("press any key to close")), box_area);
 }
 
 /// Formats a byte count in at most eight characters.
@@ -420,10 +387,8 @@ mod tests {
     };
 
     fn sample_container(name: &str, cpu: f64, vlan: &str) -> ContainerStats {
-        let traffic = OneWayTrafficStats {
-            bytes_per_second: 2048.0,
-            ..OneWayTrafficStats::default()
-        };
+        let traffic =
+            OneWayTrafficStats { bytes_per_second: 2048.0, ..OneWayTrafficStats::default() };
         ContainerStats {
             target: name.into(),
             id: None,
@@ -465,15 +430,9 @@ mod tests {
     fn engine_network_is_not_listed_beside_its_netpipe_network() {
         let mut container = sample_container("web", 0.0, "10");
         container.engine_networks = vec!["lan".into()];
-        assert_eq!(
-            super::container_network_labels(&container),
-            ["acme/lab VLAN 10"]
-        );
+        assert_eq!(super::container_network_labels(&container), ["acme/lab VLAN 10"]);
         container.other_networks = vec!["bridge".into()];
-        assert_eq!(
-            super::container_network_labels(&container),
-            ["acme/lab VLAN 10", "bridge"]
-        );
+        assert_eq!(super::container_network_labels(&container), ["acme/lab VLAN 10", "bridge"]);
     }
 
     fn sample_screen() -> ScreenState {
@@ -503,10 +462,8 @@ mod tests {
         let mut screen = sample_screen();
         screen.handle_key(KeyEvent::from(KeyCode::Down));
 
-        let containers = vec![
-            sample_container("aaa", 90.0, "10"),
-            sample_container("db", 95.0, "20"),
-        ];
+        let containers =
+            vec![sample_container("aaa", 90.0, "10"), sample_container("db", 95.0, "20")];
         screen.update_stats(StatsReport {
             time: 1,
             seconds: 1.0,
@@ -526,10 +483,7 @@ mod tests {
         let web = narrow.find("web").unwrap();
         let db = narrow.find("db").unwrap();
         assert!(web < db && narrow.contains("2.00 KiB/s"), "{narrow}");
-        assert!(
-            !narrow.contains("IMAGE") && !narrow.contains('\u{1b}'),
-            "{narrow}"
-        );
+        assert!(!narrow.contains("IMAGE") && !narrow.contains('\u{1b}'), "{narrow}");
         assert!(narrow.contains("192.168.100.200 acme"), "{narrow}");
 
         assert!(render_to_string(&mut screen, 200).contains("local/busybox"));
@@ -560,10 +514,7 @@ mod tests {
 
         assert!(press("?").1.contains("select a container"));
         let (action, closed) = press("q");
-        assert!(
-            action == KeyPressAction::Nothing && closed.contains("? help"),
-            "{closed}"
-        );
+        assert!(action == KeyPressAction::Nothing && closed.contains("? help"), "{closed}");
 
         let (_, grouped) = press("t");
         assert!(grouped.contains("lab VLAN 10 (1)"), "{grouped}");
@@ -576,10 +527,7 @@ mod tests {
             screen.handle_key(KeyEvent::from(KeyCode::Enter)),
             KeyPressAction::Trace("db".into())
         );
-        assert_eq!(
-            screen.handle_key(KeyEvent::from(KeyCode::Char('q'))),
-            KeyPressAction::Quit
-        );
+        assert_eq!(screen.handle_key(KeyEvent::from(KeyCode::Char('q'))), KeyPressAction::Quit);
     }
 
     #[test]
@@ -589,9 +537,6 @@ mod tests {
         };
         assert_eq!(sparkline_of(&[0.0, 50.0, 100.0]), " ▄█");
         assert_eq!(sparkline_of(&[100.0, 200.0]), "▄█");
-        assert_eq!(
-            format_cpu_sparkline([0.0; CPU_HISTORY_SAMPLES].into_iter()).len(),
-            12
-        );
+        assert_eq!(format_cpu_sparkline([0.0; CPU_HISTORY_SAMPLES].into_iter()).len(), 12);
     }
 }

@@ -198,10 +198,7 @@ fn handle_keys_until(
 /// the container.
 fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &str) -> Vec<String> {
     let mut lines = Vec::new();
-    if let Some(container) = screen
-        .containers()
-        .iter()
-        .find(|container| container.target == target)
+    if let Some(container) = screen.containers().iter().find(|container| container.target == target)
     {
         lines.extend(container.interfaces.iter().map(describe_interface));
     }

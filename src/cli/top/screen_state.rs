@@ -89,29 +89,19 @@ pub(super) fn total_traffic_rate(container: &ContainerStats) -> f64 {
 
 impl ScreenState {
     pub fn new(colours: bool) -> Self {
-        Self {
-            colours,
-            ..Self::default()
-        }
+        Self { colours, ..Self::default() }
     }
 
     pub fn update_stats(&mut self, stats: StatsReport) {
-        let current_targets: HashSet<&String> = stats
-            .containers
-            .iter()
-            .map(|container| &container.target)
-            .collect();
-        self.cpu_samples
-            .retain(|target, _| current_targets.contains(target));
+        let current_targets: HashSet<&String> =
+            stats.containers.iter().map(|container| &container.target).collect();
+        self.cpu_samples.retain(|target, _| current_targets.contains(target));
 
         for container in &stats.containers {
             let Some(usage) = &container.usage else {
                 continue;
             };
-            let history = self
-                .cpu_samples
-                .entry(container.target.clone())
-                .or_default();
+            let history = self.cpu_samples.entry(container.target.clone()).or_default();
             history.push_back(usage.cpu_percent);
             if history.len() > CPU_HISTORY_SAMPLES {
                 history.pop_front();
@@ -124,20 +114,13 @@ impl ScreenState {
     pub fn set_services(&mut self, services: Vec<ServiceView>, host: &str) {
         self.backends.clear();
         for service in &services {
-            for backend in service
-                .backends
-                .iter()
-                .filter(|backend| backend.host == host)
-            {
+            for backend in service.backends.iter().filter(|backend| backend.host == host) {
                 let text = if backend.is_healthy() {
                     service.name.to_string()
                 } else {
                     format!("{} ({})", service.name, backend.state.as_str())
                 };
-                self.backends
-                    .entry(backend.target.clone())
-                    .or_default()
-                    .push(text);
+                self.backends.entry(backend.target.clone()).or_default().push(text);
             }
         }
         self.services = services;
@@ -146,9 +129,7 @@ impl ScreenState {
     /// Applies a change that may reorder the rows, and moves the selection so that it stays on the
     /// same container.
     fn update_keeping_selection(&mut self, change: impl FnOnce(&mut Self)) {
-        let selected_target = self
-            .selected_container()
-            .map(|container| container.target.clone());
+        let selected_target = self.selected_container().map(|container| container.target.clone());
         change(self);
 
         let target_of = |index: usize| Some(&self.containers()[index].target);
@@ -171,15 +152,10 @@ impl ScreenState {
     }
 
     fn matches_filter(&self, container: &ContainerStats) -> bool {
-        let tenants = container
-            .interfaces
-            .iter()
-            .filter_map(|interface| interface.tenant.as_ref());
+        let tenants = container.interfaces.iter().filter_map(|interface| interface.tenant.as_ref());
         let services = self.backends.get(&container.target).into_iter().flatten();
         container.target.contains(&self.filter)
-            || tenants
-                .chain(services)
-                .any(|name| name.contains(&self.filter))
+            || tenants.chain(services).any(|name| name.contains(&self.filter))
     }
 
     /// Returns the value by which containers are sorted, highest first. Containers without a
@@ -188,9 +164,9 @@ impl ScreenState {
     fn sort_value(&self, container: &ContainerStats) -> f64 {
         match self.sort {
             ContainerSortKey::Cpu => container.usage.map_or(-1.0, |usage| usage.cpu_percent),
-            ContainerSortKey::Memory => container
-                .usage
-                .map_or(-1.0, |usage| usage.memory_bytes as f64),
+            ContainerSortKey::Memory => {
+                container.usage.map_or(-1.0, |usage| usage.memory_bytes as f64)
+            }
             ContainerSortKey::Traffic => total_traffic_rate(container),
             ContainerSortKey::Name => 0.0,
         }
@@ -238,9 +214,7 @@ impl ScreenState {
         let selected = container_rows.nth(self.selected);
         // If the selected row would be below the screen, scroll just far enough to make it the last
         // row.
-        let first = selected
-            .unwrap_or(0)
-            .saturating_sub(max_rows.saturating_sub(1));
+        let first = selected.unwrap_or(0).saturating_sub(max_rows.saturating_sub(1));
         let shown = rows.into_iter().skip(first).take(max_rows);
         (shown.collect(), selected.map(|index| index - first))
     }
@@ -249,10 +223,8 @@ impl ScreenState {
     /// if all containers need detailed statistics: before the first sample, and when sorting by
     /// memory or traffic.
     pub fn containers_near_selection(&self, height: usize) -> Option<HashSet<String>> {
-        let sorts_by_details = matches!(
-            self.sort,
-            ContainerSortKey::Memory | ContainerSortKey::Traffic
-        );
+        let sorts_by_details =
+            matches!(self.sort, ContainerSortKey::Memory | ContainerSortKey::Traffic);
         if self.stats.is_none() || sorts_by_details {
             return None;
         }
@@ -276,8 +248,7 @@ impl ScreenState {
     }
 
     fn selected_container(&self) -> Option<&ContainerStats> {
-        self.containers()
-            .get(self.listed_container_indices().nth(self.selected)?)
+        self.containers().get(self.listed_container_indices().nth(self.selected)?)
     }
 
     fn sort_by(&mut self, key: ContainerSortKey) {
@@ -358,9 +329,8 @@ pub(super) fn container_network_labels(container: &ContainerStats) -> Vec<String
         })
     });
 
-    let mut labels: Vec<String> = interface_labels
-        .chain(container.other_networks.clone())
-        .collect();
+    let mut labels: Vec<String> =
+        interface_labels.chain(container.other_networks.clone()).collect();
     labels.sort();
     labels.dedup();
     if labels.is_empty() {

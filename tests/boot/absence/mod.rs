@@ -96,14 +96,9 @@ fn restarts_and_kills(site: &SiteUnderLoad, victims: &[Victim], clients: &str, r
 
 fn names_resolve_without_the_agent(site: &SiteUnderLoad) {
     let h1 = &site.hosts[0];
-    site.run_and_grade_requests(
-        ResponseGrade::Right,
-        "a stopped agent",
-        AGENTLESS_CLIENTS,
-        || {
-            h1.sh(STOP_AGENT);
-        },
-    );
+    site.run_and_grade_requests(ResponseGrade::Right, "a stopped agent", AGENTLESS_CLIENTS, || {
+        h1.sh(STOP_AGENT);
+    });
     h1.sh("systemctl is-active netpipe-agent && exit 1; systemctl start netpipe-agent");
 }
 
@@ -172,30 +167,20 @@ fn no_stop_or_removal_leads_to_a_public_server() {
         "[Unit]\nConditionPathExists=!/run/no-dns\n",
     );
     h1.sh("systemctl daemon-reload");
-    site.run_and_grade_requests(
-        ResponseGrade::Failed,
-        "a stopped DNS server",
-        ALL_CLIENTS,
-        || {
-            h1.sh("touch /run/no-dns; systemctl stop netpipe-dns");
-        },
-    );
+    site.run_and_grade_requests(ResponseGrade::Failed, "a stopped DNS server", ALL_CLIENTS, || {
+        h1.sh("touch /run/no-dns; systemctl stop netpipe-dns");
+    });
     site.run_and_grade_requests(ResponseGrade::Failed, "both stopped and started", AGENTLESS_CLIENTS, || {
         h1.sh(STOP_AGENT);
         site.wait_for_client_progress(AGENTLESS_CLIENTS, ClientProgress::EachQuestion);
         h1.sh("systemctl is-active netpipe-dns && exit 1; rm /run/no-dns; systemctl start netpipe-agent");
     });
     site.wait_until_healthy();
-    site.run_and_grade_requests(
-        ResponseGrade::Wrong,
-        "a removed service",
-        ALL_CLIENTS,
-        || {
-            h1.sh("docker rm -f near");
-            h2.sh("docker rm -f far");
-            h1.until("! site ask musl tasks.app | grep 10.1.0.");
-        },
-    );
+    site.run_and_grade_requests(ResponseGrade::Wrong, "a removed service", ALL_CLIENTS, || {
+        h1.sh("docker rm -f near");
+        h2.sh("docker rm -f far");
+        h1.until("! site ask musl tasks.app | grep 10.1.0.");
+    });
     site.run_and_grade_requests(
         ResponseGrade::Wrong,
         "kills after the removal",

@@ -16,10 +16,7 @@ pub const EXPECTED_DNS_ANSWERS: [(&str, &[&str]); 7] = [
     ("far", &[REMOTE_BACKEND_IP]),
     ("app", &["10.1.0.254"]),
     ("near", &[LOCAL_BACKEND_IP]),
-    (
-        "tasks.app.netpipe.internal",
-        &[LOCAL_BACKEND_IP, REMOTE_BACKEND_IP],
-    ),
+    ("tasks.app.netpipe.internal", &[LOCAL_BACKEND_IP, REMOTE_BACKEND_IP]),
     ("far.shop", &[REMOTE_BACKEND_IP]),
     (PUBLIC_DNS_NAME, &[WILDCARD_DNS_ADDRESS]),
 ];
@@ -133,21 +130,12 @@ impl RequestLog {
 impl fmt::Display for RequestLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = |grade| self.0.iter().filter(|it| it.grade == grade).count();
-        let [failed, wrong, leaked] = [
-            ResponseGrade::Failed,
-            ResponseGrade::Wrong,
-            ResponseGrade::Leaked,
-        ]
-        .map(count);
+        let [failed, wrong, leaked] =
+            [ResponseGrade::Failed, ResponseGrade::Wrong, ResponseGrade::Leaked].map(count);
         let all = self.0.len();
-        write!(
-            f,
-            "{all} requests, {failed} failed, {wrong} wrong, {leaked} led to the stand-in"
-        )?;
-        let lookups = self
-            .0
-            .iter()
-            .filter(|it| expected_responses(&it.client) == EXPECTED_DNS_ANSWERS);
+        write!(f, "{all} requests, {failed} failed, {wrong} wrong, {leaked} led to the stand-in")?;
+        let lookups =
+            self.0.iter().filter(|it| expected_responses(&it.client) == EXPECTED_DNS_ANSWERS);
         let slowest = lookups.map(|it| it.ended - it.began).fold(0.0, f64::max);
         write!(f, "; the slowest lookup took {slowest:.1} s")?;
         let mut gaps = BTreeMap::new();
@@ -164,10 +152,7 @@ impl fmt::Display for RequestLog {
 #[test]
 fn each_kind_of_answer_gets_its_grade() {
     for (request, grade) in [
-        (
-            "musl tasks.app 0 10.1.0.102 10.1.0.101",
-            ResponseGrade::Right,
-        ),
+        ("musl tasks.app 0 10.1.0.102 10.1.0.101", ResponseGrade::Right),
         ("musl www.example.org 0 203.0.113.1", ResponseGrade::Right),
         ("musl far 1 try-again", ResponseGrade::Failed),
         ("docker-run start 125 no plugin", ResponseGrade::Failed),

@@ -59,27 +59,18 @@ impl SiteUnderLoad {
         set_hostnames(&site.hosts);
         on_each_host(&site.hosts, |host| {
             host.write("/usr/local/bin/site", include_str!("site.sh"));
-            host.write(
-                "/etc/resolv.conf",
-                &format!("nameserver {WILDCARD_DNS_ADDRESS}\n"),
-            );
+            host.write("/etc/resolv.conf", &format!("nameserver {WILDCARD_DNS_ADDRESS}\n"));
             host.sh("chmod +x /usr/local/bin/site")
         });
-        h1.until(&format!(
-            "curl -fsS -m 5 tasks.app | grep -x {WILDCARD_DNS_ADDRESS}"
-        ));
+        h1.until(&format!("curl -fsS -m 5 tasks.app | grep -x {WILDCARD_DNS_ADDRESS}"));
         let token = h1.sh("netpipe fabric init --transport vxlan --json | jq -er .token");
         h2.until(&format!("netpipe fabric join {token}"));
         h1.until("netpipe network add shop --tenant acme --subnet 10.1.0.0/24");
-        on_each_host(&site.hosts, |host| {
-            host.until("docker network inspect shop")
-        });
+        on_each_host(&site.hosts, |host| host.until("docker network inspect shop"));
         h2.sh(&format!("site backend far {REMOTE_BACKEND_IP}"));
         h1.copy_in(apps, "/apps.tar");
         h1.copy_in(traefik, "/usr/local/bin/traefik");
-        h1.sh(&format!(
-            "site backend near {LOCAL_BACKEND_IP}; site clients {options}"
-        ));
+        h1.sh(&format!("site backend near {LOCAL_BACKEND_IP}; site clients {options}"));
         site.wait_until_healthy();
         site
     }
@@ -89,10 +80,8 @@ impl SiteUnderLoad {
     pub fn wait_until_healthy(&self) {
         until_within(WAIT_TIMEOUT, "the site does not work", || {
             let log = self.under_load(ONE_CLIENT_PER_KIND, || {});
-            let bad = Vec::from_iter(
-                log.worse_than(ResponseGrade::Right)
-                    .map(|it| it.line.clone()),
-            );
+            let bad =
+                Vec::from_iter(log.worse_than(ResponseGrade::Right).map(|it| it.line.clone()));
             bad.is_empty().ok_or(bad)
         });
     }

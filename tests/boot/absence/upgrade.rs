@@ -32,9 +32,7 @@ fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     site.run_and_grade_requests(ResponseGrade::Right, "the upgrade", ALL_CLIENTS, || {
         release.install(h1);
         let upgraded = h1.run("netpipe fabric upgrade").status(0);
-        upgraded
-            .stdout_has("upgraded: h1")
-            .stdout_has("upgraded: h2");
+        upgraded.stdout_has("upgraded: h1").stdout_has("upgraded: h2");
     });
     site.wait_until_healthy();
     names_resolve_without_the_agent(&site);
@@ -53,10 +51,8 @@ fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     docker_answers(h1, ("near", LOCAL_BACKEND_IP));
 
     // An uninstall disconnects the containers from `shop`.
-    h1.sh(
-        "netpipe setup; docker network create --subnet 172.30.0.0/24 plain
-        docker run -d --name other --network plain --ip 172.30.0.9 busybox",
-    );
+    h1.sh("netpipe setup; docker network create --subnet 172.30.0.0/24 plain
+        docker run -d --name other --network plain --ip 172.30.0.9 busybox");
     for client in OF_DOCKER {
         h1.sh(&format!("docker network connect plain {client}"));
     }

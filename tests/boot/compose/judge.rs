@@ -89,35 +89,15 @@ fn a_table_that_is_wrong_in_either_direction_is_found() {
     let right = "differs,MTU,size,1450,1450\nworkaround,MTU,echo,yes,yes\n";
     assert!(faults(right).is_empty());
     for (output, fault) in [
-        (
-            format!("{right}same,,ping,yes,no"),
-            "Fabric: ping: `no` instead of `yes`",
-        ),
-        (
-            right.replace("1450\n", "1500\n"),
-            "Fabric: size: `1500` instead of `1450`",
-        ),
-        (
-            format!("{right}differs,DNS,name,1,1"),
-            "the table has no row `DNS`",
-        ),
-        (
-            right.replace("differs,MTU", "same,"),
-            "the row `MTU` has no probe `differs`",
-        ),
-        (
-            right.replace("workaround,MTU", "same,"),
-            "the row `MTU` has no probe `workaround`",
-        ),
+        (format!("{right}same,,ping,yes,no"), "Fabric: ping: `no` instead of `yes`"),
+        (right.replace("1450\n", "1500\n"), "Fabric: size: `1500` instead of `1450`"),
+        (format!("{right}differs,DNS,name,1,1"), "the table has no row `DNS`"),
+        (right.replace("differs,MTU", "same,"), "the row `MTU` has no probe `differs`"),
+        (right.replace("workaround,MTU", "same,"), "the row `MTU` has no probe `workaround`"),
     ] {
         assert_eq!(faults(&output), [fault]);
     }
-    let outputs = [
-        (Placement::Bridge, right.replace(',', "\t")),
-        (Placement::Tenant, String::new()),
-    ];
-    assert_eq!(
-        table.find_mismatches(&outputs)[0],
-        "Tenant: echo: no answer"
-    );
+    let outputs =
+        [(Placement::Bridge, right.replace(',', "\t")), (Placement::Tenant, String::new())];
+    assert_eq!(table.find_mismatches(&outputs)[0], "Tenant: echo: no answer");
 }

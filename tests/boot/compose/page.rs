@@ -35,9 +35,7 @@ pub fn run_code_blocks(text: &str, hosts: &[Machine]) {
         }
         for (number, command, shown) in commands(block) {
             let init = format!("fabric init {EVERY_KERNELS_TRANSPORT}");
-            let line = command
-                .replace("TOKEN", &token)
-                .replace("fabric init", &init);
+            let line = command.replace("TOKEN", &token).replace("fabric init", &init);
             let said = run(&hosts[number], &line, &shown);
             if command.contains("fabric init") || command.contains("fabric token") {
                 let last = said.split_whitespace().last().unwrap();

@@ -64,9 +64,7 @@ impl ComposeFixture {
             .spawn()
             .unwrap();
         let line = format!("observe.sh: {placement:?}");
-        RunOutput::wait(child, &line, LONGEST_OBSERVATION)
-            .status(0)
-            .out
+        RunOutput::wait(child, &line, LONGEST_OBSERVATION).status(0).out
     }
 }
 

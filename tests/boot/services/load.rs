@@ -81,21 +81,13 @@ fn http_get_with_keepalive(server: &str, kept: &Mutex<Vec<TcpStream>>) -> io::Re
     stream.set_read_timeout(Some(ANSWER))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.example.com\r\n\r\n")?;
     let mut lines = BufReader::new(&stream).lines();
-    let head = lines
-        .by_ref()
-        .take_while(|it| !it.as_ref().is_ok_and(String::is_empty));
+    let head = lines.by_ref().take_while(|it| !it.as_ref().is_ok_and(String::is_empty));
     let head = head.collect::<io::Result<Vec<_>>>()?;
-    if !head
-        .first()
-        .is_some_and(|it| it.starts_with("HTTP/1.1 200"))
-    {
+    if !head.first().is_some_and(|it| it.starts_with("HTTP/1.1 200")) {
         return Err(io::Error::other(format!("{head:?}")));
     }
     let body = lines.next().ok_or(io::ErrorKind::UnexpectedEof)??;
-    if !head
-        .iter()
-        .any(|it| it.eq_ignore_ascii_case("connection: close"))
-    {
+    if !head.iter().any(|it| it.eq_ignore_ascii_case("connection: close")) {
         kept.lock().unwrap().push(stream);
     }
     Ok(body.split(' ').next().unwrap().into())
@@ -174,10 +166,7 @@ impl LoadGenerator {
     pub fn assert_drained(&self, drained: &str, other: &str) {
         let (now, drained) = (Instant::now(), Some(Ok(drained.to_owned())));
         self.wait_for_backends(&[other]);
-        let late = self
-            .requests_since(now)
-            .into_iter()
-            .find(|it| it.outcome == drained);
+        let late = self.requests_since(now).into_iter().find(|it| it.outcome == drained);
         assert!(late.is_none(), "after the drain: {late:?}");
     }
 

@@ -68,10 +68,8 @@ fn start_backend(host: &Machine) {
     let image = require_env_var("NETPIPE_TEST_APPS");
     host.copy_in(image, "/apps.tar");
     host.until("docker network inspect shop");
-    host.sh(
-        "docker import /apps.tar apps:1; docker tag apps:1 apps:2; rm /apps.tar
-        cd /service; echo IMAGE=apps:1 >.env; docker compose up -d --wait",
-    );
+    host.sh("docker import /apps.tar apps:1; docker tag apps:1 apps:2; rm /apps.tar
+        cd /service; echo IMAGE=apps:1 >.env; docker compose up -d --wait");
 }
 
 /// It has few ports, so it uses each again within seconds, as a busy client does.
@@ -163,10 +161,8 @@ impl Scene {
         let last = last.expect("the cut has lost no request");
         eprintln!("a power cut: losses for {:.1?}", last.began - cut);
 
-        let (began, mut next) = (
-            Instant::now(),
-            LoadGenerator::start(&self.clients(&[2, 3]), LONG_CONNECT_TIMEOUT),
-        );
+        let (began, mut next) =
+            (Instant::now(), LoadGenerator::start(&self.clients(&[2, 3]), LONG_CONNECT_TIMEOUT));
         load.stop_and_assert_no_loss(cut + MAX_OUTAGE, "10 s after a power cut");
         thread::scope(|scope| {
             scope.spawn(|| h1.power_on());
@@ -193,11 +189,7 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
     for host in &hosts {
         host.sh(RAISE_PRIORITY_SCRIPT);
     }
-    let scene = Scene {
-        hosts,
-        router: router.pid(),
-        container,
-    };
+    let scene = Scene { hosts, router: router.pid(), container };
 
     scene.update();
     scene.drain();
@@ -206,10 +198,7 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
     scene.hosts[1].sh("! journalctl -b -u netpipe-agent | grep 'setup --engine'");
     scene.power_cut();
 
-    scene.is_whole(&LoadGenerator::start(
-        &scene.clients(&[1]),
-        LONG_CONNECT_TIMEOUT,
-    ));
+    scene.is_whole(&LoadGenerator::start(&scene.clients(&[1]), LONG_CONNECT_TIMEOUT));
     for host in &scene.hosts {
         host.until("netpipe fabric status && netpipe check && netpipe doctor");
         host.assert_no_failed_units();

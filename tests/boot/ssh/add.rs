@@ -89,9 +89,7 @@ impl Scene<'_> {
 
     #[track_caller]
     fn refuses(&self, arguments: &str, reason: &str) -> RunOutput {
-        let run = self.hosts[0].run(&format!(
-            "! netpipe fabric add --transport vxlan {arguments}"
-        ));
+        let run = self.hosts[0].run(&format!("! netpipe fabric add --transport vxlan {arguments}"));
         run.status(0).stdout("").stderr_has(reason)
     }
 
@@ -108,9 +106,7 @@ impl Scene<'_> {
             "h2\ntouch /tmp/ran",
             "",
         ] {
-            let run = h1.run(&format!(
-                "netpipe fabric add --transport vxlan -- h3 '{name}'"
-            ));
+            let run = h1.run(&format!("netpipe fabric add --transport vxlan -- h3 '{name}'"));
             run.status(2).stderr_has("is not a valid SSH destination");
         }
         h1.sh(&format!(
@@ -135,8 +131,7 @@ impl Scene<'_> {
         ));
         let before = HostStateBaseline::capture(self.hosts);
         // h2 passes its checks, and must not be changed either.
-        self.refuses("h2 h3", "neither Docker nor Podman")
-            .stderr_has("no host was changed");
+        self.refuses("h2 h3", "neither Docker nor Podman").stderr_has("no host was changed");
         before.assert_unchanged_after("a missing engine");
         h3.sh("mv /engines/dockerd /usr/sbin; mv /engines/* /usr/bin; systemctl start docker");
 
@@ -159,11 +154,7 @@ impl Scene<'_> {
             "mv /run/uname /usr/bin",
             "its architecture is arm64",
         );
-        while_h3_has(
-            "mount --bind -o ro /usr/local /usr/local",
-            "umount /usr/local",
-            "read-only",
-        );
+        while_h3_has("mount --bind -o ro /usr/local /usr/local", "umount /usr/local", "read-only");
         while_h3_has(
             r#"cp ~/.ssh/authorized_keys /run/keys
             sed -i 's/^/command="echo Please login as the user ubuntu" /' ~/.ssh/authorized_keys"#,
@@ -281,10 +272,7 @@ impl Scene<'_> {
         let h1 = &self.hosts[0];
         h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
         let before = HostStateBaseline::capture(self.hosts);
-        let said = h1
-            .run("netpipe fabric add --transport vxlan h2 h3 --json")
-            .status(0)
-            .json();
+        let said = h1.run("netpipe fabric add --transport vxlan h2 h3 --json").status(0).json();
         assert_eq!(said["created"], false);
         for (nth, name) in ["h2", "h3"].into_iter().enumerate() {
             let host = &said["hosts"][nth];
@@ -315,8 +303,7 @@ impl Scene<'_> {
         on_each_host(self.hosts, |host| {
             host.until("netpipe fabric status && netpipe check && netpipe doctor");
             host.until(RUNS_INSTALLED_PROGRAMS);
-            host.run("find /usr/local /var/tmp /tmp -name '.netpipe*'")
-                .stdout("");
+            host.run("find /usr/local /var/tmp /tmp -name '.netpipe*'").stdout("");
             host.assert_no_failed_units();
         });
     }
@@ -332,10 +319,7 @@ fn in_a_scene(play: impl FnOnce(&Scene<'_>)) {
     hosts[0].copy_in(release.build_deb_package(), "/netpipe.deb");
     // h2 already uses an earlier netpipe, and h3 has none.
     hosts[1].sh("netpipe setup; netpipe network add own; docker run -d --name resident --network own busybox");
-    let scene = Scene {
-        hosts: &hosts,
-        router: router.pid(),
-    };
+    let scene = Scene { hosts: &hosts, router: router.pid() };
     scene.add_users();
     play(&scene);
 }

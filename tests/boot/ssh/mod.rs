@@ -58,12 +58,8 @@ fn two_hosts_are_joined_upgraded_and_share_a_network() {
     let [h1, h2] = &hosts;
     set_hostnames(&hosts);
     set_up_ssh(&hosts);
-    h1.run("netpipe fabric add --transport vxlan h2")
-        .status(0)
-        .stdout_has("added: h2");
-    h1.run("netpipe fabric add --transport gre h2")
-        .status(3)
-        .stderr_has("the fabric uses vxlan");
+    h1.run("netpipe fabric add --transport vxlan h2").status(0).stdout_has("added: h2");
+    h1.run("netpipe fabric add --transport gre h2").status(3).stderr_has("the fabric uses vxlan");
     h1.until("netpipe network add shop");
     on_each_host(&hosts, |host| host.until("docker network inspect shop"));
     h2.sh("docker run -d --name db --network shop busybox");
@@ -71,25 +67,17 @@ fn two_hosts_are_joined_upgraded_and_share_a_network() {
     // One more byte makes it another program.
     h1.sh("cd /usr/local/bin; { cat netpipe; echo; } | install /dev/stdin new; mv new netpipe");
     h1.until("netpipe fabric status");
-    h1.run("netpipe fabric upgrade")
-        .status(0)
-        .stdout_has("upgraded: h2");
+    h1.run("netpipe fabric upgrade").status(0).stdout_has("upgraded: h2");
     let checksum = "cksum </usr/local/bin/netpipe";
     assert_eq!(h2.sh(checksum), h1.sh(checksum));
     h1.until("docker run --rm --network shop busybox ping -c 1 -W 2 db");
 
-    h1.run("netpipe show db")
-        .status(0)
-        .stdout_has("host        h2");
-    h1.run("netpipe trace db web")
-        .status(4)
-        .stderr_has("host `h2` has `db`");
+    h1.run("netpipe show db").status(0).stdout_has("host        h2");
+    h1.run("netpipe trace db web").status(4).stderr_has("host `h2` has `db`");
     h1.sh("docker run -d --name web --network shop busybox");
     h2.until("netpipe trace db web");
     h2.sh("systemctl stop netpipe-agent.socket netpipe-agent");
     h2.sh("netpipe trace db web; systemctl stop netpipe-dns");
-    h2.run("netpipe trace db web")
-        .status(1)
-        .stdout_has("it cannot resolve `web`");
+    h2.run("netpipe trace db web").status(1).stdout_has("it cannot resolve `web`");
     h1.sh("! journalctl -o cat -u netpipe-agent | grep '^{'");
 }

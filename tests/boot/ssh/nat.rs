@@ -46,10 +46,8 @@ fn a_new_fabric_gets_the_public_address_and_rules_for_it() {
         h1.run("netpipe fabric add --transport vxlan h2")
             .status(0)
             .stdout_has("with h1 at 198.51.100.1");
-        let knock = |port| {
-            h2.run(&format!("curl -m 5 --local-port {port} 198.51.100.1:7471"))
-                .code()
-        };
+        let knock =
+            |port| h2.run(&format!("curl -m 5 --local-port {port} 198.51.100.1:7471")).code();
         let refused = Some(7);
         assert_eq!(knock(999), refused);
         assert_ne!(knock(998), refused);

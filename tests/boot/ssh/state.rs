@@ -38,10 +38,7 @@ impl<'h> HostStateBaseline<'h> {
         let differences = on_each_host(self.0, |host| host.run(&Self::comparison()).into_result());
         for (difference, host) in differences.into_iter().zip(self.0) {
             if let Err(lines) = difference {
-                panic!(
-                    "{} has changed after {event}:\n{lines}",
-                    host.sh("uname -n")
-                );
+                panic!("{} has changed after {event}:\n{lines}", host.sh("uname -n"));
             }
         }
     }

@@ -76,9 +76,7 @@ fn checks_come_first(hosts: &[Machine], old_version: &str) {
     }
     for (options, reason) in refusals {
         let run = hosts[0].run(&format!("! netpipe fabric upgrade {options}"));
-        run.status(0)
-            .stderr_has(reason)
-            .stderr_has("no host was changed");
+        run.status(0).stderr_has(reason).stderr_has("no host was changed");
         before.assert_unchanged_after(reason);
     }
 }
@@ -89,9 +87,7 @@ fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> RunOut
     break_new_agents(host, fault);
     let (before, agent) = (HostStateBaseline::capture(&hosts[nth..]), h1.sh(AGENT));
     let run = h1
-        .run(&format!(
-            "! netpipe fabric upgrade --from /netpipe.deb {options}"
-        ))
+        .run(&format!("! netpipe fabric upgrade --from /netpipe.deb {options}"))
         .status(0)
         .stderr_has(&format!("cannot upgrade {name}"))
         .stderr_has(&format!("{name} has its earlier programs again"));
@@ -144,19 +140,14 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
         .stderr_has("closed");
     start_pings(&hosts);
     // The new agent does not start.
-    stops_at(&hosts, 2, "false", "")
-        .stdout(&upgraded("h2"))
-        .stderr_has("not upgraded: h3, h1");
+    stops_at(&hosts, 2, "false", "").stdout(&upgraded("h2")).stderr_has("not upgraded: h3, h1");
     // A host that is rolled back may lose packets until the old agent has rewritten its routers' rules. So only the
     // pings from h1 to h2 count, and new ones start for the last run.
     no_ping_was_lost(&hosts[..1]);
     on_each_host(&hosts[1..], |host| host.sh("systemctl stop ping"));
     start_pings(&hosts);
 
-    h1.copy_in(
-        release.build_archive(),
-        &format!("/netpipe-{VERSION}-linux-amd64.tar.gz"),
-    );
+    h1.copy_in(release.build_archive(), &format!("/netpipe-{VERSION}-linux-amd64.tar.gz"));
     let [(0, unpack), (0, upgrade)] = find_block_commands(PAGE, "h1# tar ")[..] else {
         panic!("the page has other commands");
     };
@@ -176,8 +167,6 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
         host.until("netpipe check && docker run --rm --network shop busybox ping -c 1 -W 2 db");
         host.assert_no_failed_units();
     });
-    h2.sh(&format!(
-        "dpkg-query -W netpipe | grep -F {VERSION}; [[ ! -e /usr/local/bin/netpipe ]]"
-    ));
+    h2.sh(&format!("dpkg-query -W netpipe | grep -F {VERSION}; [[ ! -e /usr/local/bin/netpipe ]]"));
     no_ping_was_lost(&hosts);
 }

@@ -23,9 +23,7 @@ pub fn check(claims: &[ReservationAttempt], prefix: &str, log: &EventLog) -> Vec
         let note = format!("\"{}\"", claim.note);
         let key = format!("{prefix}{}", claim.address);
         let has = |pair: &&ObservedKeyValue| pair.key == key && pair.value.contains(&note);
-        let mut puts = log
-            .events_with_prefix(&key)
-            .filter_map(|event| event.now.as_ref());
+        let mut puts = log.events_with_prefix(&key).filter_map(|event| event.now.as_ref());
         let got = puts.any(|pair| has(&pair));
         if got && claim.refused {
             faults.push(format!("was refused and is there: {claim:?}"));
@@ -45,9 +43,7 @@ pub fn check(claims: &[ReservationAttempt], prefix: &str, log: &EventLog) -> Vec
         let until = claim.until.unwrap_or(u64::MAX);
         let others = claims[..i].iter().filter(|o| o.address == claim.address);
         let at_once = others.filter(|other| {
-            let theirs = other
-                .from
-                .map(|from| (from, other.until.unwrap_or(u64::MAX)));
+            let theirs = other.from.map(|from| (from, other.until.unwrap_or(u64::MAX)));
             theirs.is_some_and(|(begin, end)| from < end && begin < until)
         });
         faults.extend(at_once.map(|other| format!("two owners: {claim:?}\n  and {other:?}")));

@@ -55,12 +55,7 @@ mod tests {
         }
         let watched = [told];
         let (log, _) = EventLog::new(&watched);
-        let lease = LeaseHistory {
-            key: "lease/1".into(),
-            renewed: SECOND,
-            ttl: 3,
-            revoked,
-        };
+        let lease = LeaseHistory { key: "lease/1".into(), renewed: SECOND, ttl: 3, revoked };
         check(&[lease], &watched, &log).len()
     }
 

@@ -49,10 +49,7 @@ struct Line {
 
 impl Line {
     fn new<O>(spans: &[TimedOp<O>]) -> Self {
-        let calls = spans
-            .iter()
-            .enumerate()
-            .map(|(i, s)| (s.call, 0, 2 * i + 1));
+        let calls = spans.iter().enumerate().map(|(i, s)| (s.call, 0, 2 * i + 1));
         // At one moment calls come first: what may have been at the same time was.
         let answers = spans.iter().enumerate();
         let answers = answers.filter_map(|(i, s)| Some((s.back?, 1, 2 * i + 2)));
@@ -219,30 +216,15 @@ mod tests {
 
     #[test]
     fn a_read_of_the_past_is_found() {
-        let wrong = [
-            span(1, 2, Write(1)),
-            span(3, 4, Write(2)),
-            span(5, 6, Read(1)),
-        ];
-        assert_eq!(
-            verdict(&wrong),
-            Err(LinearizabilityError::Stuck { ordered: 2, at: 2 })
-        );
-        let right = [
-            span(1, 2, Write(1)),
-            span(3, 6, Write(2)),
-            span(5, 6, Read(1)),
-        ];
+        let wrong = [span(1, 2, Write(1)), span(3, 4, Write(2)), span(5, 6, Read(1))];
+        assert_eq!(verdict(&wrong), Err(LinearizabilityError::Stuck { ordered: 2, at: 2 }));
+        let right = [span(1, 2, Write(1)), span(3, 6, Write(2)), span(5, 6, Read(1))];
         assert_eq!(verdict(&right), Ok(()));
     }
 
     #[test]
     fn reads_that_go_back_are_found() {
-        let wrong = [
-            span(1, 9, Write(1)),
-            span(2, 3, Read(1)),
-            span(4, 5, Read(0)),
-        ];
+        let wrong = [span(1, 9, Write(1)), span(2, 3, Read(1)), span(4, 5, Read(0))];
         assert!(verdict(&wrong).is_err());
     }
 
@@ -256,11 +238,7 @@ mod tests {
 
     #[test]
     fn what_is_unknown_may_happen_late_but_not_before_its_call() {
-        let late = [
-            span(1, 0, Write(1)),
-            span(2, 3, Read(0)),
-            span(8, 9, Read(1)),
-        ];
+        let late = [span(1, 0, Write(1)), span(2, 3, Read(0)), span(8, 9, Read(1))];
         assert_eq!(verdict(&late), Ok(()));
         let early = [span(2, 3, Read(1)), span(5, 0, Write(1))];
         assert!(verdict(&early).is_err());
@@ -276,9 +254,6 @@ mod tests {
         }
         assert_eq!(verdict(&spans), Ok(()));
         spans.push(span(60_000, 60_001, Read(251)));
-        std::assert_matches!(
-            verdict(&spans),
-            Err(LinearizabilityError::Stuck { at: 10_000, .. })
-        );
+        std::assert_matches!(verdict(&spans), Err(LinearizabilityError::Stuck { at: 10_000, .. }));
     }
 }

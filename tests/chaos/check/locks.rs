@@ -57,14 +57,7 @@ mod tests {
     use crate::history::{LockHold, Op, TxnCondition};
 
     fn hold(key: &str, revision: i64, from: u64, until: u64) -> LockHold {
-        LockHold {
-            client: 0,
-            name: "l".into(),
-            key: key.into(),
-            revision,
-            from,
-            until,
-        }
+        LockHold { client: 0, name: "l".into(), key: key.into(), revision, from, until }
     }
 
     fn write(key: &str, created: i64, revision: i64) -> Op {

@@ -32,9 +32,7 @@ impl EventLog {
         }
         for (at, revision) in (2..).zip(log.by_revision.keys()) {
             if at != *revision {
-                faults.push(format!(
-                    "no watcher was told of revision {at}, but of {revision}"
-                ));
+                faults.push(format!("no watcher was told of revision {at}, but of {revision}"));
                 break;
             }
         }
@@ -133,10 +131,7 @@ mod tests {
             create_event("a", "3", 5),
         ]);
         let value = |revision| log.get_at("a", revision).map(|pair| pair.value.as_str());
-        assert_eq!(
-            [1, 2, 3, 4, 5].map(value),
-            [None, Some("1"), Some("2"), None, Some("3")]
-        );
+        assert_eq!([1, 2, 3, 4, 5].map(value), [None, Some("1"), Some("2"), None, Some("3")]);
     }
 
     #[test]
@@ -164,11 +159,7 @@ mod tests {
             vec![delete_event("a", 2)],
             vec![create_event("a", "1", 2), create_event("a", "2", 3)],
             vec![create_event("a", "1", 2), update_event("a", "2", 3, 2, 3)],
-            vec![
-                create_event("a", "1", 2),
-                delete_event("a", 3),
-                update_event("a", "2", 4, 2, 2),
-            ],
+            vec![create_event("a", "1", 2), delete_event("a", 3), update_event("a", "2", 4, 2, 2)],
         ] {
             let (_, faults) = EventLog::new(&[sample_watch_history("x", "", &wrong)]);
             assert_eq!(faults.len(), 1, "{wrong:?}");

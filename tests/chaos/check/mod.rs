@@ -26,19 +26,10 @@ pub fn run_all_checkers(history: &History) -> (Vec<(&'static str, Vec<String>)>,
         ("keys", registers::check(ops, "r/", &mut looked)),
         ("answers", replay::check(ops, &log, &["r/", "guard/"])),
         ("events", disagree),
-        (
-            "watches",
-            watched
-                .iter()
-                .flat_map(|w| watches::check(w, &log))
-                .collect(),
-        ),
+        ("watches", watched.iter().flat_map(|w| watches::check(w, &log)).collect()),
         ("locks", locks::check(&history.holds, ops, &log)),
         ("leases", leases::check(&history.leases, watched, &log)),
-        (
-            "addresses",
-            addresses::check(&history.claims, ADDRESS_KEY_PREFIX, &log),
-        ),
+        ("addresses", addresses::check(&history.claims, ADDRESS_KEY_PREFIX, &log)),
     ];
     let batches = watched.iter().flat_map(|watched| &watched.batches);
     let said = format!(

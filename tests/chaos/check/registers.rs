@@ -83,20 +83,14 @@ fn keys_of(ops: &[Op]) -> BTreeSet<&str> {
 /// Checks the history of each key that begins with `prefix`; gives what is wrong. How many
 /// operations it looked at is counted in `looked`.
 pub fn check(ops: &[Op], prefix: &str, looked: &mut usize) -> Vec<String> {
-    let keys: BTreeSet<_> = keys_of(ops)
-        .into_iter()
-        .filter(|key| key.starts_with(prefix))
-        .collect();
+    let keys: BTreeSet<_> =
+        keys_of(ops).into_iter().filter(|key| key.starts_with(prefix)).collect();
     let mut by_key: BTreeMap<String, Vec<(TimedOp<Touch>, &Op)>> = BTreeMap::new();
     for op in ops.iter().filter(|op| !op.stale) {
         for (key, touch) in touches(op, &keys) {
             if keys.contains(key.as_str()) {
                 let (call, back) = (op.call, op.back);
-                let span = TimedOp {
-                    call,
-                    back,
-                    op: touch,
-                };
+                let span = TimedOp { call, back, op: touch };
                 by_key.entry(key).or_default().push((span, op));
             }
         }
@@ -117,10 +111,8 @@ fn one(key: &str, history: Vec<(TimedOp<Touch>, &Op)>) -> Option<String> {
         let sets = span.op.sets.as_ref();
         span.back.is_some() || sets.is_some_and(|value| seen.contains(value))
     };
-    let (spans, ops): (Vec<_>, Vec<_>) = history
-        .into_iter()
-        .filter(|(span, _)| matters(span))
-        .unzip();
+    let (spans, ops): (Vec<_>, Vec<_>) =
+        history.into_iter().filter(|(span, _)| matters(span)).unzip();
     match linear::check(&spans, None, apply) {
         Ok(()) => None,
         Err(LinearizabilityError::TooHard) => {
@@ -170,10 +162,8 @@ mod tests {
 
     #[test]
     fn a_lost_write_is_found_without_revisions() {
-        let ops = [
-            with_times(1, 2, put_op("r/a", "1", 2)),
-            with_times(3, 4, get_op("r/a", None, 2)),
-        ];
+        let ops =
+            [with_times(1, 2, put_op("r/a", "1", 2)), with_times(3, 4, get_op("r/a", None, 2))];
         assert_eq!(faults(&ops).len(), 1);
     }
 
@@ -210,17 +200,11 @@ mod tests {
     fn a_serializable_read_may_be_late() {
         let mut late = with_times(3, 4, get_op("r/a", None, 1));
         late.stale = true;
-        assert_eq!(
-            faults(&[with_times(1, 2, put_op("r/a", "1", 2)), late]),
-            [""; 0]
-        );
+        assert_eq!(faults(&[with_times(1, 2, put_op("r/a", "1", 2)), late]), [""; 0]);
     }
 
     #[test]
     fn a_value_from_nowhere_is_found() {
-        assert_eq!(
-            faults(&[with_times(1, 2, get_op("r/a", Some(("9", 2)), 2))]).len(),
-            1
-        );
+        assert_eq!(faults(&[with_times(1, 2, get_op("r/a", Some(("9", 2)), 2))]).len(), 1);
     }
 }

@@ -26,10 +26,7 @@ fn one(op: &Op, log: &EventLog) -> Option<String> {
     let answer = op.answer.as_ref()?;
     let changed = op.has_written();
     if answer.revision > log.last_revision() {
-        return Some(format!(
-            "{} in the answer to {op:?}: later than all",
-            answer.revision
-        ));
+        return Some(format!("{} in the answer to {op:?}: later than all", answer.revision));
     }
     let before = answer.revision - i64::from(changed);
     let hold = |when: &TxnCondition| when.holds(log.get_at(when.key(), before));
@@ -185,10 +182,7 @@ mod tests {
     #[test]
     fn a_write_that_was_done_twice_is_found() {
         let ops = [with_times(1, 2, put_op("r/a", "1", 2))];
-        let events = [
-            create_event("r/a", "1", 2),
-            update_event("r/a", "1", 3, 2, 2),
-        ];
+        let events = [create_event("r/a", "1", 2), update_event("r/a", "1", 3, 2, 2)];
         assert!(faults(&ops, &events).iter().any(|f| f.contains("twice")));
     }
 
@@ -204,12 +198,8 @@ mod tests {
     #[test]
     fn an_answer_that_was_never_true_is_found() {
         let (mut ops, events) = right();
-        let Some(answer) = &mut ops[2].answer else {
-            unreachable!()
-        };
-        let TxnStepResult::Got(found) = &mut answer.outcomes[0] else {
-            unreachable!()
-        };
+        let Some(answer) = &mut ops[2].answer else { unreachable!() };
+        let TxnStepResult::Got(found) = &mut answer.outcomes[0] else { unreachable!() };
         found[0].version = 2;
         assert_eq!(faults(&ops, &events).len(), 1);
     }
@@ -223,15 +213,10 @@ mod tests {
 
     #[test]
     fn one_revision_for_two_writes_is_found() {
-        let ops = [
-            with_times(1, 2, put_op("r/a", "1", 2)),
-            with_times(1, 2, put_op("r/b", "2", 2)),
-        ];
+        let ops =
+            [with_times(1, 2, put_op("r/a", "1", 2)), with_times(1, 2, put_op("r/b", "2", 2))];
         let events = [create_event("r/a", "1", 2), create_event("r/b", "2", 2)];
         let faults = faults(&ops, &events);
-        assert!(
-            faults.iter().any(|fault| fault.contains("one revision")),
-            "{faults:?}"
-        );
+        assert!(faults.iter().any(|fault| fault.contains("one revision")), "{faults:?}");
     }
 }

@@ -18,11 +18,7 @@ pub fn key_value(key: &str, value: &str, revision: i64) -> ObservedKeyValue {
 
 /// A put event of a new key.
 pub fn create_event(key: &str, value: &str, revision: i64) -> Event {
-    Event {
-        revision,
-        key: key.into(),
-        now: Some(key_value(key, value, revision)),
-    }
+    Event { revision, key: key.into(), now: Some(key_value(key, value, revision)) }
 }
 
 /// A put event of a key that was put before.
@@ -36,40 +32,22 @@ pub fn update_event(key: &str, value: &str, revision: i64, create: i64, version:
 
 /// A delete event.
 pub fn delete_event(key: &str, revision: i64) -> Event {
-    Event {
-        revision,
-        key: key.into(),
-        now: None,
-    }
+    Event { revision, key: key.into(), now: None }
 }
 
 /// Gives an operation its time.
 pub fn with_times(call: RunNanos, back: RunNanos, op: Op) -> Op {
-    Op {
-        call,
-        back: Some(back),
-        ..op
-    }
+    Op { call, back: Some(back), ..op }
 }
 
 fn answered(steps: Vec<TxnStep>, revision: i64, outcomes: Vec<TxnStepResult>) -> Op {
-    let answer = ObservedResponse {
-        revision,
-        succeeded: true,
-        outcomes,
-    };
-    Op {
-        answer: Some(answer),
-        ..Op::new(0, steps)
-    }
+    let answer = ObservedResponse { revision, succeeded: true, outcomes };
+    Op { answer: Some(answer), ..Op::new(0, steps) }
 }
 
 /// An operation whose outcome is not known.
 pub fn unanswered_op(call: RunNanos, steps: Vec<TxnStep>) -> Op {
-    Op {
-        call,
-        ..Op::new(0, steps)
-    }
+    Op { call, ..Op::new(0, steps) }
 }
 
 /// A put that was answered.

@@ -28,10 +28,7 @@ fn order(watched: &WatchHistory) -> Vec<String> {
             if event.revision <= over || event.revision < last {
                 faults.push(format!("came after {}: {event:?}", last.max(over)));
             } else if event.revision > batch.revision {
-                faults.push(format!(
-                    "came with the header {}: {event:?}",
-                    batch.revision
-                ));
+                faults.push(format!("came with the header {}: {event:?}", batch.revision));
             }
             if event.revision > last {
                 keys.clear();
@@ -79,9 +76,7 @@ fn before(watched: &WatchHistory, log: &EventLog) -> Option<String> {
             let wanted: Option<&ObservedKeyValue> = log.get_at(&event.key, event.revision - 1);
             if before.as_ref() != wanted {
                 let event: &Event = event;
-                return Some(format!(
-                    "before {event:?} there was {wanted:?}, not {before:?}"
-                ));
+                return Some(format!("before {event:?} there was {wanted:?}, not {before:?}"));
             }
         }
     }
@@ -105,11 +100,7 @@ mod tests {
     }
 
     fn faults(told: &[Event]) -> usize {
-        check(
-            &sample_watch_history("w", "", told),
-            &log_from_events(&events()),
-        )
-        .len()
+        check(&sample_watch_history("w", "", told), &log_from_events(&events())).len()
     }
 
     #[test]
@@ -148,11 +139,8 @@ mod tests {
     #[test]
     fn what_comes_after_it_was_over_is_found() {
         let mut late = sample_watch_history("w", "", &events());
-        let over = ObservedWatchResponse {
-            events: Vec::new(),
-            revision: 4,
-            ..late.batches[0].clone()
-        };
+        let over =
+            ObservedWatchResponse { events: Vec::new(), revision: 4, ..late.batches[0].clone() };
         late.batches.insert(2, over);
         assert_eq!(check(&late, &log_from_events(&events())).len(), 1);
     }
@@ -160,14 +148,7 @@ mod tests {
     #[test]
     fn a_revision_in_two_parts_is_found() {
         let both = [create_event("a", "1", 2), create_event("b", "2", 2)];
-        assert_eq!(
-            check(
-                &sample_watch_history("w", "", &both),
-                &log_from_events(&both)
-            )
-            .len(),
-            1
-        );
+        assert_eq!(check(&sample_watch_history("w", "", &both), &log_from_events(&both)).len(), 1);
     }
 
     #[test]

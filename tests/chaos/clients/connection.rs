@@ -40,11 +40,7 @@ impl Connection {
     /// To the member of that number, at first.
     pub fn new(stage: &SharedRunState, member: usize) -> Self {
         let member = member % stage.urls.len();
-        Self {
-            urls: stage.urls.clone(),
-            member,
-            channel: lazy_channel(&stage.urls[member]),
-        }
+        Self { urls: stage.urls.clone(), member, channel: lazy_channel(&stage.urls[member]) }
     }
 
     /// The channel.
@@ -109,9 +105,7 @@ async fn ask(channel: Channel, op: &Op) -> Result<ObservedResponse, tonic::Statu
         });
     }
     let ops = |steps: &[TxnStep]| {
-        let request = |step| pb::RequestOp {
-            request: Some(request(step, op.stale)),
-        };
+        let request = |step| pb::RequestOp { request: Some(request(step, op.stale)) };
         steps.iter().map(request).collect()
     };
     let txn = pb::TxnRequest {
@@ -185,15 +179,13 @@ fn request(step: &TxnStep, stale: bool) -> Request {
 fn compare(when: &TxnCondition) -> pb::Compare {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let (target, union) = match when {
-        TxnCondition::Value(_, Some(value)) => (
-            CompareTarget::Value,
-            TargetUnion::Value(value.as_str().into()),
-        ),
+        TxnCondition::Value(_, Some(value)) => {
+            (CompareTarget::Value, TargetUnion::Value(value.as_str().into()))
+        }
         TxnCondition::Value(_, None) => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
-        TxnCondition::Created(_, revision) => (
-            CompareTarget::Create,
-            TargetUnion::CreateRevision(*revision),
-        ),
+        TxnCondition::Created(_, revision) => {
+            (CompareTarget::Create, TargetUnion::CreateRevision(*revision))
+        }
     };
     pb::Compare {
         result: CompareResult::Equal.into(),

@@ -39,10 +39,7 @@ fn choose(
     let put = |at| TxnStep::Put(key(at), stage.next_unique_value(), 0);
     match rng.u8(0..100) {
         0..30 => read(TxnStep::Get(key(at))),
-        30..38 => Op {
-            stale: true,
-            ..read(TxnStep::Get(key(at)))
-        },
+        30..38 => Op { stale: true, ..read(TxnStep::Get(key(at))) },
         38..42 => read(TxnStep::Prefix("r/".into())),
         42..66 => Op::new(client, vec![put(at)]),
         66..69 => Op::new(client, vec![TxnStep::Delete(key(at))]),
@@ -61,11 +58,7 @@ fn choose(
 
 /// Notes what the keys are, for the next swap.
 fn learn(op: &Op, answer: &ObservedResponse, known: &mut [Option<String>]) {
-    let steps = if answer.succeeded {
-        &op.then
-    } else {
-        &op.other
-    };
+    let steps = if answer.succeeded { &op.then } else { &op.other };
     let mut note = |key: &str, value: Option<String>| {
         let at = key.strip_prefix("r/").and_then(|at| at.parse().ok());
         if let Some(slot) = at.and_then(|at: usize| known.get_mut(at)) {

@@ -57,16 +57,8 @@ pub async fn run(stage: Arc<SharedRunState>, client: usize) {
             continue;
         };
         let key = format!("lease/{client}-{number}");
-        let mut lease = LeaseHistory {
-            key: key.clone(),
-            renewed: asked,
-            ttl,
-            revoked: None,
-        };
-        let put = Op::new(
-            client,
-            vec![TxnStep::Put(key, stage.next_unique_value(), id)],
-        );
+        let mut lease = LeaseHistory { key: key.clone(), renewed: asked, ttl, revoked: None };
+        let put = Op::new(client, vec![TxnStep::Put(key, stage.next_unique_value(), id)]);
         connection.run_and_record(&stage, put).await;
         for _ in 0..rng.u8(0..4) {
             sleep_random(&mut rng, 900).await;

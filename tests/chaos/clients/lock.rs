@@ -22,10 +22,7 @@ pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     let mut connection = Connection::new(&stage, client);
     while !stage.is_over() {
         let name = format!("lock/{}", rng.u8(0..2));
-        if once(&stage, client, &mut rng, &mut connection, &name)
-            .await
-            .is_none()
-        {
+        if once(&stage, client, &mut rng, &mut connection, &name).await.is_none() {
             connection.switch_to_next_member();
             sleep_random(&mut rng, 100).await;
         }
@@ -43,10 +40,7 @@ async fn once(
 ) -> Option<()> {
     let mut renewed = stage.now();
     let (lease, ttl) = grant(connection.channel(), 4).await?;
-    let request = LockRequest {
-        name: name.into(),
-        lease,
-    };
+    let request = LockRequest { name: name.into(), lease };
     let mut locks = LockClient::new(connection.channel());
     let mut locking = Box::pin(tokio::time::timeout(LONGEST, locks.lock(request)));
     let locked = loop {
@@ -116,9 +110,7 @@ async fn guarded(
 ) {
     let Some(created) = created else { return };
     let put = TxnStep::Put(format!("guard/{name}"), stage.next_unique_value(), 0);
-    let op = Op {
-        when: vec![TxnCondition::Created(key.into(), created)],
-        ..Op::new(client, vec![put])
-    };
+    let op =
+        Op { when: vec![TxnCondition::Created(key.into(), created)], ..Op::new(client, vec![put]) };
     connection.run_and_record(stage, op).await;
 }

@@ -92,9 +92,7 @@ async fn follow(
         prev_kv: wish.before,
         ..Default::default()
     };
-    send.send(request(RequestUnion::CreateRequest(create)))
-        .await
-        .ok()?;
+    send.send(request(RequestUnion::CreateRequest(create))).await.ok()?;
     let mut client = WatchClient::new(channel);
     let answers = client.watch(ReceiverStream::new(requests)).await.ok()?;
     let (mut answers, mut last) = (answers.into_inner(), last.clone());
@@ -130,9 +128,7 @@ async fn follow(
 }
 
 fn request(union: RequestUnion) -> pb::WatchRequest {
-    pb::WatchRequest {
-        request_union: Some(union),
-    }
+    pb::WatchRequest { request_union: Some(union) }
 }
 
 fn batch(
@@ -147,11 +143,7 @@ fn batch(
         }
         let deleted = event.r#type() == mvccpb::event::EventType::Delete;
         let now = key_value_from_proto(&event.kv.unwrap_or_default());
-        Event {
-            revision: now.modified,
-            key: now.key.clone(),
-            now: (!deleted).then_some(now),
-        }
+        Event { revision: now.modified, key: now.key.clone(), now: (!deleted).then_some(now) }
     });
     let events = events.collect();
     ObservedWatchResponse {

@@ -34,9 +34,7 @@ impl AdminClient {
     pub fn new(url: &str) -> Self {
         let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
         let endpoint = endpoint.connect_timeout(Duration::from_millis(700));
-        Self {
-            channel: endpoint.connect_lazy(),
-        }
+        Self { channel: endpoint.connect_lazy() }
     }
 
     fn cluster(&self) -> ClusterClient<Channel> {
@@ -49,10 +47,7 @@ impl AdminClient {
 
     /// Whether it can read the newest state.
     pub async fn can_read(&self) -> bool {
-        let request = pb::RangeRequest {
-            key: b"r/".to_vec(),
-            ..Default::default()
-        };
+        let request = pb::RangeRequest { key: b"r/".to_vec(), ..Default::default() };
         let mut client = KvClient::new(self.channel.clone());
         within(client.range(request)).await.is_ok()
     }
@@ -73,50 +68,37 @@ impl AdminClient {
     /// Takes a member out.
     pub async fn remove_member(&self, id: u64) -> Answer<()> {
         let request = pb::MemberRemoveRequest { id };
-        within(self.cluster().member_remove(request))
-            .await
-            .map(drop)
+        within(self.cluster().member_remove(request)).await.map(drop)
     }
 
     /// Adds one that learns first.
     pub async fn add_learner(&self, peer_url: &str) -> Answer<()> {
-        let request = pb::MemberAddRequest {
-            peer_ur_ls: vec![peer_url.to_owned()],
-            is_learner: true,
-        };
+        let request =
+            pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
         within(self.cluster().member_add(request)).await.map(drop)
     }
 
     /// Gives a learner its vote.
     pub async fn promote(&self, id: u64) -> Answer<()> {
         let request = pb::MemberPromoteRequest { id };
-        within(self.cluster().member_promote(request))
-            .await
-            .map(drop)
+        within(self.cluster().member_promote(request)).await.map(drop)
     }
 
     /// Has it give the lead to another.
     pub async fn move_leader(&self, target_id: u64) -> Answer<()> {
         let request = pb::MoveLeaderRequest { target_id };
-        within(self.maintenance().move_leader(request))
-            .await
-            .map(drop)
+        within(self.maintenance().move_leader(request)).await.map(drop)
     }
 
     /// Has it tidy its files.
     pub async fn defragment(&self) -> Answer<()> {
         let request = pb::DefragmentRequest {};
-        within(self.maintenance().defragment(request))
-            .await
-            .map(drop)
+        within(self.maintenance().defragment(request)).await.map(drop)
     }
 
     /// Has the cluster forget what was before a revision.
     pub async fn compact(&self, revision: i64) -> Answer<()> {
-        let request = pb::CompactionRequest {
-            revision,
-            physical: false,
-        };
+        let request = pb::CompactionRequest { revision, physical: false };
         let mut client = KvClient::new(self.channel.clone());
         within(client.compact(request)).await.map(drop)
     }

@@ -144,11 +144,7 @@ impl Member {
 
     /// Stops it in its tracks, or lets it go on.
     pub fn set_paused(&mut self, stopped: bool) {
-        self.signal(if stopped {
-            Signal::SIGSTOP
-        } else {
-            Signal::SIGCONT
-        });
+        self.signal(if stopped { Signal::SIGSTOP } else { Signal::SIGCONT });
     }
 
     fn signal(&mut self, signal: Signal) {

@@ -29,15 +29,8 @@ impl Cluster {
     pub async fn start(count: usize, server: &ServerUnderTest, dir: &Path, seed: u64) -> Self {
         let network = Network::new(count, seed);
         let members = (0..count).map(|number| Member::new(number, server, dir));
-        let mut cluster = Self {
-            network,
-            members: members.collect(),
-        };
-        let entries: Vec<_> = cluster
-            .members
-            .iter()
-            .map(Member::initial_cluster_entry)
-            .collect();
+        let mut cluster = Self { network, members: members.collect() };
+        let entries: Vec<_> = cluster.members.iter().map(Member::initial_cluster_entry).collect();
         for number in 0..count {
             cluster.members[number].cluster = (entries.join(","), false);
             cluster.start_member(number);
@@ -64,9 +57,7 @@ impl Cluster {
                 let (name, log) = (member.name.clone(), member.log_path());
                 if begin.elapsed() > longest {
                     let log = log.display();
-                    return Err(format!(
-                        "member {name} does not respond after {longest:?}: {log}"
-                    ));
+                    return Err(format!("member {name} does not respond after {longest:?}: {log}"));
                 }
                 if let Some(status) = member.exit_status() {
                     let (status, log) = (format_exit_status(status), log.display());
@@ -81,9 +72,8 @@ impl Cluster {
     /// The member that leads, if one says so that can be reached.
     pub async fn leader(&self) -> Option<usize> {
         for member in &self.members {
-            if let Some((own, leader)) = AdminClient::new(&member.client_url())
-                .own_and_leader_ids()
-                .await
+            if let Some((own, leader)) =
+                AdminClient::new(&member.client_url()).own_and_leader_ids().await
                 && own == leader
             {
                 return Some(member.number);

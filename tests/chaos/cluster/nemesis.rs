@@ -85,11 +85,7 @@ impl Nemesis {
     pub fn new(seed: u64, only: &[&str]) -> Self {
         let kinds = FAULT_KINDS.into_iter();
         let kinds = kinds.filter(|(name, kind)| {
-            if only.is_empty() {
-                *kind != FaultKind::Forget
-            } else {
-                only.contains(name)
-            }
+            if only.is_empty() { *kind != FaultKind::Forget } else { only.contains(name) }
         });
         Self {
             rng: fastrand::Rng::with_seed(seed),
@@ -150,11 +146,7 @@ impl Nemesis {
         let may = may.contains(&kind)
             || [FaultKind::Isolate, FaultKind::Deaf, FaultKind::Mute].contains(&kind);
         let both = may && count > 3 && self.rng.bool();
-        let victims = if both {
-            vec![victim, other]
-        } else {
-            vec![victim]
-        };
+        let victims = if both { vec![victim, other] } else { vec![victim] };
         let names = victims.iter().map(|i| cluster.members[*i].name.as_str());
         self.say(&format!("{name}: {}", names.collect::<Vec<_>>().join(", ")));
         let network = &cluster.network;
@@ -168,9 +160,7 @@ impl Nemesis {
                     self.fault(cluster, victim, &status);
                 }
             }
-            FaultKind::Pause => victims
-                .iter()
-                .for_each(|i| cluster.members[*i].set_paused(true)),
+            FaultKind::Pause => victims.iter().for_each(|i| cluster.members[*i].set_paused(true)),
             FaultKind::Isolate => cut(network, count, &victims, true, true),
             FaultKind::Deaf => cut(network, count, &victims, true, false),
             FaultKind::Mute => cut(network, count, &victims, false, true),
@@ -179,9 +169,9 @@ impl Nemesis {
             }),
             FaultKind::Delay => self.delay(network, count, victim),
             FaultKind::Drop => self.lose(network, count),
-            FaultKind::FullDisk => victims
-                .iter()
-                .for_each(|i| cluster.members[*i].set_disk_full(true)),
+            FaultKind::FullDisk => {
+                victims.iter().for_each(|i| cluster.members[*i].set_disk_full(true))
+            }
             FaultKind::Clock => self.clock(cluster, victim),
             FaultKind::Forget => {
                 self.sleep(3000, 3000).await;
@@ -206,18 +196,10 @@ impl Nemesis {
     fn delay(&mut self, network: &Network, count: usize, victim: usize) {
         let all = self.rng.bool();
         let delay = Duration::from_millis(self.rng.u64(20..150));
-        let quality = LinkImpairment {
-            delay,
-            jitter: delay / 2,
-            ..LinkImpairment::default()
-        };
+        let quality = LinkImpairment { delay, jitter: delay / 2, ..LinkImpairment::default() };
         network.update_faults(|faults| {
             let of = |host| {
-                if all || host == victim + 1 {
-                    quality
-                } else {
-                    LinkImpairment::default()
-                }
+                if all || host == victim + 1 { quality } else { LinkImpairment::default() }
             };
             faults.quality = (0..=count).map(of).collect();
         });
@@ -225,11 +207,7 @@ impl Nemesis {
 
     fn lose(&mut self, network: &Network, count: usize) {
         let (loss, twice) = (self.rng.u8(3..25), self.rng.u8(0..20));
-        let quality = LinkImpairment {
-            loss,
-            twice,
-            ..LinkImpairment::default()
-        };
+        let quality = LinkImpairment { loss, twice, ..LinkImpairment::default() };
         network.update_faults(|faults| faults.quality = vec![quality; count + 1]);
     }
 
@@ -295,10 +273,7 @@ impl Nemesis {
         if let Some((id, _)) = target.own_and_leader_ids().await {
             let admin = super::AdminClient::new(&cluster.members[leader].client_url());
             let moved = admin.move_leader(id).await;
-            self.say(&format!(
-                "the lead to {}: {moved:?}",
-                cluster.members[to].name
-            ));
+            self.say(&format!("the lead to {}: {moved:?}", cluster.members[to].name));
         }
     }
 
@@ -353,8 +328,7 @@ impl Nemesis {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
         let name = cluster.members[victim].name.clone();
-        self.faults
-            .push(format!("member {name} did not become one within a minute"));
+        self.faults.push(format!("member {name} did not become one within a minute"));
     }
 }
 

@@ -44,16 +44,10 @@ impl Network {
         let faults = Arc::new(Mutex::new(NetworkFaults::default()));
         ip(None, "link set lo up");
         ip(None, "link add br0 type bridge");
-        ip(
-            None,
-            &format!("address add 10.77.0.{CLIENT_HOST_OCTET}/24 dev br0"),
-        );
+        ip(None, &format!("address add 10.77.0.{CLIENT_HOST_OCTET}/24 dev br0"));
         ip(None, "link set br0 up");
-        let mut network = Self {
-            places: Vec::new(),
-            faults: Arc::clone(&faults),
-            _wires: Vec::new(),
-        };
+        let mut network =
+            Self { places: Vec::new(), faults: Arc::clone(&faults), _wires: Vec::new() };
         for member in 0..members {
             let fd = netns::create_unnamed().unwrap();
             let place = Netns::from_fd(fd.as_fd().try_clone_to_owned().unwrap(), "member").unwrap();

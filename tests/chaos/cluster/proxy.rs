@@ -30,11 +30,7 @@ impl Proxy {
         let mut proxy = Self { process };
         while tokio::net::TcpStream::connect(ADDRESS).await.is_err() {
             let ended = proxy.process.0.try_wait().unwrap();
-            assert!(
-                ended.is_none(),
-                "the proxy ended: {}",
-                dir.join("proxy.log").display()
-            );
+            assert!(ended.is_none(), "the proxy ended: {}", dir.join("proxy.log").display());
             tokio::task::yield_now().await;
         }
         proxy

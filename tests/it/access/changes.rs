@@ -26,38 +26,22 @@ fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
         .map(|it| scene.open_connections(it));
     let ended =
         ["web db:80/tcp", "world host:8080/tcp", "db lan:80"].map(|it| scene.open_connections(it));
-    let listener = scene
-        .container("db")
-        .namespaces()
-        .run(|| TcpListener::bind("[::]:82"));
+    let listener = scene.container("db").namespaces().run(|| TcpListener::bind("[::]:82"));
     let listener = listener.unwrap();
     let talks = scene.ips("db").map(|ip| {
         let to = SocketAddr::new(ip, 82);
-        let client = scene
-            .container("web")
-            .namespaces()
-            .run(|| TcpStream::connect(to));
+        let client = scene.container("web").namespaces().run(|| TcpStream::connect(to));
         (client.unwrap(), listener.accept().unwrap().0)
     });
 
-    scene.attach(
-        "db",
-        "shop",
-        &["--in", "api, 80 from lan", "--out", "internet"],
-    );
+    scene.attach("db", "shop", &["--in", "api, 80 from lan", "--out", "internet"]);
     // A server that speaks first must not be taken for a client of the other end, which has no list.
     for (mut client, mut server) in talks {
         server.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
         server.write_all(b"secret").unwrap();
-        assert_eq!(
-            server.read(&mut [0]).unwrap_err().kind(),
-            ErrorKind::ConnectionReset
-        );
+        assert_eq!(server.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         client.set_nonblocking(true).unwrap();
-        assert_eq!(
-            client.read(&mut [0]).unwrap_err().kind(),
-            ErrorKind::WouldBlock
-        );
+        assert_eq!(client.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
     }
     for it in &ended {
         it.assert_closed();
@@ -85,9 +69,7 @@ fn with_pool() -> AccessFixture {
 
 /// `web` loses that alias, and keeps its address.
 fn leave_pool(scene: &AccessFixture) {
-    scene
-        .host
-        .rewrite_store_values(|value| value.replace("\"pool\"", "\"idle\""));
+    scene.host.rewrite_store_values(|value| value.replace("\"pool\"", "\"idle\""));
     scene.host.netpipe("check --repair").status(0);
 }
 
@@ -103,24 +85,16 @@ fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
 
     // Another start keeps the generation, so a list that has lost its names stops only new connections.
     scene.attach("late", "shop", &[]);
-    nft(
-        &scene,
-        &format!("flush set {TABLE} names4; flush set {TABLE} names6"),
-    );
+    nft(&scene, &format!("flush set {TABLE} names4; flush set {TABLE} names6"));
     scene.assert_reachability("api db:80 no");
-    [&api, &web]
-        .into_iter()
-        .for_each(HeldConnections::assert_alive);
+    [&api, &web].into_iter().for_each(HeldConnections::assert_alive);
     scene.host.netpipe("check --repair").status(0);
 
     leave_pool(&scene);
     web.assert_closed();
 
     // A repair that only adds elements ends what the damage has let in.
-    nft(
-        &scene,
-        &format!("flush map {TABLE} lists-in4; flush map {TABLE} lists-in6"),
-    );
+    nft(&scene, &format!("flush map {TABLE} lists-in4; flush map {TABLE} lists-in6"));
     let intruder = scene.open_connections("other db:80");
     scene.host.netpipe("check --repair").status(0);
     intruder.assert_closed();
@@ -165,13 +139,8 @@ fn the_table_lasts_as_long_as_a_list_and_an_address_passes_on_nothing() {
     scene.assert_reachability("c1 db:80 yes \n c4 db:80 yes \n heir db:80 no \n c1 heir:80 yes");
 
     // The same after a crash that has left a name without its record.
-    scene
-        .host
-        .rewrite_store_values(|value| value.replace("\"pool\"", "\"other\""));
-    scene
-        .host
-        .netpipe("check")
-        .stdout_has("the names of 10.1.0.11");
+    scene.host.rewrite_store_values(|value| value.replace("\"pool\"", "\"other\""));
+    scene.host.netpipe("check").stdout_has("the names of 10.1.0.11");
     scene.host.netpipe("detach netns:c1").status(0);
     scene.attach("c1", "shop", &[]);
     scene.attach("heir", "shop", &["--alias", "pool"]);
@@ -200,10 +169,7 @@ fn a_damaged_table_is_found_and_repaired() {
         (format!("insert rule {TABLE} in-10.1.0.10 accept"), true),
         (format!("flush set {TABLE} names6"), true),
         (format!("flush map {TABLE} lists-in4"), true),
-        (
-            format!("add element {TABLE} lan4 {{ 203.0.113.0/24 }}"),
-            true,
-        ),
+        (format!("add element {TABLE} lan4 {{ 203.0.113.0/24 }}"), true),
         (format!("delete chain {TABLE} forward"), true),
         (format!("add table {TABLE} {{ flags dormant; }}"), false),
         (format!("delete table {TABLE}"), false),
@@ -213,11 +179,7 @@ fn a_damaged_table_is_found_and_repaired() {
         assert_ne!(found.code(), Some(0), "{damage}");
         scene.host.netpipe("check --repair").status(0);
         scene.host.netpipe("check").status(0);
-        assert_eq!(
-            noted().contains("10.1.0.12 . 10.1.0.10"),
-            keeps_notes,
-            "{damage}"
-        );
+        assert_eq!(noted().contains("10.1.0.12 . 10.1.0.10"), keeps_notes, "{damage}");
     }
 
     // A ruleset that nft has saved and loaded is the same.
@@ -231,9 +193,7 @@ fn a_damaged_table_is_found_and_repaired() {
     scene.attach("late", "shop", &[]);
     scene.assert_reachability("late lan:80 no \n late world:80 yes");
 
-    scene
-        .host
-        .sh(&format!("ip netns del {}", scene.router_netns_name("acme")));
+    scene.host.sh(&format!("ip netns del {}", scene.router_netns_name("acme")));
     until("the router is not repaired", || {
         scene.host.netpipe("check --repair").into_result()?;
         scene.host.netpipe("check").into_result()
@@ -254,9 +214,7 @@ fn the_agent_restores_the_table_and_follows_the_addresses_of_the_host() {
     let agent = Agent::start_settled(&scene.host);
     assert_eq!(agent.events_about("repaired", "netpipe-access").len(), 0);
     let is_repaired = || {
-        until("the table differs", || {
-            scene.host.netpipe("check").into_result()
-        });
+        until("the table differs", || scene.host.netpipe("check").into_result());
     };
     scene.router_sh("acme", "nft flush ruleset");
     is_repaired();
@@ -285,27 +243,16 @@ fn a_start_fails_if_the_kernel_refuses_its_list() {
     scene.ensure_container("db", "shop");
     // Only the process that owns a table may change it, and the table ends with that process.
     let words = format!("netns exec {} nft -i", scene.router_netns_name("acme"));
-    let mut owner = TestCommand::new(scene.host.namespaces(), "ip", words)
-        .stdin(Stdio::piped())
-        .spawn();
+    let mut owner =
+        TestCommand::new(scene.host.namespaces(), "ip", words).stdin(Stdio::piped()).spawn();
     let mut input = owner.stdin.take().unwrap();
     writeln!(input, "add table {TABLE} {{ flags owner; }}").unwrap();
-    until("nft has no table", || {
-        scene.router_sh("acme", "nft list tables").contains(TABLE)
-    });
+    until("nft has no table", || scene.router_sh("acme", "nft list tables").contains(TABLE));
 
     let words = scene.attach_args("db", "shop", &["--in", "none"]);
-    scene
-        .host
-        .netpipe(&words[..])
-        .status(1)
-        .stderr_has("netpipe-access");
+    scene.host.netpipe(&words[..]).status(1).stderr_has("netpipe-access");
     assert!(!scene.container("db").sh("ip link").contains("eth1"));
-    scene
-        .host
-        .netpipe("list")
-        .status(0)
-        .stdout_lacks("netns:db");
+    scene.host.netpipe("list").status(0).stdout_lacks("netns:db");
     drop(input);
     owner.wait().unwrap();
     scene.host.netpipe(&words[..]).status(0);

@@ -21,24 +21,11 @@ fn a_file_and_a_failed_command_leave_the_lists_that_they_report() {
     let file = "version: 1
 networks: {shop: {tenant: acme, subnet: [10.1.0.0/24, 'fd00:1::/64'], in: none, out: [lan]}}
 attachments: {'netns:db': {link: 'net:shop', in: [80 from api, 81 from web]}}";
-    scene
-        .host
-        .command("apply -f -")
-        .stdin_text(file)
-        .run()
-        .status(0);
+    scene.host.command("apply -f -").stdin_text(file).run().status(0);
     held.assert_alive();
 
-    for line in [
-        "attach netns:db net:shop --in any",
-        "network add shop --in any --out any",
-    ] {
-        scene
-            .host
-            .command(line)
-            .inject_fault("fail:1")
-            .run()
-            .status(1);
+    for line in ["attach netns:db net:shop --in any", "network add shop --in any --out any"] {
+        scene.host.command(line).inject_fault("fail:1").run().status(1);
     }
     scene.attach("db", "shop", &["--publish", "8080:80"]);
     scene.assert_reachability(
@@ -52,9 +39,7 @@ attachments: {'netns:db': {link: 'net:shop', in: [80 from api, 81 from web]}}";
 #[track_caller]
 fn comes_to_be_denied(from: &TenantContainer, to: &TenantContainer) {
     until_within(FAILOVER_TIMEOUT, "the connection is still allowed", || {
-        to.ips
-            .iter()
-            .all(|ip| from.query_responder_name(*ip).is_none())
+        to.ips.iter().all(|ip| from.query_responder_name(*ip).is_none())
     });
 }
 
@@ -76,9 +61,7 @@ fn all_hosts_follow_a_default_and_a_restore_keeps_it() {
     scene.run_until_ok(1, &format!("fabric backup {}", file.display()));
     scene.kill_host_processes(1);
     fs::remove_dir_all(scene.fabric_file_path(1, "member")).unwrap();
-    scene
-        .netpipe(1, format!("fabric restore {}", file.display()))
-        .status(0);
+    scene.netpipe(1, format!("fabric restore {}", file.display())).status(0);
     scene.start_agent(1);
     scene
         .run_until_ok(1, "kv get /netpipe/v1/networks/acme")

@@ -23,11 +23,7 @@ fn rows(run: RunOutput) -> Vec<String> {
             ["from", "to", "protocol", "state", "entry"].map(|it| row[it].as_str().unwrap());
         assert!(row["packets"].as_u64().unwrap() > 0, "{row}");
         let port = row["port"].as_u64().map(|port| format!("{port}/"));
-        let trace = if row["only_trace"] == true {
-            " trace"
-        } else {
-            ""
-        };
+        let trace = if row["only_trace"] == true { " trace" } else { "" };
         let port = port.unwrap_or_default();
         format!("{from} > {to} {port}{protocol} {state}{trace}: {entry}")
     };
@@ -138,10 +134,7 @@ fn each_denied_path_is_shown_with_its_entry_until_the_list_allows_it() {
     assert_eq!(rows(denied(&scene, "db --json")), of_db[1..4]);
 
     let (db, api) = (scene.container("db"), scene.ips("api")[0]);
-    let scan = db
-        .namespaces()
-        .run(|| UdpSocket::bind("0.0.0.0:0"))
-        .unwrap();
+    let scan = db.namespaces().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     until("a list that is full is not named", || {
         (1..=600).for_each(|port| _ = scan.send_to(b"", (api, port)));
         let warnings = denied(&scene, "").err;
@@ -166,11 +159,7 @@ fn trace_names_the_list_and_its_probes_are_marked() {
         ("netns:api netns:db:81", of_db, "81 from api"),
         ("host 127.0.0.1:8080", of_db, "80 from host"),
         ("netns:api 192.168.7.2:8080", of_db, "80 from internet"),
-        (
-            "netns:api 203.0.113.2:80",
-            "`out` of `api`",
-            "203.0.113.2:80",
-        ),
+        ("netns:api 203.0.113.2:80", "`out` of `api`", "203.0.113.2:80"),
     ] {
         let run = trace(ends).status(1).stdout_has(list);
         run.stdout_has(&format!("add this entry to the list: {entry}\n"));
@@ -261,10 +250,7 @@ fn the_suggested_labels_allow_the_traffic_seen_and_nothing_else() {
         }
     }
     denied(&scene, "").stdout_has("nothing was denied");
-    assert_eq!(
-        denied(&scene, "--suggest --json").json()["suggestions"],
-        serde_json::json!([])
-    );
+    assert_eq!(denied(&scene, "--suggest --json").json()["suggestions"], serde_json::json!([]));
     denied(&scene, "--suggest db").stdout_has("# nothing to suggest");
     // A second override file must not take a service's lists away.
     denied(&scene, "--suggest shop").stdout_has(&format!("netpipe.in: \"{}\"", lists[0]));
@@ -298,24 +284,15 @@ fn dns_names_are_shown_suggested_and_traced() {
     scene.add_network("shop", &[]);
     scene.attach("box", "shop", &["--out", "api.test:80"]);
     scene.attach("new", "shop", &["--out", "watch"]);
-    let agent = LoggingProcess::start(
-        scene
-            .host
-            .command("agent")
-            .env("NETPIPE_LOG", "netpipe=info"),
-    );
+    let agent =
+        LoggingProcess::start(scene.host.command("agent").env("NETPIPE_LOG", "netpipe=info"));
     // One line for each gateway.
     (0..2).for_each(|_| drop(agent.wait_for_line("DNS is answered")));
     for (client, name) in [("box", "other.test"), ("new", "api.test")] {
         let client = scene.container(client);
-        let socket = client
-            .namespaces()
-            .run(|| UdpSocket::bind("0.0.0.0:0"))
-            .unwrap();
+        let socket = client.namespaces().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
         socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
-        socket
-            .send_to(&build_a_query(1, name), "10.1.0.1:53")
-            .unwrap();
+        socket.send_to(&build_a_query(1, name), "10.1.0.1:53").unwrap();
         socket.recv(&mut [0; 512]).unwrap();
     }
     scene.assert_reachability("new world:81/tcp yes");
@@ -346,36 +323,17 @@ fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
     }
     let fabric = Fabric::with_joined_hosts(2, 2, "");
     fabric.add_tenant_network(1, "shop", "");
-    let (web, db) = (
-        fabric.start_container(1, "shop", 5),
-        fabric.start_container(2, "shop", 6),
-    );
+    let (web, db) = (fabric.start_container(1, "shop", 5), fabric.start_container(2, "shop", 6));
     web.assert_reaches(&db);
     fabric.host(2).add_container("api");
-    fabric.run_until_ok(
-        2,
-        "attach netns:api net:shop 10.1.0.7/24 -p 8080:80 --in none",
-    );
+    fabric.run_until_ok(2, "attach netns:api net:shop 10.1.0.7/24 -p 8080:80 --in none");
     fabric.run_until_ok(2, "attach netns:shop-6 net:shop --in none --out none");
     assert_eq!(web.query_responder_name(db.ips[0]), None);
-    let (outside, wait) = (
-        SocketAddr::from(([192, 0, 1, 1], 80)),
-        Duration::from_secs(1),
-    );
+    let (outside, wait) = (SocketAddr::from(([192, 0, 1, 1], 80)), Duration::from_secs(1));
     assert!(
-        EchoClient::connect(
-            db.container.namespaces(),
-            Protocol::Tcp,
-            None,
-            outside,
-            wait
-        )
-        .is_err()
+        EchoClient::connect(db.container.namespaces(), Protocol::Tcp, None, outside, wait).is_err()
     );
-    for (to, entry) in [
-        ("shop-6:80", "80 from shop-5"),
-        ("192.0.2.2:8080", "80 from 192.0.1.2"),
-    ] {
+    for (to, entry) in [("shop-6:80", "80 from shop-5"), ("192.0.2.2:8080", "80 from 192.0.1.2")] {
         let found = fabric.run_until_store_responds(1, &format!("trace netns:shop-5 {to} --json"));
         let found = found.status(1).json();
         let access = ["host", "list", "entry"].map(|field| found["access"][field].as_str());
@@ -397,19 +355,14 @@ fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
     }
     // A host's mark has to agree with its journal, which has no questions or answers.
     assert!(!before.is_empty() && mark() == before);
-    until_within(
-        FAILOVER_TIMEOUT,
-        "the drawing lacks the other host's paths",
-        || {
-            let drawn = fabric.netpipe(1, "graph --access --format mermaid").out;
-            drawn.contains("|\"7 denied\"|").ok_or(drawn)
-        },
-    );
+    until_within(FAILOVER_TIMEOUT, "the drawing lacks the other host's paths", || {
+        let drawn = fabric.netpipe(1, "graph --access --format mermaid").out;
+        drawn.contains("|\"7 denied\"|").ok_or(drawn)
+    });
 
     fabric.stop_agent(2, Signal::SIGKILL);
     let run = fabric.netpipe(1, "denied --suggest").status(0);
-    run.stderr_has("host `h2` ")
-        .stdout_has("# incomplete: host `h2` ");
+    run.stderr_has("host `h2` ").stdout_has("# incomplete: host `h2` ");
     fabric.kill_host_processes(1);
     fabric.kill_host_processes(2);
     let run = fabric.netpipe(2, "denied").status(0);

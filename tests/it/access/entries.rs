@@ -81,18 +81,10 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
          d world:80/tcp yes \n d world:80/udp no \n d world:81 no \n d world2:80 no",
     );
     let to = "127.0.0.1:8003".parse().unwrap();
-    let client = EchoClient::connect(
-        scene.host.namespaces(),
-        Protocol::Tcp,
-        None,
-        to,
-        REPLY_TIMEOUT,
-    )
-    .unwrap();
-    assert_eq!(
-        client.round_trip("who").unwrap().1.to_string(),
-        "169.254.64.0"
-    );
+    let client =
+        EchoClient::connect(scene.host.namespaces(), Protocol::Tcp, None, to, REPLY_TIMEOUT)
+            .unwrap();
+    assert_eq!(client.round_trip("who").unwrap().1.to_string(), "169.254.64.0");
     let to = SocketAddr::new(scene.ips("world")[0], 80);
     let refused = EchoClient::connect(
         scene.container("c").namespaces(),
@@ -101,10 +93,7 @@ fn the_words_for_outside_clients_and_destinations_tell_them_apart() {
         to,
         REPLY_TIMEOUT,
     );
-    assert_eq!(
-        refused.err().unwrap().kind(),
-        std::io::ErrorKind::ConnectionRefused
-    );
+    assert_eq!(refused.err().unwrap().kind(), std::io::ErrorKind::ConnectionRefused);
     scene.host.netpipe("check").status(0);
 }
 
@@ -121,10 +110,7 @@ fn no_packet_passes_while_a_container_is_attached_or_detached() {
     let (scene, is_over) = (&scene, &AtomicBool::new(false));
     thread::scope(|scope| {
         for (from, to) in [("web", "db"), ("db", "world")] {
-            let socket = scene
-                .container(from)
-                .namespaces()
-                .run(|| UdpSocket::bind("0.0.0.0:0"));
+            let socket = scene.container(from).namespaces().run(|| UdpSocket::bind("0.0.0.0:0"));
             let (socket, to) = (socket.unwrap(), SocketAddr::new(scene.ips(to)[0], 80));
             let end = std::time::Instant::now() + REPLY_TIMEOUT;
             scope.spawn(move || {
@@ -165,15 +151,10 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
         ("*.cdn.example", "near"),
     ] {
         let digest = scene.host.sh(&format!("printf %s '{domain}' | sha256sum"));
-        for (family, (client, ip)) in [4, 6]
-            .iter()
-            .zip(scene.ips("api").iter().zip(scene.ips(place)))
+        for (family, (client, ip)) in
+            [4, 6].iter().zip(scene.ips("api").iter().zip(scene.ips(place)))
         {
-            let key = format!(
-                "0x{} . 0x{} . {client} . {ip}",
-                &digest[..8],
-                &digest[8..16]
-            );
+            let key = format!("0x{} . 0x{} . {client} . {ip}", &digest[..8], &digest[8..16]);
             scene.router_sh(
                 "acme",
                 &format!("nft 'add element inet netpipe-access learnt{family} {{ {key} }}'"),
@@ -188,10 +169,7 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
     scene.add_network("shop", &["--out", "pay.example:80-81"]);
     scene.assert_reachability("api world:81/tcp yes \n api world2:81 no");
     for family in [4, 6] {
-        scene.router_sh(
-            "acme",
-            &format!("nft flush set inet netpipe-access learnt{family}"),
-        );
+        scene.router_sh("acme", &format!("nft flush set inet netpipe-access learnt{family}"));
     }
     scene.assert_reachability("api world:80 no");
     held.assert_alive();
@@ -208,10 +186,7 @@ fn a_port_scan_hides_no_pairs_of_other_lists() {
     for name in ["scan", "db", "api"] {
         scene.attach(name, "shop", &[]);
     }
-    let socket = scene
-        .container("scan")
-        .namespaces()
-        .run(|| UdpSocket::bind("0.0.0.0:0"));
+    let socket = scene.container("scan").namespaces().run(|| UdpSocket::bind("0.0.0.0:0"));
     let (socket, db) = (socket.unwrap(), scene.ips("db")[0]);
     let noted = || scene.router_sh("acme", "nft list set inet netpipe-access noted4");
     let most = 512;
@@ -222,8 +197,5 @@ fn a_port_scan_hides_no_pairs_of_other_lists() {
     scene.assert_reachability("db api:80/tcp no \n scan db:80 no");
     let noted = noted();
     assert!(noted.matches(" . udp . ").count() < most + 10, "{noted}");
-    assert!(
-        noted.contains("10.1.0.11 . 10.1.0.12 . tcp . 80"),
-        "{noted}"
-    );
+    assert!(noted.contains("10.1.0.11 . 10.1.0.12 . tcp . 80"), "{noted}");
 }

@@ -25,16 +25,10 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     }
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "shop", "");
-    let (early, other) = (
-        scene.start_container(1, "shop", 6),
-        scene.start_container(1, "shop", 7),
-    );
+    let (early, other) = (scene.start_container(1, "shop", 6), scene.start_container(1, "shop", 7));
     let db = scene.start_container(2, "shop", 5);
     other.assert_reaches(&db);
-    scene.run_until_ok(
-        2,
-        "attach netns:shop-5 net:shop 10.1.0.5/24 --in shop-6,shop-8",
-    );
+    scene.run_until_ok(2, "attach netns:shop-5 net:shop 10.1.0.5/24 --in shop-6,shop-8");
     early.assert_reaches(&db);
     assert_blocked(&other, &db);
 
@@ -44,9 +38,7 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     let to = SocketAddr::new(db.ips[0], 7);
     let in_router = |command: &str| {
         let router = scene.find_router_netns(2, "shop").unwrap();
-        scene
-            .host(2)
-            .sh(&format!("ip netns exec {router} {command}"))
+        scene.host(2).sh(&format!("ip netns exec {router} {command}"))
     };
     let held = std::thread::scope(|scope| {
         let place = late.container.namespaces();
@@ -78,14 +70,8 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     scene.run_until_ok(2, "agent pause");
     scene.run_until_ok(1, "detach netns:shop-7");
     scene.run_until_ok(1, "detach netns:shop-6");
-    scene.run_until_ok(
-        1,
-        "attach netns:shop-7 net:shop 10.1.0.6/24,fd00:10:1::6/64",
-    );
-    scene.run_until_ok(
-        1,
-        "attach netns:shop-6 net:shop 10.1.0.7/24,fd00:10:1::7/64",
-    );
+    scene.run_until_ok(1, "attach netns:shop-7 net:shop 10.1.0.6/24,fd00:10:1::6/64");
+    scene.run_until_ok(1, "attach netns:shop-6 net:shop 10.1.0.7/24,fd00:10:1::7/64");
     let (mut early, mut other) = (early, other);
     std::mem::swap(&mut early.ips, &mut other.ips);
     early.assert_reaches(&db);
@@ -117,23 +103,15 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
 
 /// Whether each of two containers hears the other, if both send from a port to the same port.
 fn hear(both: [&TenantContainer; 2], port: u16) -> [bool; 2] {
-    let sockets = both.map(|it| {
-        it.container
-            .namespaces()
-            .run(|| UdpSocket::bind(("::", port)))
-            .unwrap()
-    });
+    let sockets =
+        both.map(|it| it.container.namespaces().run(|| UdpSocket::bind(("::", port))).unwrap());
     let mut heard = [false; 2];
     for _ in 0..3 {
         for (socket, to) in sockets.iter().zip([both[1], both[0]]) {
-            to.ips
-                .iter()
-                .for_each(|ip| drop(socket.send_to(b"x", (*ip, port))));
+            to.ips.iter().for_each(|ip| drop(socket.send_to(b"x", (*ip, port))));
         }
         for (socket, heard) in sockets.iter().zip(&mut heard) {
-            socket
-                .set_read_timeout(Some(Duration::from_millis(100)))
-                .unwrap();
+            socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
             *heard |= socket.recv(&mut [0]).is_ok();
         }
     }
@@ -147,10 +125,7 @@ fn peers_that_both_send_first_need_one_list_that_admits_them() {
     }
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "shop", "");
-    let (one, other) = (
-        scene.start_container(1, "shop", 5),
-        scene.start_container(2, "shop", 6),
-    );
+    let (one, other) = (scene.start_container(1, "shop", 5), scene.start_container(2, "shop", 6));
     one.assert_reaches(&other);
     other.assert_reaches(&one);
     // These flows are older than the lists.
@@ -168,24 +143,10 @@ fn peers_that_both_send_first_need_one_list_that_admits_them() {
         )
         .status(0);
     scene
-        .netpipe(
-            1,
-            [
-                "network",
-                "add",
-                "shop",
-                "--in",
-                "7943/udp from shop-5, 7944 from any",
-            ],
-        )
+        .netpipe(1, ["network", "add", "shop", "--in", "7943/udp from shop-5, 7944 from any"])
         .status(0);
-    for (port, passes) in [
-        (7940, false),
-        (7941, true),
-        (7942, false),
-        (7943, true),
-        (7944, false),
-    ] {
+    for (port, passes) in [(7940, false), (7941, true), (7942, false), (7943, true), (7944, false)]
+    {
         assert_eq!(hear([&one, &other], port), [passes; 2], "{port}");
     }
 }
@@ -194,10 +155,7 @@ fn peers_that_both_send_first_need_one_list_that_admits_them() {
 fn the_names_of_other_hosts_outlast_a_start_without_the_store() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "shop", "");
-    let (_db, proxy) = (
-        scene.start_container(1, "shop", 5),
-        scene.start_container(2, "shop", 6),
-    );
+    let (_db, proxy) = (scene.start_container(1, "shop", 5), scene.start_container(2, "shop", 6));
     until_within(FAILOVER_TIMEOUT, "the names are not saved", || {
         std::fs::read_to_string(scene.fabric_file_path(2, "attachments.json"))
             .is_ok_and(|it| it.contains("shop-5"))
@@ -206,10 +164,6 @@ fn the_names_of_other_hosts_outlast_a_start_without_the_store() {
     scene.stop_agent(2, Signal::SIGKILL);
     scene.start_agent(2);
     until_within(FAILOVER_TIMEOUT, "the name is lost", || {
-        proxy
-            .container
-            .try_sh("busybox nslookup -type=a shop-5. 10.1.0.1")
-            .out
-            .contains("10.1.0.5")
+        proxy.container.try_sh("busybox nslookup -type=a shop-5. 10.1.0.1").out.contains("10.1.0.5")
     });
 }

@@ -30,8 +30,7 @@ fn site() -> TenantFixture {
 
 #[track_caller]
 fn opens(host: &Host, target: &str, list: &str) {
-    host.netpipe(["attach", target, "net:shop", "--in", list])
-        .status(0);
+    host.netpipe(["attach", target, "net:shop", "--in", list]).status(0);
 }
 
 /// The host's link into a tenant.
@@ -137,11 +136,8 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
             .stdout_has("has no entry for port 81");
     }
     opens(host, "host", "web");
-    host.netpipe(format!(
-        "attach netns:guest net:wiki{}",
-        publish_tcp_udp_args("8082:80")
-    ))
-    .status(0);
+    host.netpipe(format!("attach netns:guest net:wiki{}", publish_tcp_udp_args("8082:80")))
+        .status(0);
     site.assert_reachability(
         "web 172.30.0.1:82 host
          job 172.30.0.1:8081 twin
@@ -149,14 +145,10 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
          job 4 172.30.0.1:90 far
          job 4 172.30.0.1:91/tcp far",
     );
-    host.netpipe("trace netns:web 172.30.0.1 8081")
-        .status(0)
-        .stdout_has("port 8081 is published");
+    host.netpipe("trace netns:web 172.30.0.1 8081").status(0).stdout_has("port 8081 is published");
     host.netpipe("check --repair").status(0);
     let nft = format!("ip netns exec {} nft", site.router_netns_name("acme"));
-    host.sh(&format!(
-        "{nft} list ruleset; {nft} delete table inet netpipe-host-gateway"
-    ));
+    host.sh(&format!("{nft} list ruleset; {nft} delete table inet netpipe-host-gateway"));
     host.netpipe("check").status(1);
     host.netpipe("check --repair").status(0);
     site.assert_reachability("web 172.30.0.1:82 host");
@@ -185,11 +177,7 @@ fn the_host_is_refused_where_it_does_not_fit() {
         ("net:shop -p 80:80", 2, option("--publish")),
         ("net:shop --default-route", 2, option("--default-route")),
         ("net:shop -i eth5", 2, option("--ifname")),
-        (
-            "net:shop 10.1.0.9/24@10.1.0.1",
-            2,
-            "without a gateway".into(),
-        ),
+        ("net:shop 10.1.0.9/24@10.1.0.1", 2, "without a gateway".into()),
         ("br0 10.0.0.5/24", 2, "routed network".into()),
         ("br0 10.0.0.5/24", 2, "bridge add BRIDGE --address".into()),
         ("macvlan:eth0 10.0.0.5/24", 2, "--host-shim --exact".into()),
@@ -222,8 +210,7 @@ fn the_host_is_refused_where_it_does_not_fit() {
     host.sh("sysctl -qw net.ipv6.conf.lo.disable_ipv6=1");
     let run = host.netpipe("attach host net:shop").status(3);
     run.stderr_has("IPv6 is turned off");
-    host.netpipe("attach host net:shop --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("attach host net:shop --subnet 10.1.0.0/24").status(0);
 }
 
 #[test]
@@ -262,9 +249,7 @@ fn the_membership_outlasts_boots_and_damage() {
     opens(host, "host", "81 81/udp from web");
 
     let router = site.router_netns_name("acme");
-    host.sh(&format!(
-        "ip link del {link}; ip netns del {router}; nft flush ruleset"
-    ));
+    host.sh(&format!("ip link del {link}; ip netns del {router}; nft flush ruleset"));
     set_stale_boot_id_in_records(host);
     host.netpipe("check --host --repair").status(0);
     assert!(host.sh("ip route get 10.2.0.5").contains(&link));

@@ -13,9 +13,7 @@ use crate::support::poll::until;
 /// Changes the one record whose key or value has this text, or deletes it.
 fn edit_record(scene: &AccessFixture, part: &str, change: impl FnOnce(&str) -> Option<String>) {
     let mut all = scene.host.dump_store().into_iter();
-    let (key, value) = all
-        .find(|(key, value)| key.contains(part) || value.contains(part))
-        .unwrap();
+    let (key, value) = all.find(|(key, value)| key.contains(part) || value.contains(part)).unwrap();
     let store = LocalKv::open(&scene.host.state_dir()).unwrap();
     match change(&value) {
         Some(new) => {
@@ -64,9 +62,7 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
         scene.ips(name).map(|ip| {
             let bind = || UdpSocket::bind(SocketAddr::new(ip, 7946));
             let socket = until("no socket", || scene.container(name).namespaces().run(bind));
-            socket
-                .set_read_timeout(Some(Duration::from_millis(700)))
-                .unwrap();
+            socket.set_read_timeout(Some(Duration::from_millis(700))).unwrap();
             socket
         })
     };
@@ -76,9 +72,7 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
     };
     let peers = bind(&scene, "peer");
     for (former, peer) in bind(&scene, "former").iter().zip(&peers) {
-        until("no exchange", || {
-            arrives(former, peer) && arrives(peer, former)
-        });
+        until("no exchange", || arrives(former, peer) && arrives(peer, former));
     }
     scene.host.netpipe("detach netns:former").status(0);
     let heir = scene.host.add_container("heir");

@@ -6,9 +6,7 @@ use crate::support::needs;
 /// Wires `db` to the namespace `stranger`, as an engine would. `side` is the place of `db` on that wire.
 fn add_foreign_link(scene: &mut AccessFixture) {
     let (db, stranger) = (scene.container("db"), scene.host.add_container("stranger"));
-    scene
-        .host
-        .sh("ip link add side0 netns db type veth peer name side0 netns stranger");
+    scene.host.sh("ip link add side0 netns db type veth peer name side0 netns stranger");
     for (container, last) in [(&db, 5), (&stranger, 9)] {
         container.sh(&format!(
             "set -e; ip link set lo up; ip link set side0 up
@@ -41,11 +39,7 @@ fn lists_hold_on_a_link_that_comes_later_until_they_go() {
     trace.stdout_has("on an interface outside its tenant");
 
     let inbound = "80 from 172.20.0.9 fd20::9, 81/udp from any, 81 from lan";
-    scene.attach(
-        "db",
-        "shop",
-        &["--in", inbound, "--out", "lan:81, internet"],
-    );
+    scene.attach("db", "shop", &["--in", inbound, "--out", "lan:81, internet"]);
     scene.assert_reachability(
         "stranger side:80/tcp yes \n stranger side:81/udp yes \n stranger side:ping yes \n side stranger:81/tcp yes
          stranger side:81/tcp no \n side stranger:80 no",
@@ -57,11 +51,7 @@ fn lists_hold_on_a_link_that_comes_later_until_they_go() {
 
     scene.host.netpipe("check").status(0);
     db.sh("nft flush ruleset");
-    scene
-        .host
-        .netpipe("check")
-        .status(1)
-        .stdout_has("netpipe-access-guard");
+    scene.host.netpipe("check").status(1).stdout_has("netpipe-access-guard");
     scene.host.netpipe("check --repair").status(0);
     db.sh("ip link delete eth1");
     scene.host.netpipe("check --repair").status(0);
@@ -143,12 +133,8 @@ fn an_ambiguous_list_is_refused_with_both_spellings() {
     scene.ensure_container("db", "shop");
     let list = ["--in", "80 from api, backup"];
 
-    let attach = scene
-        .host
-        .netpipe(&scene.attach_args("db", "shop", &list)[..]);
-    let add = scene
-        .host
-        .netpipe(&["network", "add", "shop", list[0], list[1]][..]);
+    let attach = scene.host.netpipe(&scene.attach_args("db", "shop", &list)[..]);
+    let add = scene.host.netpipe(&["network", "add", "shop", list[0], list[1]][..]);
     let file = "networks: {shop: {tenant: acme, in: [80 from api, backup]}}";
     let apply = scene.host.command("apply -f -").stdin_text(file).run();
     for run in [attach, add, apply] {
@@ -172,11 +158,7 @@ fn internet_leaves_out_the_hosts_public_subnets_and_a_vpn_is_the_containers_own(
         ip tuntap add tap0 mode tap; ip link set tap0 up; ip route add 10.99.0.0/24 dev tap0");
 
     // A rule that drops a datagram makes its sender fail.
-    let may_send = |ip| {
-        db.try_sh(&format!("bash -c 'echo >/dev/udp/{ip}/53'"))
-            .code()
-            == Some(0)
-    };
+    let may_send = |ip| db.try_sh(&format!("bash -c 'echo >/dev/udp/{ip}/53'")).code() == Some(0);
     let ips = ["198.19.0.1", "198.18.0.77", "172.20.0.9", "10.99.0.1"];
     assert_eq!(ips.map(may_send), [true, false, false, true]);
     scene.host.netpipe("check").status(0);

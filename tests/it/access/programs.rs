@@ -49,9 +49,7 @@ fn apt_pip_npm_git_curl_and_nginx_run_with_the_suggested_list() {
     }
     let mut scene = AccessFixture::new();
     let directory = scene.host.directory().to_owned();
-    scene
-        .host
-        .sh(&format!("cd {}; {FILES}", directory.display()));
+    scene.host.sh(&format!("cd {}; {FILES}", directory.display()));
     let _names = start_dnsmasq(&scene.host, RECORDS);
     let far = scene.container("world");
     let server = LoggingProcess::start(
@@ -61,25 +59,14 @@ fn apt_pip_npm_git_curl_and_nginx_run_with_the_suggested_list() {
     server.wait_for_line("serving");
     scene.add_network("shop", &["--out", "watch"]);
     scene.attach("box", "shop", &[]);
-    let agent = LoggingProcess::start(
-        scene
-            .host
-            .command("agent")
-            .env("NETPIPE_LOG", "netpipe=info"),
-    );
+    let agent =
+        LoggingProcess::start(scene.host.command("agent").env("NETPIPE_LOG", "netpipe=info"));
     // One line for each gateway.
     (0..2).for_each(|_| drop(agent.wait_for_line("DNS is answered")));
     let run = |scene: &AccessFixture, name: &str, lines: &str| {
         let lines = format!("mount --bind box.conf /etc/resolv.conf\n{lines}");
-        let words = [
-            "--mount",
-            "env",
-            "-i",
-            "PATH=/usr/bin:/usr/sbin:/usr/local/bin",
-            "sh",
-            "-ec",
-            &lines,
-        ];
+        let words =
+            ["--mount", "env", "-i", "PATH=/usr/bin:/usr/sbin:/usr/local/bin", "sh", "-ec", &lines];
         TestCommand::new(scene.container(name).namespaces(), "unshare", words)
             .current_dir(&directory)
             .run()
@@ -90,10 +77,7 @@ fn apt_pip_npm_git_curl_and_nginx_run_with_the_suggested_list() {
     scene.host.netpipe("detach netns:box").status(0);
     let suggested = scene.host.netpipe("denied --suggest --json").json();
     let list = suggested["suggestions"][0]["out"].as_str().unwrap();
-    assert!(
-        list.contains("deb.test:8080") && !list.contains("corp"),
-        "{list}"
-    );
+    assert!(list.contains("deb.test:8080") && !list.contains("corp"), "{list}");
     scene.attach("next", "shop", &["--out", list]);
     run(&scene, "next", PROGRAMS).status(0);
     run(&scene, "next", "curl --cacert cert https://other.test/").status(6);

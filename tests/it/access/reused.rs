@@ -37,16 +37,10 @@ fn service() -> std::net::IpAddr {
 /// Whether one of some datagrams arrives. It needs no way back.
 fn arrives(from: &TenantContainer, at: SocketAddr, to: &TenantContainer) -> bool {
     let bind = |guest: &TenantContainer, port| {
-        guest
-            .container
-            .namespaces()
-            .run(|| UdpSocket::bind(("::", port)))
-            .unwrap()
+        guest.container.namespaces().run(|| UdpSocket::bind(("::", port))).unwrap()
     };
     let (sender, receiver) = (bind(from, 0), bind(to, at.port()));
-    receiver
-        .set_read_timeout(Some(Duration::from_millis(100)))
-        .unwrap();
+    receiver.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     (0..5).any(|_| sender.send_to(b"x", at).is_ok() && receiver.recv(&mut [0]).is_ok())
 }
 
@@ -61,14 +55,10 @@ fn inherits_nothing([_, heir, db, open]: &[TenantContainer; 4]) {
 fn catches_up(scene: &FabricFixture, all @ [_, heir, _, open]: &[TenantContainer; 4]) {
     heir.assert_reaches(open);
     inherits_nothing(all);
-    until_within(
-        FAILOVER_TIMEOUT,
-        "freed addresses stay in the store",
-        || {
-            let left = scene.list_store_keys(1, "addresses/~freed/");
-            left.is_empty().ok_or(left)
-        },
-    );
+    until_within(FAILOVER_TIMEOUT, "freed addresses stay in the store", || {
+        let left = scene.list_store_keys(1, "addresses/~freed/");
+        left.is_empty().ok_or(left)
+    });
     (1..=2).for_each(|host| drop(scene.run_until_ok(host, "check")));
 }
 
@@ -90,23 +80,16 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     scene.run_until_ok(1, "detach netns:shop-7");
     let attached = scene.run_until_ok(1, &format!("attach netns:shop-7 {AT_SIX}"));
     attached.stderr_has("10.1.0.6 is unreachable from host `h2`");
-    scene
-        .netpipe(1, "doctor")
-        .stdout_has("10.1.0.6 is unreachable from host `h2`");
+    scene.netpipe(1, "doctor").stdout_has("10.1.0.6 is unreachable from host `h2`");
     let traced = scene.netpipe(1, "trace netns:shop-7 10.1.0.8").status(1);
     traced.stdout_has("the address has a new owner");
     inherits_nothing(&all);
     // The block is repaired like the rest of the router, and nft can load its own listing of it.
-    let router = format!(
-        "ip netns exec {}",
-        scene.find_router_netns(1, "shop").unwrap()
-    );
+    let router = format!("ip netns exec {}", scene.find_router_netns(1, "shop").unwrap());
     scene.host(1).sh(&format!(
         "{router} nft list table inet netpipe-router | grep -v meter | {router} nft -c -f -"
     ));
-    scene
-        .host(1)
-        .sh(&format!("{router} nft delete table inet netpipe-router"));
+    scene.host(1).sh(&format!("{router} nft delete table inet netpipe-router"));
     scene.netpipe(1, "check --repair");
     inherits_nothing(&all);
 

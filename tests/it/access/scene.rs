@@ -106,10 +106,7 @@ impl AccessFixture {
         if !self.places.contains_key(name) {
             let (number, last) = (self.number(network), 10 + self.containers);
             self.containers += 1;
-            let ips = both(
-                &format!("10.{number}.0.{last}"),
-                &format!("fd00:{number}::{last}"),
-            );
+            let ips = both(&format!("10.{number}.0.{last}"), &format!("fd00:{number}::{last}"));
             self.add_endpoint(name, self.host.add_container(name), ips);
         }
     }
@@ -118,19 +115,14 @@ impl AccessFixture {
     pub fn attach_args(&self, name: &str, network: &str, options: &[&str]) -> Vec<String> {
         let [four, six] = self.ips(name);
         let line = format!("attach netns:{name} net:{network} {four}/24 {six}/64");
-        line.split(' ')
-            .chain(options.iter().copied())
-            .map(Into::into)
-            .collect()
+        line.split(' ').chain(options.iter().copied()).map(Into::into).collect()
     }
 
     /// Runs `attach` for a new or a known container.
     #[track_caller]
     pub fn attach(&mut self, name: &str, network: &str, options: &[&str]) {
         self.ensure_container(name, network);
-        self.host
-            .netpipe(&self.attach_args(name, network, options)[..])
-            .status(0);
+        self.host.netpipe(&self.attach_args(name, network, options)[..]).status(0);
     }
 
     #[track_caller]
@@ -146,18 +138,13 @@ impl AccessFixture {
     /// The name of a tenant's router for `ip netns`.
     #[track_caller]
     pub fn router_netns_name(&self, tenant: &str) -> String {
-        let name = self
-            .host
-            .sh(&format!("cd /run/netns; ls netpipe-{tenant}-*"));
+        let name = self.host.sh(&format!("cd /run/netns; ls netpipe-{tenant}-*"));
         name.trim().to_owned()
     }
 
     #[track_caller]
     pub fn router_sh(&self, tenant: &str, command: &str) -> String {
-        self.host.sh(&format!(
-            "ip netns exec {} {command}",
-            self.router_netns_name(tenant)
-        ))
+        self.host.sh(&format!("ip netns exec {} {command}", self.router_netns_name(tenant)))
     }
 
     /// The probes of `FROM TO:PORT`. PORT is `ping`, or a number for TCP and UDP unless it ends with `/tcp` or `/udp`.
@@ -172,9 +159,7 @@ impl AccessFixture {
             None => (port, PROTOCOLS.map(Some).into()),
         };
         let (container, own) = &self.places[from];
-        let place = container
-            .as_ref()
-            .map_or(self.host.namespaces(), Container::namespaces);
+        let place = container.as_ref().map_or(self.host.namespaces(), Container::namespaces);
         let ends = match name {
             "loopback" => vec![(Ipv4Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into())],
             _ => Vec::from_iter(own.iter().copied().zip(self.ips(name))),
@@ -210,15 +195,10 @@ impl AccessFixture {
         // The answers come first: a silence proves something only when neighbours are known.
         let mut faults = faults_of(&open, Probe::comes_through, "no answer");
         faults.extend(faults_of(&shut, |it| !it.is_answered(), "answered"));
-        let heard = shut
-            .iter()
-            .filter(|it| self.servers.have_received(&it.line));
+        let heard = shut.iter().filter(|it| self.servers.have_received(&it.line));
         faults.extend(heard.map(|it| format!("{}: heard", it.line)));
-        let state = || {
-            self.host
-                .try_sh("ip -all netns exec nft list table inet netpipe-access")
-                .out
-        };
+        let state =
+            || self.host.try_sh("ip -all netns exec nft list table inet netpipe-access").out;
         assert!(faults.is_empty(), "{faults:#?}\n{}", state());
     }
 
@@ -243,13 +223,9 @@ const HELD: Duration = Duration::from_secs(3);
 fn faults_of<'s>(all: &[Probe<'s>], is_right: fn(&Probe<'s>) -> bool, fault: &str) -> Vec<String> {
     thread::scope(|scope| {
         let asked = Vec::from_iter(all.iter().map(|it| (it, scope.spawn(move || is_right(it)))));
-        let ended = asked
-            .into_iter()
-            .map(|(it, thread)| (it, thread.join().unwrap()));
+        let ended = asked.into_iter().map(|(it, thread)| (it, thread.join().unwrap()));
         let wrong = ended.filter(|(_, is_right)| !is_right);
-        wrong
-            .map(|(it, _)| format!("{}: {fault}", it.line))
-            .collect()
+        wrong.map(|(it, _)| format!("{}: {fault}", it.line)).collect()
     })
 }
 
@@ -271,16 +247,10 @@ impl Probe<'_> {
 
     fn is_answered(&self) -> bool {
         if self.protocol.is_some() {
-            return self
-                .open(TRY)
-                .and_then(|it| it.round_trip(&self.line))
-                .is_ok();
+            return self.open(TRY).and_then(|it| it.round_trip(&self.line)).is_ok();
         }
         let words = format!("-n -q -c 1 -W 0.7 -I {} {}", self.own, self.to.ip());
-        crate::support::TestCommand::new(self.place, "ping", words)
-            .run()
-            .code()
-            == Some(0)
+        crate::support::TestCommand::new(self.place, "ping", words).run().code() == Some(0)
     }
 
     fn comes_through(&self) -> bool {

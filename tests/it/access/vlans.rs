@@ -5,10 +5,7 @@ use crate::support::needs;
 
 /// Gives `owner` further addresses of the Nth network, which no record of it has, as the place `name`.
 fn borrow(scene: &mut AccessFixture, name: &str, owner: &str, network: u8, last: u8) {
-    let ips = [
-        format!("10.{network}.0.{last}"),
-        format!("fd00:{network}::{last}"),
-    ];
+    let ips = [format!("10.{network}.0.{last}"), format!("fd00:{network}::{last}")];
     let container = scene.container(owner);
     container.sh(&format!(
         "ip address add {} dev eth1 && ip address add {} dev eth1 nodad preferred_lft 0",
@@ -22,11 +19,7 @@ fn the_networks_list_holds_for_every_source(scene: &mut AccessFixture, kind: &[&
     scene.add_network("back", &[]);
     scene.attach("api", "flat", &[]);
     scene.attach("guest", "flat", &[]);
-    scene.attach(
-        "db",
-        "back",
-        &["--in", "80 80/udp from api, 81 81/udp from net:flat"],
-    );
+    scene.attach("db", "back", &["--in", "80 80/udp from api, 81 81/udp from net:flat"]);
     borrow(scene, "unknown", "guest", 1, 200);
     borrow(scene, "forged", "guest", 2, 200);
     let outbound = scene.open_connections("api world:80/tcp");
@@ -73,10 +66,7 @@ fn a_vlan_takes_an_outbound_list_and_points_elsewhere_for_the_rest() {
         ("attach netns:api net:flat --in none", pointer),
         ("attach netns:new net:flat --service web", pointer),
         ("attach netns:new net:flat -p fabric:80:80", pointer),
-        (
-            "attach netns:new net:flat --out none --no-port-security",
-            "exempt",
-        ),
+        ("attach netns:new net:flat --out none --no-port-security", "exempt"),
         ("attach netns:new net:flat --out none", "userspace"),
         ("attach netns:api net:flat --out none", "userspace"),
     ] {
@@ -127,10 +117,7 @@ fn a_containers_own_list_implies_port_security_and_only_narrows() {
     let plan = host.command("plan -f -").stdin_text(&file).run();
     plan.status(0).stdout_lacks("netns:box");
 
-    host.sh(&format!(
-        "nft flush ruleset; ip netns del {}",
-        scene.router_netns_name("acme")
-    ));
+    host.sh(&format!("nft flush ruleset; ip netns del {}", scene.router_netns_name("acme")));
     host.netpipe("check --repair").status(0);
     scene.assert_reachability(confined);
 

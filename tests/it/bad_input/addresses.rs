@@ -14,39 +14,14 @@ macro_rules! address {
 /// Attaches 10.0.0.5/24 with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
-        bad(
-            &[
-                "attach",
-                "netns:blue",
-                "br0",
-                "10.0.0.5/24",
-                $option,
-                $value,
-            ],
-            2,
-            $says,
-            $hint,
-        )
+        bad(&["attach", "netns:blue", "br0", "10.0.0.5/24", $option, $value], 2, $says, $hint)
     };
 }
 
 /// Registers a network with an option.
 macro_rules! network {
     ($option:expr, $value:expr, $says:expr) => {
-        bad(
-            &[
-                "network",
-                "add",
-                "acme",
-                "--subnet",
-                "10.0.0.0/24",
-                $option,
-                $value,
-            ],
-            2,
-            $says,
-            "",
-        )
+        bad(&["network", "add", "acme", "--subnet", "10.0.0.0/24", $option, $value], 2, $says, "")
     };
 }
 
@@ -62,11 +37,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`10.0.0.5` has no prefix length",
         "write `10.0.0.5/24` if its subnet is a /24"
     ),
-    address!(
-        "fd00::5",
-        "`fd00::5` has no prefix length",
-        "write `fd00::5/64`"
-    ),
+    address!("fd00::5", "`fd00::5` has no prefix length", "write `fd00::5/64`"),
     address!("", "`` is not an IP address", ""),
     address!("10.0.0/24", "`10.0.0` is not an IP address", "write it as"),
     address!("010.0.0.5/24", "`010.0.0.5` is not an IP address", ""),
@@ -109,26 +80,14 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "give each family its own gateway"
     ),
     address!("10.0.0.5/24@", "is not an IP address, so not a gateway", ""),
-    address!(
-        "10.0.0.5/24@x",
-        "is not an IP address, so not a gateway",
-        ""
-    ),
+    address!("10.0.0.5/24@x", "is not an IP address, so not a gateway", ""),
     address!(
         "10.0.0.5/24@10.0.0.255",
         "bad gateway: `10.0.0.255/24` cannot be a host's address",
         ""
     ),
-    address!(
-        "198.51.100.9/32@198.51.100.9",
-        "gateway `198.51.100.9` is the address itself",
-        ""
-    ),
-    address!(
-        "198.51.100.9/32@203.0.113.255",
-        "it is the subnet's broadcast address",
-        ""
-    ),
+    address!("198.51.100.9/32@198.51.100.9", "gateway `198.51.100.9` is the address itself", ""),
+    address!("198.51.100.9/32@203.0.113.255", "it is the subnet's broadcast address", ""),
     bad(
         &["attach", "netns:blue", "br0"],
         2,
@@ -160,49 +119,17 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "specify the address itself",
     ),
     bad(
-        &[
-            "attach",
-            "netns:blue",
-            "br0",
-            "10.0.0.5/24@10.0.0.1",
-            "--gateway",
-            "10.0.0.2",
-        ],
+        &["attach", "netns:blue", "br0", "10.0.0.5/24@10.0.0.1", "--gateway", "10.0.0.2"],
         2,
         "two default gateways: `10.0.0.1` and `10.0.0.2`",
         "specify at most one for IPv4 and one for IPv6",
     ),
     with!("--gateway", "10.1.0.1", "outside 10.0.0.0/24", "subnet"),
-    with!(
-        "--gateway",
-        "fd00::1",
-        "is outside the subnets of this link",
-        "specify"
-    ),
-    with!(
-        "--gateway",
-        "x",
-        "invalid value 'x' for '--gateway <IP>'",
-        ""
-    ),
-    with!(
-        "--subnet",
-        "10.0.0.0/24",
-        "--subnet applies only to `auto`, which was not given",
-        ""
-    ),
-    with!(
-        "--route",
-        "default",
-        "pass --gateway or --default-route",
-        "write a subnet"
-    ),
-    with!(
-        "--route",
-        "default,table=100",
-        "needs a next hop",
-        "write default,via=GATEWAY,table=N"
-    ),
+    with!("--gateway", "fd00::1", "is outside the subnets of this link", "specify"),
+    with!("--gateway", "x", "invalid value 'x' for '--gateway <IP>'", ""),
+    with!("--subnet", "10.0.0.0/24", "--subnet applies only to `auto`, which was not given", ""),
+    with!("--route", "default", "pass --gateway or --default-route", "write a subnet"),
+    with!("--route", "default,table=100", "needs a next hop", "write default,via=GATEWAY,table=N"),
     with!(
         "--route",
         "default,via=10.0.0.1,table=254",
@@ -218,25 +145,10 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!("--route", "10.1.0.1/16", "did you mean 10.1.0.0/16?", ""),
     with!("--route", "10.1.0.0/33", "10.1.0.0/33", ""),
     with!("--route", "10.1.0.0", "has no prefix length", "10.1.0.0/16"),
-    with!(
-        "--route",
-        "10.1.0.0/16,via=",
-        "is not a gateway of a route",
-        ""
-    ),
-    with!(
-        "--route",
-        "10.1.0.0/16,via=fd00::1",
-        "mixes address families",
-        ""
-    ),
+    with!("--route", "10.1.0.0/16,via=", "is not a gateway of a route", ""),
+    with!("--route", "10.1.0.0/16,via=fd00::1", "mixes address families", ""),
     with!("--route", "10.1.0.0/16,metric=-1", "is not a metric", ""),
-    with!(
-        "--route",
-        "10.1.0.0/16,dev=x",
-        "is not a part of a route",
-        ""
-    ),
+    with!("--route", "10.1.0.0/16,dev=x", "is not a part of a route", ""),
     with!("--route", "10.1.0.0/16,mtu=0", "is not an MTU", ""),
     with!("--route", "10.1.0.0/16,via=0.0.0.0", "is not a host", ""),
     bad(
@@ -253,14 +165,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "",
     ),
     bad(
-        &[
-            "attach",
-            "netns:blue",
-            "br0",
-            "auto",
-            "--subnet",
-            "10.0.0.1/24",
-        ],
+        &["attach", "netns:blue", "br0", "auto", "--subnet", "10.0.0.1/24"],
         2,
         "subnet `10.0.0.1/24` has host bits set",
         "did you mean 10.0.0.0/24?",
@@ -271,30 +176,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
     network!("--gateway", "fe80::1", "has no IPv6 subnet"),
     network!("--subnet", "0.0.0.0/0", "is not a subnet for hosts"),
     network!("--subnet", "224.0.0.0/8", "is not a subnet for hosts"),
-    network!(
-        "--gateway",
-        "10.0.1.1",
-        "is outside the subnets of the network"
-    ),
-    network!(
-        "--range",
-        "10.0.0.9-10.0.0.1",
-        "its first address is greater than its last"
-    ),
+    network!("--gateway", "10.0.1.1", "is outside the subnets of the network"),
+    network!("--range", "10.0.0.9-10.0.0.1", "its first address is greater than its last"),
     network!("--range", "10.0.0.9-fd00::1", "it mixes address families"),
-    network!(
-        "--range",
-        "10.0.0.9-10.0.1.9",
-        "is not within subnet 10.0.0.0/24"
-    ),
+    network!("--range", "10.0.0.9-10.0.1.9", "is not within subnet 10.0.0.0/24"),
     network!("--exclude", "x", "invalid first address"),
     bad(&["ip", "reserve", "br0", "10.0.0.300"], 2, "10.0.0.300", ""),
-    bad(
-        &["ip", "release", "br0", "10.0.0.5"],
-        4,
-        "is not reserved",
-        "ip list",
-    ),
+    bad(&["ip", "release", "br0", "10.0.0.5"], 4, "is not reserved", "ip list"),
     bad(
         &["bridge", "add", "br1", "--address", "10.0.0.1/24@10.0.0.2"],
         2,
@@ -310,9 +198,7 @@ fn bad_addresses_are_refused() {
 
 #[test]
 fn more_addresses_than_anybody_needs_are_refused() {
-    let many: Vec<String> = (0..=124)
-        .map(|n| format!("10.{}.{}.5/24", n / 256, n % 256))
-        .collect();
+    let many: Vec<String> = (0..=124).map(|n| format!("10.{}.{}.5/24", n / 256, n % 256)).collect();
     let mut args = vec!["attach", "netns:blue", "br0"];
     args.extend(many.iter().map(String::as_str));
     assert_all_rejected(

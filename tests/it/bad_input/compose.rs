@@ -11,73 +11,24 @@ type Row = (&'static [&'static str], i32, &'static str, &'static str);
 
 const ROWS: &[Row] = &[
     (&["net"], 2, "has no options", "bridge, network and tunnel"),
-    (
-        &["--nonsense=1", "net"],
-        2,
-        "unexpected argument '--nonsense'",
-        "",
-    ),
-    (
-        &["--bridge=br0"],
-        2,
-        "required arguments were not provided",
-        "",
-    ),
-    (
-        &["--bridge=br0", "net", "two"],
-        2,
-        "unexpected argument 'two'",
-        "",
-    ),
-    (
-        &["--bridge=br0", "../net"],
-        2,
-        "is not the name of a project or service",
-        "letters",
-    ),
-    (
-        &["--bridge=br0", "net\u{1b}[31m"],
-        2,
-        "is not the name of a project or service",
-        "",
-    ),
+    (&["--nonsense=1", "net"], 2, "unexpected argument '--nonsense'", ""),
+    (&["--bridge=br0"], 2, "required arguments were not provided", ""),
+    (&["--bridge=br0", "net", "two"], 2, "unexpected argument 'two'", ""),
+    (&["--bridge=br0", "../net"], 2, "is not the name of a project or service", "letters"),
+    (&["--bridge=br0", "net\u{1b}[31m"], 2, "is not the name of a project or service", ""),
     (&["--bridge=a/b", "net"], 2, "`a/b`", ""),
-    (
-        &["--bridge=br0", "--bridge=br1", "net"],
-        2,
-        "cannot be used multiple times",
-        "",
-    ),
-    (
-        &["--bridge=macvlan:nic0", "net"],
-        2,
-        "`macvlan` is not a kind of bridge",
-        "ovs:NAME",
-    ),
+    (&["--bridge=br0", "--bridge=br1", "net"], 2, "cannot be used multiple times", ""),
+    (&["--bridge=macvlan:nic0", "net"], 2, "`macvlan` is not a kind of bridge", "ovs:NAME"),
     (&["--bridge=br0", "--stp=maybe", "net"], 2, "'maybe'", ""),
     (&["--bridge=br0", "--bridge-mtu=12x", "net"], 2, "'12x'", ""),
+    (&["--bridge=br0", "--bridge-address=10.0.0.1", "net"], 2, "has no prefix length", ""),
     (
-        &["--bridge=br0", "--bridge-address=10.0.0.1", "net"],
-        2,
-        "has no prefix length",
-        "",
-    ),
-    (
-        &[
-            "--bridge=br0",
-            "--bridge-address=10.0.0.1/24@10.0.0.2",
-            "net",
-        ],
+        &["--bridge=br0", "--bridge-address=10.0.0.1/24@10.0.0.2", "net"],
         2,
         "names a gateway",
         "has no gateway",
     ),
-    (
-        &["--bridge-address=10.0.0.1/24", "net"],
-        2,
-        "options for a bridge",
-        "option `bridge`",
-    ),
+    (&["--bridge-address=10.0.0.1/24", "net"], 2, "options for a bridge", "option `bridge`"),
     (
         &["--bridge=br0", "--datapath=netdev", "net"],
         2,
@@ -90,42 +41,17 @@ const ROWS: &[Row] = &[
         "no such link on this host: nic9",
         "ip link",
     ),
-    (
-        &["--bridge=nic0", "net"],
-        3,
-        "`nic0` is a veth, not a bridge",
-        "bridge list",
-    ),
+    (&["--bridge=nic0", "net"], 3, "`nic0` is a veth, not a bridge", "bridge list"),
     (
         &["--bridge=lan9", "--bridge-address=10.0.0.1/24", "net"],
         3,
         "already existed, and has no address 10.0.0.1/24",
         "ip address add",
     ),
-    (
-        &["--bridge=lan9", "--bridge-port=nic0", "net"],
-        3,
-        "has no port `nic0`",
-        "bridge port add",
-    ),
-    (
-        &["--network=x", "net"],
-        2,
-        "network `x` has no subnet",
-        "`subnet`",
-    ),
-    (
-        &["--subnet=10.0.0.0/24", "net"],
-        2,
-        "options for a network",
-        "option `network`",
-    ),
-    (
-        &["--network=x", "--subnet=10.0.0.1/24", "net"],
-        2,
-        "has host bits set",
-        "10.0.0.0/24",
-    ),
+    (&["--bridge=lan9", "--bridge-port=nic0", "net"], 3, "has no port `nic0`", "bridge port add"),
+    (&["--network=x", "net"], 2, "network `x` has no subnet", "`subnet`"),
+    (&["--subnet=10.0.0.0/24", "net"], 2, "options for a network", "option `network`"),
+    (&["--network=x", "--subnet=10.0.0.1/24", "net"], 2, "has host bits set", "10.0.0.0/24"),
     (
         &["--tunnel=t0", "--remote=192.0.2.2", "--vlan=10", "net"],
         2,
@@ -134,12 +60,7 @@ const ROWS: &[Row] = &[
     ),
     (&["--bridge=br0", "--vlan=4095", "net"], 2, "4095", ""),
     (
-        &[
-            "--network=x",
-            "--subnet=10.0.0.0/24",
-            "--gateway=10.1.0.1",
-            "net",
-        ],
+        &["--network=x", "--subnet=10.0.0.0/24", "--gateway=10.1.0.1", "net"],
         2,
         "is outside the subnets",
         "subnet",
@@ -151,23 +72,13 @@ const ROWS: &[Row] = &[
         "`subnet`",
     ),
     (
-        &[
-            "--network=x",
-            "--subnet=10.0.0.0/24",
-            "--address=10.0.1.5",
-            "net",
-        ],
+        &["--network=x", "--subnet=10.0.0.0/24", "--address=10.0.1.5", "net"],
         2,
         "is outside the subnets of network `x`",
         "subnet",
     ),
     (
-        &[
-            "--network=x",
-            "--subnet=10.0.0.0/24",
-            "--address=10.0.0.5/24",
-            "net",
-        ],
+        &["--network=x", "--subnet=10.0.0.0/24", "--address=10.0.0.5/24", "net"],
         2,
         "is not an address to reserve",
         "no prefix length",
@@ -185,24 +96,13 @@ const ROWS: &[Row] = &[
         "",
     ),
     (
-        &[
-            "--network=x",
-            "--subnet=10.0.0.0/24",
-            "--address=a-b=auto",
-            "--address=A_B=auto",
-            "net",
-        ],
+        &["--network=x", "--subnet=10.0.0.0/24", "--address=a-b=auto", "--address=A_B=auto", "net"],
         2,
         "label `A_B` is given twice",
         "case",
     ),
     (
-        &[
-            "--network=x",
-            "--subnet=10.0.0.0/24",
-            "--address=$(id)=auto",
-            "net",
-        ],
+        &["--network=x", "--subnet=10.0.0.0/24", "--address=$(id)=auto", "net"],
         2,
         "cannot label",
         "",
@@ -220,12 +120,7 @@ const ROWS: &[Row] = &[
         "has no free address",
         "ip list",
     ),
-    (
-        &["--remote=192.0.2.2", "net"],
-        2,
-        "options for a tunnel",
-        "option `tunnel`",
-    ),
+    (&["--remote=192.0.2.2", "net"], 2, "options for a tunnel", "option `tunnel`"),
     (&["--tunnel=t1", "net"], 2, "needs --remote", "other host's"),
     (
         &["--tunnel=t1", "--kind=ipip", "--remote=192.0.2.2", "net"],
@@ -283,36 +178,11 @@ fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
             "no project is specified",
             "--project-name",
         ),
-        (
-            &["compose", "down", "net"],
-            2,
-            "no project is specified",
-            "--project-name",
-        ),
-        (
-            &["compose", "--project-name=a/b", "down", "net"],
-            2,
-            "`a/b` is not the name",
-            "",
-        ),
-        (
-            &["compose", "--project-name=", "down", "net"],
-            2,
-            "--project-name",
-            "",
-        ),
-        (
-            &["compose", "--project-name=lamp", "down"],
-            2,
-            "required arguments",
-            "",
-        ),
-        (
-            &["compose", "--project-name=lamp", "down", "--volumes", "net"],
-            2,
-            "'--volumes'",
-            "",
-        ),
+        (&["compose", "down", "net"], 2, "no project is specified", "--project-name"),
+        (&["compose", "--project-name=a/b", "down", "net"], 2, "`a/b` is not the name", ""),
+        (&["compose", "--project-name=", "down", "net"], 2, "--project-name", ""),
+        (&["compose", "--project-name=lamp", "down"], 2, "required arguments", ""),
+        (&["compose", "--project-name=lamp", "down", "--volumes", "net"], 2, "'--volumes'", ""),
     ] {
         wrong.extend(check(&host, line, (status, says, hint)).err());
     }
@@ -323,67 +193,37 @@ fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
 #[test]
 fn too_many_addresses_are_refused_before_anything_is_made() {
     let host = new_test_host();
-    let addresses: Vec<_> = (1..=61)
-        .map(|nth| format!("--address=10.0.0.{nth}"))
-        .collect();
-    let mut line = vec![
-        "compose",
-        "--project-name=lamp",
-        "up",
-        "--network=x",
-        "--subnet=10.0.0.0/24",
-    ];
+    let addresses: Vec<_> = (1..=61).map(|nth| format!("--address=10.0.0.{nth}")).collect();
+    let mut line =
+        vec!["compose", "--project-name=lamp", "up", "--network=x", "--subnet=10.0.0.0/24"];
     line.extend(addresses.iter().map(String::as_str));
     line.push("net");
-    check(
-        &host,
-        &line,
-        (2, "61 addresses are more than the 60", "exclude"),
-    )
-    .unwrap();
+    check(&host, &line, (2, "61 addresses are more than the 60", "exclude")).unwrap();
     line.remove(5);
     host.netpipe(line.as_slice()).status(0);
     // All of them may give way to others at once.
-    let others: Vec<_> = (101..=160)
-        .map(|nth| format!("--address=10.0.0.{nth}"))
-        .collect();
+    let others: Vec<_> = (101..=160).map(|nth| format!("--address=10.0.0.{nth}")).collect();
     line.truncate(5);
     line.extend(others.iter().map(String::as_str));
     line.push("net");
     host.netpipe(line.as_slice()).status(0);
-    assert_eq!(
-        host.netpipe("ip list --json")
-            .json()
-            .as_array()
-            .unwrap()
-            .len(),
-        60
-    );
+    assert_eq!(host.netpipe("ip list --json").json().as_array().unwrap().len(), 60);
 }
 
 #[test]
 fn a_note_cannot_be_netpipes_own() {
     let host = new_test_host();
-    host.netpipe([
-        "ip",
-        "reserve",
-        "x",
-        "10.0.0.5",
-        "--note",
-        "netpipe:compose h1/lamp/net",
-    ])
-    .status(2)
-    .stderr_has("are reserved for netpipe");
+    host.netpipe(["ip", "reserve", "x", "10.0.0.5", "--note", "netpipe:compose h1/lamp/net"])
+        .status(2)
+        .stderr_has("are reserved for netpipe");
 }
 
 /// A record that something else wrote is named, and keeps nobody else from being served.
 #[test]
 fn a_record_that_cannot_be_read_is_reported() {
     let host = new_test_host();
-    host.netpipe("compose --project-name=a up --bridge=br-a net")
-        .status(0);
-    host.netpipe("compose --project-name=b up --bridge=br-b net")
-        .status(0);
+    host.netpipe("compose --project-name=a up --bridge=br-a net").status(0);
+    host.netpipe("compose --project-name=b up --bridge=br-b net").status(0);
     host.rewrite_store_values(|value| {
         if value.contains("br-a") {
             value.replace("\"service\":\"net\"", "\"service\":\"../x\"")
@@ -395,9 +235,7 @@ fn a_record_that_cannot_be_read_is_reported() {
         .status(1)
         .stdout_has("is not a netpipe record");
     host.netpipe("compose list").status(0).stdout_has("br-b");
-    host.netpipe("gc")
-        .status(1)
-        .stderr_has("is not a netpipe record");
+    host.netpipe("gc").status(1).stderr_has("is not a netpipe record");
     host.netpipe("compose --project-name=b down net").status(0);
     host.try_sh("ip link show br-b").status(1);
 }

@@ -20,8 +20,7 @@ fn attach(host: &Host, change: impl FnOnce(TestCommand<'_>) -> TestCommand<'_>) 
     let before = host.snapshot();
     let run = change(host.command("attach web br0 10.0.0.5/24")).run();
     before.assert_same(&host.snapshot());
-    run.stdout("")
-        .stderr_has("error: cannot attach `web` to `br0`: ")
+    run.stdout("").stderr_has("error: cannot attach `web` to `br0`: ")
 }
 
 #[test]
@@ -108,19 +107,15 @@ fn engines_that_answer_nonsense() {
     ] {
         let host = new_test_host();
         let url = fake(&host, answer);
-        attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
-            .status(1)
-            .stderr_has("engine");
+        attach(&host, |call| call.env("NETPIPE_ENGINE", &url)).status(1).stderr_has("engine");
     }
 }
 
 #[test]
 fn an_engine_that_says_a_container_has_no_process() {
     let host = new_test_host();
-    let url = says(
-        &host,
-        "{\"Id\":\"a\",\"Name\":\"/web\",\"State\":{\"Running\":true,\"Pid\":0}}",
-    );
+    let url =
+        says(&host, "{\"Id\":\"a\",\"Name\":\"/web\",\"State\":{\"Running\":true,\"Pid\":0}}");
     attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
         .status(1)
         .stderr_has("container `web` is not running");
@@ -167,11 +162,7 @@ fn an_engine_that_hangs_is_given_up_in_time() {
 fn a_signal_ends_the_wait_for_an_engine_that_hangs() {
     let host = new_test_host();
     let (listener, url) = mute(&host);
-    for line in [
-        "attach web br0 none",
-        "attach web br0 none --wait",
-        "doctor",
-    ] {
+    for line in ["attach web br0 none", "attach web br0 none --wait", "doctor"] {
         let call = host.command(line).env("NETPIPE_ENGINE", &url);
         let child = call.spawn_piped();
         // The question is on its way, and nobody will answer.
@@ -246,9 +237,7 @@ fn a_signal_ends_the_wait_for_an_engine_that_takes_no_connection() {
 fn an_engine_that_is_busy_for_a_while_is_waited_for() {
     let host = new_test_host();
     let (listener, _first, url) = full(&host);
-    let call = host
-        .command("attach web br0 none")
-        .env("NETPIPE_ENGINE", &url);
+    let call = host.command("attach web br0 none").env("NETPIPE_ENGINE", &url);
     let child = call.spawn_piped();
     handles_signals(&child);
     let (_first, _) = listener.accept().unwrap();
@@ -268,11 +257,8 @@ fn gc_asks_an_engine_that_hangs_only_once() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     {
         let store = LocalKv::open(&host.state_dir()).unwrap();
-        let (key, value) = host
-            .dump_store()
-            .into_iter()
-            .find(|(key, _)| key.contains("/attachments/"))
-            .unwrap();
+        let (key, value) =
+            host.dump_store().into_iter().find(|(key, _)| key.contains("/attachments/")).unwrap();
         for name in ["one", "two", "three"] {
             let key = key.replace("netns:blue", name);
             let value = value.replace("netns:blue", name);
@@ -281,11 +267,7 @@ fn gc_asks_an_engine_that_hangs_only_once() {
     }
     let (_listener, url) = mute(&host);
     let start = Instant::now();
-    let run = host
-        .command("gc")
-        .env("NETPIPE_ENGINE", &url)
-        .run()
-        .status(1);
+    let run = host.command("gc").env("NETPIPE_ENGINE", &url).run().status(1);
     assert_eq!(run.err.matches("did not respond").count(), 1, "{}", run.err);
     assert!(start.elapsed() < Duration::from_secs(12));
 }

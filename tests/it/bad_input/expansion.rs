@@ -38,16 +38,10 @@ fn a_topology_counts_as_if_written_out() {
         join(260, |_| "*one".into()),
         join(260, |n| format!("c{n}: *list"))
     );
-    let long_text = format!(
-        "name: [&text {}, {}]",
-        "a".repeat(40_000),
-        join(20_000, |_| "*text".into())
-    );
-    let long_key = format!(
-        "name: [&key {}, {}]",
-        "a".repeat(40_000),
-        join(30_000, |_| "{*key : 1}".into())
-    );
+    let long_text =
+        format!("name: [&text {}, {}]", "a".repeat(40_000), join(20_000, |_| "*text".into()));
+    let long_key =
+        format!("name: [&key {}, {}]", "a".repeat(40_000), join(30_000, |_| "{*key : 1}".into()));
     let long_target = format!(
         "attachments: {{? {} : [&one {{link: br0, address: none}}, {}]}}",
         "/a".repeat(2000),
@@ -77,15 +71,10 @@ fn a_topology_counts_as_if_written_out() {
         (long_target, "more than 8 MiB of text"),
         (interfaces, "more than 4096 attachments"),
         (subnets, "60000 subnets are more than the 256"),
-        (
-            exclusions,
-            "16385 ranges and exclusions are more than the 16384",
-        ),
+        (exclusions, "16385 ranges and exclusions are more than the 16384"),
         (ports, "port 65000/tcp of the host is published twice"),
     ] {
-        run_capped(&host, "plan -f input", &topology(&sections))
-            .status(2)
-            .stderr_has(refusal);
+        run_capped(&host, "plan -f input", &topology(&sections)).status(2).stderr_has(refusal);
     }
 }
 
@@ -115,20 +104,13 @@ fn a_tunnel_on_a_new_bridge_has_a_limit_on_peers() {
             join(count, peer)
         ));
         for line in ["plan -f input", "apply -f input"] {
-            run_capped(&host, line, &file)
-                .status(1)
-                .stderr_has(&format!("at most {limit} peers"));
+            run_capped(&host, line, &file).status(1).stderr_has(&format!("at most {limit} peers"));
         }
     }
 
     let remotes = Vec::from_iter((0..1026).map(|n| format!("--remote {}", peer(n))));
-    let line = format!(
-        "tunnel add vxlan t0 --vni 1 --bridge br0 {}",
-        remotes.join(" ")
-    );
-    run_capped(&host, &line, "")
-        .status(1)
-        .stderr_has("at most 1024 peers");
+    let line = format!("tunnel add vxlan t0 --vni 1 --bridge br0 {}", remotes.join(" "));
+    run_capped(&host, &line, "").status(1).stderr_has("at most 1024 peers");
     assert!(!host.sh("ip link").contains("br0"));
 }
 
@@ -147,8 +129,7 @@ fn published_ports_are_not_compared_in_pairs() {
     for name in ["a", "b", "old"] {
         host.add_container(name);
     }
-    host.netpipe("network add lan --tenant acme --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("network add lan --tenant acme --subnet 10.1.0.0/24").status(0);
     let even = join(30_000, |n| format!("'{}:1'", 2 * n + 2));
     let odd = join(30_000, |n| format!("'{}:1'", 2 * n + 1));
     let odd_and_last = format!("{odd},'60000:1'");
@@ -164,12 +145,8 @@ fn published_ports_are_not_compared_in_pairs() {
     let against_existing = topology_with_ports(&[("a", "", odd_and_last.clone())]);
     run_capped(&host, "plan -f input", &against_existing).stderr_has(refusal);
     let options = odd_and_last.replace('\'', "").replace(',', " -p ");
-    run_capped(
-        &host,
-        "batch input",
-        &format!("attach netns:a net:lan -p {options}"),
-    )
-    .stderr_has(refusal);
+    run_capped(&host, "batch input", &format!("attach netns:a net:lan -p {options}"))
+        .stderr_has(refusal);
 }
 
 #[test]
@@ -177,13 +154,10 @@ fn a_batch_has_a_limit_on_commands_and_lines() {
     let host = Host::new();
     let many = "attach a b none\n".repeat(500_000);
     let wide = format!("attach a b none --alias {}a\n", "a,".repeat(4_000_000));
-    for (text, refusal) in [
-        (many, "more than 65536 commands"),
-        (wide, "line 1: the line is longer than 1 MiB"),
-    ] {
-        run_capped(&host, "batch input", &text)
-            .status(2)
-            .stderr_has(refusal);
+    for (text, refusal) in
+        [(many, "more than 65536 commands"), (wide, "line 1: the line is longer than 1 MiB")]
+    {
+        run_capped(&host, "batch input", &text).status(2).stderr_has(refusal);
     }
 }
 
@@ -191,19 +165,15 @@ fn a_batch_has_a_limit_on_commands_and_lines() {
 fn auto_skips_a_huge_exclusion_at_once() {
     let host = Host::new();
     host.add_container("web");
-    host.netpipe("network add br0 --subnet 64.0.0.0/3 --exclude 64.0.0.0-95.255.255.0")
-        .status(0);
-    run_capped(&host, "attach netns:web br0 auto", "")
-        .status(0)
-        .stdout_has("95.255.255.1/3");
+    host.netpipe("network add br0 --subnet 64.0.0.0/3 --exclude 64.0.0.0-95.255.255.0").status(0);
+    run_capped(&host, "attach netns:web br0 auto", "").status(0).stdout_has("95.255.255.1/3");
 }
 
 #[test]
 fn the_port_ranges_of_netavark_are_counted_before_they_are_split() {
     let host = Host::new();
     let container = host.add_container("web");
-    host.netpipe("network add lan --subnet 10.1.0.0/24 --bridge br0 --nat")
-        .status(0);
+    host.netpipe("network add lan --subnet 10.1.0.0/24 --bridge br0 --nat").status(0);
     let range = |ip| json!({ "host_ip": ip, "host_port": 1, "container_port": 1, "range": 65535, "protocol": "tcp" });
     let mut ports = vec![range(""); 5000];
     ports.push(range("::"));
@@ -212,11 +182,7 @@ fn the_port_ranges_of_netavark_are_counted_before_they_are_split() {
     request["port_mappings"] = ports.into();
 
     netavark::run_plugin(&host, "info", &Value::Null).status(0);
-    let plugin = host
-        .directory()
-        .join("netavark/netpipe")
-        .display()
-        .to_string();
+    let plugin = host.directory().join("netavark/netpipe").display().to_string();
     let line = format!("setup {}", container.netns_path());
     run_capped_as(&host, &plugin, &line, &request.to_string())
         .stdout_has("ports are more than the 65535");
@@ -255,18 +221,14 @@ fn the_lists_of_cni_are_not_compared_in_pairs() {
                     "cniVersion": "1.0.0", "name": "lan", "type": "netpipe", "bridge": "br0",
                     "ipMasq": true, "ipam": ipam, "runtimeConfig": { "aliases": aliases },
         });
-        run_capped_as(&host, "env", &cni, &config.to_string())
-            .status(1)
-            .stdout_has(refusal);
+        run_capped_as(&host, "env", &cni, &config.to_string()).status(1).stdout_has(refusal);
     }
 }
 
 #[test]
 fn an_endless_file_of_certificates_is_refused() {
     let line = "list --kv https://127.0.0.1:1 --kv-cacert /dev/zero";
-    run_capped(&Host::new(), line, "")
-        .status(1)
-        .stderr_has("larger than 16 MiB");
+    run_capped(&Host::new(), line, "").status(1).stderr_has("larger than 16 MiB");
 }
 
 #[test]

@@ -27,13 +27,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`lan9` is a bridge, not a network interface",
         "attach the target to the bridge: `bridge:lan9`"
     ),
-    attach!(
-        "phys:nic7",
-        ["none"],
-        4,
-        "no such link on this host: nic7",
-        "see `ip link`"
-    ),
+    attach!("phys:nic7", ["none"], 4, "no such link on this host: nic7", "see `ip link`"),
     attach!(
         "phys:port0",
         ["none"],
@@ -62,13 +56,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--vlan cannot be used with a network interface that moves",
         "phys:eth1.10"
     ),
-    attach!(
-        "phys:nic0",
-        ["none", "--host-ifname", "x"],
-        2,
-        "--host-ifname requires a bridge",
-        ""
-    ),
+    attach!("phys:nic0", ["none", "--host-ifname", "x"], 2, "--host-ifname requires a bridge", ""),
     attach!(
         "phys:nic0",
         ["none", "-i", "lo"],
@@ -76,20 +64,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "the target already has an interface `lo`",
         "--ifname"
     ),
-    attach!(
-        "phys:",
-        ["none"],
-        2,
-        "is not an interface name",
-        "use 1 to 15"
-    ),
-    attach!(
-        "phys:a/b",
-        ["none"],
-        2,
-        "is not an interface name",
-        "use 1 to 15"
-    ),
+    attach!("phys:", ["none"], 2, "is not an interface name", "use 1 to 15"),
+    attach!("phys:a/b", ["none"], 2, "is not an interface name", "use 1 to 15"),
     attach!(
         "nic0",
         ["none", "--take-default-route"],
@@ -133,13 +109,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "specify the namespace of a container"
     ),
     attach!("veth:", ["none"], 2, "`` is not a container name", "TARGET"),
-    attach!(
-        "veth:netns:a/b",
-        ["none"],
-        2,
-        "is not the name of a network namespace",
-        ""
-    ),
+    attach!("veth:netns:a/b", ["none"], 2, "is not the name of a network namespace", ""),
     attach!(
         "veth:netns:red",
         ["10.0.0.1/30", "--peer-address", "10.0.0.1/30"],
@@ -149,13 +119,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     ),
     attach!(
         "veth:netns:red",
-        [
-            "10.0.0.1/30",
-            "--peer-address",
-            "10.0.0.2/30",
-            "--peer-address",
-            "10.0.0.2/24"
-        ],
+        ["10.0.0.1/30", "--peer-address", "10.0.0.2/30", "--peer-address", "10.0.0.2/24"],
         2,
         "address `10.0.0.2` is given twice",
         ""
@@ -174,13 +138,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "it is the subnet's own address",
         "choose a host address"
     ),
-    attach!(
-        "veth:netns:red",
-        ["10.0.0.1/30", "--peer-address", "auto"],
-        2,
-        "`auto`",
-        ""
-    ),
+    attach!("veth:netns:red", ["10.0.0.1/30", "--peer-address", "auto"], 2, "`auto`", ""),
     attach!(
         "veth:netns:red",
         ["none", "--peer-mac", "01:00:5e:00:00:01"],
@@ -190,13 +148,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     ),
     attach!(
         "veth:netns:red",
-        [
-            "none",
-            "--mac",
-            "02:00:00:00:00:01",
-            "--peer-mac",
-            "02:00:00:00:00:01"
-        ],
+        ["none", "--mac", "02:00:00:00:00:01", "--peer-mac", "02:00:00:00:00:01"],
         2,
         "both ends have the MAC 02:00:00:00:00:01",
         ""
@@ -265,20 +217,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--peer-mac needs the link",
         "`veth:TARGET`"
     ),
-    attach!(
-        "ipoib:nic0",
-        ["none", "--pkey", "0"],
-        2,
-        "`0` is not a partition key",
-        PKEY
-    ),
-    attach!(
-        "ipoib:nic0",
-        ["none", "--pkey", "0x8000"],
-        2,
-        "`0x8000` is not a partition key",
-        PKEY
-    ),
+    attach!("ipoib:nic0", ["none", "--pkey", "0"], 2, "`0` is not a partition key", PKEY),
+    attach!("ipoib:nic0", ["none", "--pkey", "0x8000"], 2, "`0x8000` is not a partition key", PKEY),
     attach!(
         "ipoib:nic0",
         ["none", "--pkey", "0x10000"],
@@ -286,27 +226,9 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`0x10000` is not a partition key",
         PKEY
     ),
-    attach!(
-        "ipoib:nic0",
-        ["none", "--pkey", "x"],
-        2,
-        "`x` is not a partition key",
-        PKEY
-    ),
-    attach!(
-        "ipoib:nic0",
-        ["none", "--pkey", ""],
-        2,
-        "`` is not a partition key",
-        PKEY
-    ),
-    attach!(
-        "ipoib:nic0",
-        ["none", "--mode", "nonsense"],
-        2,
-        "nonsense",
-        ""
-    ),
+    attach!("ipoib:nic0", ["none", "--pkey", "x"], 2, "`x` is not a partition key", PKEY),
+    attach!("ipoib:nic0", ["none", "--pkey", ""], 2, "`` is not a partition key", PKEY),
+    attach!("ipoib:nic0", ["none", "--mode", "nonsense"], 2, "nonsense", ""),
     attach!(
         "ipoib:nic0",
         ["none", "--pkey", "0x8001"],
@@ -334,13 +256,11 @@ fn nics() -> Host {
     let host = new_test_host();
     host.add_container("red");
     host.sh("cp -P /run/netns/blue /run/netns/twin");
-    host.sh(
-        "ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
+    host.sh("ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
          ip link add card0 type veth peer name card1 && \
          ip link add link card0 name card0mac type macvlan && \
          ip link add up0 type veth peer name up1 && ip link set up1 up && ip link set up0 up && \
-         ip address add 192.168.3.2/24 dev up0 && ip route add default via 192.168.3.1",
-    );
+         ip address add 192.168.3.2/24 dev up0 && ip route add default via 192.168.3.1");
     host
 }
 
@@ -354,8 +274,7 @@ fn a_nic_that_others_use_stays() {
     let host = new_test_host();
     host.add_container("red");
     for shim in ["", " --host-shim"] {
-        host.netpipe(format!("attach netns:red nic0 10.0.0.6/24{shim}"))
-            .status(0);
+        host.netpipe(format!("attach netns:red nic0 10.0.0.6/24{shim}")).status(0);
         let rows = [attach!(
             "phys:nic0",
             ["10.0.0.5/24"],

@@ -44,12 +44,7 @@ pub const fn bad<'a>(
     says: &'a str,
     hint: &'a str,
 ) -> BadInputCase<'a> {
-    BadInputCase {
-        args,
-        status,
-        says,
-        hint,
-    }
+    BadInputCase { args, status, says, hint }
 }
 
 /// A host with a container `blue`, a NIC `nic0`, and a bridge `lan9` of
@@ -71,10 +66,7 @@ const AT_ONCE: usize = 3;
 pub fn assert_all_rejected(make: impl Fn() -> Host, table: &[BadInputCase<'_>]) {
     let host = make();
     let before = host.snapshot();
-    let calls: Vec<_> = table
-        .iter()
-        .map(|row| (row, host.command(row.args)))
-        .collect();
+    let calls: Vec<_> = table.iter().map(|row| (row, host.command(row.args))).collect();
     let calls = Mutex::new(calls.into_iter());
     let next = || calls.lock().unwrap().next();
     let all_fit = || {

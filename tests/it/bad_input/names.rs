@@ -8,24 +8,14 @@ const KINDS: &str = "the kinds are";
 /// Attaches under a name inside the container.
 macro_rules! ifname {
     ($name:expr, $says:expr) => {
-        bad(
-            &["attach", "netns:blue", "br0", "none", "--ifname", $name],
-            2,
-            $says,
-            NAME,
-        )
+        bad(&["attach", "netns:blue", "br0", "none", "--ifname", $name], 2, $says, NAME)
     };
 }
 
 /// Attaches to a link.
 macro_rules! link {
     ($name:expr, $status:expr, $says:expr, $hint:expr) => {
-        bad(
-            &["attach", "netns:blue", $name, "none"],
-            $status,
-            $says,
-            $hint,
-        )
+        bad(&["attach", "netns:blue", $name, "none"], $status, $says, $hint)
     };
 }
 
@@ -49,21 +39,9 @@ pub const CASES: &[BadInputCase<'_>] = &[
     ifname!("eth%d", "'%' is not allowed"),
     ifname!("eth0:1", "':' is not allowed"),
     ifname!("$(id)", "'$' is not allowed"),
+    bad(&["attach", "netns:blue", "br0", "none", "--ifname=-x"], 2, "it starts with '-'", NAME),
     bad(
-        &["attach", "netns:blue", "br0", "none", "--ifname=-x"],
-        2,
-        "it starts with '-'",
-        NAME,
-    ),
-    bad(
-        &[
-            "attach",
-            "netns:blue",
-            "br0",
-            "none",
-            "--host-ifname",
-            "a234567890123456",
-        ],
+        &["attach", "netns:blue", "br0", "none", "--host-ifname", "a234567890123456"],
         2,
         "16 bytes, at most 15",
         NAME,
@@ -80,12 +58,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`nic0` is a veth, not a bridge",
         "specify a bridge, or a new name that starts with `br` to create one"
     ),
-    link!(
-        "lo",
-        2,
-        "`lo` is the loopback interface",
-        "specify a network interface of the host"
-    ),
+    link!("lo", 2, "`lo` is the loopback interface", "specify a network interface of the host"),
     link!(
         "lan7",
         4,
@@ -104,93 +77,32 @@ pub const CASES: &[BadInputCase<'_>] = &[
     target!("pid:0", "`0` is not a process id", "pid:4242"),
     target!("pid:x", "`x` is not a process id", "pid:4242"),
     target!("pid:4194305", "`4194305` is not a process id", "pid:4242"),
-    target!(
-        "netns:",
-        "is not the name of a network namespace",
-        "netns list"
-    ),
-    target!(
-        "netns:..",
-        "`..` is not the name of a network namespace",
-        "netns list"
-    ),
+    target!("netns:", "is not the name of a network namespace", "netns list"),
+    target!("netns:..", "`..` is not the name of a network namespace", "netns list"),
     target!("netns:a/b", "`a/b` is not the name", "netns list"),
     target!("/run/netns/-x", "`-x` is not the name", "netns list"),
-    bad(
-        &["list", "x/y"],
-        2,
-        "`x/y` is not a container name",
-        "TARGET is",
-    ),
-    bad(
-        &["detach", "x y"],
-        2,
-        "`x y` is not a container name",
-        "TARGET",
-    ),
-    bad(
-        &["netns", "add", "a/b"],
-        2,
-        "`a/b` is not the name of a network namespace",
-        "",
-    ),
-    bad(
-        &["bridge", "add", "a234567890123456"],
-        2,
-        "16 bytes, at most 15",
-        NAME,
-    ),
+    bad(&["list", "x/y"], 2, "`x/y` is not a container name", "TARGET is"),
+    bad(&["detach", "x y"], 2, "`x y` is not a container name", "TARGET"),
+    bad(&["netns", "add", "a/b"], 2, "`a/b` is not the name of a network namespace", ""),
+    bad(&["bridge", "add", "a234567890123456"], 2, "16 bytes, at most 15", NAME),
     bad(&["bridge", "add", "nic0"], 3, "`nic0` is a veth", ""),
-    bad(
-        &["bridge", "add", "lan9"],
-        3,
-        "is not managed by netpipe",
-        "specify another name",
-    ),
+    bad(&["bridge", "add", "lan9"], 3, "is not managed by netpipe", "specify another name"),
     bad(
         &["bridge", "del", "lan9"],
         3,
         "it is not managed by netpipe, so it was not removed",
         "ip link del lan9",
     ),
+    bad(&["bridge", "show", "br5"], 4, "no such bridge: br5", "netpipe bridge list"),
+    bad(&["network", "add", "a b"], 2, "`a b` is not a network name", "use 1 to 63 letters"),
+    bad(&["network", "add", "réseau"], 2, "is not a network name", "use"),
     bad(
-        &["bridge", "show", "br5"],
-        4,
-        "no such bridge: br5",
-        "netpipe bridge list",
-    ),
-    bad(
-        &["network", "add", "a b"],
-        2,
-        "`a b` is not a network name",
-        "use 1 to 63 letters",
-    ),
-    bad(
-        &["network", "add", "réseau"],
-        2,
-        "is not a network name",
-        "use",
-    ),
-    bad(
-        &[
-            "network",
-            "add",
-            "lan",
-            "--subnet",
-            "10.0.0.0/24",
-            "--bridge",
-            "nic0",
-        ],
+        &["network", "add", "lan", "--subnet", "10.0.0.0/24", "--bridge", "nic0"],
         3,
         "`nic0` is a veth, not a bridge",
         "netpipe attach TARGET nic0 auto --network lan",
     ),
-    bad(
-        &["network", "add", "a/b"],
-        2,
-        "is not a network name",
-        "use",
-    ),
+    bad(&["network", "add", "a/b"], 2, "is not a network name", "use"),
     bad(&["network", "show", "nobody"], 4, "nobody", ""),
     bad(
         &["show", "netns:blue"],
@@ -198,12 +110,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "nothing is attached to `netns:blue`",
         "`netpipe list` shows all attachments",
     ),
-    bad(
-        &["--host-name", "a b", "list"],
-        2,
-        "a host name has letters",
-        "",
-    ),
+    bad(&["--host-name", "a b", "list"], 2, "a host name has letters", ""),
 ];
 
 #[test]
@@ -236,18 +143,8 @@ fn bytes_that_are_no_text_are_refused() {
     let before = host.snapshot();
     let bytes = OsStr::from_bytes(b"br\xff\xfe");
     for args in [
-        [
-            OsStr::new("attach"),
-            OsStr::new("netns:blue"),
-            bytes,
-            OsStr::new("none"),
-        ],
-        [
-            OsStr::new("attach"),
-            bytes,
-            OsStr::new("br0"),
-            OsStr::new("none"),
-        ],
+        [OsStr::new("attach"), OsStr::new("netns:blue"), bytes, OsStr::new("none")],
+        [OsStr::new("attach"), bytes, OsStr::new("br0"), OsStr::new("none")],
     ] {
         host.netpipe(args).status(2).stderr_has("error: ");
         before.assert_same(&host.snapshot());
@@ -265,10 +162,8 @@ fn names_that_others_chose_do_not_command_the_terminal() {
     assert!(run.err.contains("x\\u{1b}[31mred"), "{}", run.err);
     host.sh("ip link add \"$(printf 'b\\033[31mred')\" type bridge");
     host.netpipe("bridge add br0").status(0);
-    host.sh(
-        "ip link set nic0 down && ip link set nic0 name \"$(printf 'p\\033[2J')\" && \
-         ip link set \"$(printf 'p\\033[2J')\" master br0",
-    );
+    host.sh("ip link set nic0 down && ip link set nic0 name \"$(printf 'p\\033[2J')\" && \
+         ip link set \"$(printf 'p\\033[2J')\" master br0");
     for line in ["bridge list", "bridge show br0"] {
         let run = host.netpipe(line).status(0);
         assert!(!run.out.contains('\u{1b}'), "{:?}", run.out);

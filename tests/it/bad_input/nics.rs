@@ -31,24 +31,14 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--mode applies only to a macvlan or ipvlan on a network interface",
         ""
     ),
-    to!(
-        ["dummy", "none", "--mode", "bridge"],
-        2,
-        "and this is a dummy",
-        ""
-    ),
+    to!(["dummy", "none", "--mode", "bridge"], 2, "and this is a dummy", ""),
     to!(
         ["nic0", "none", "--mode", "nonsense"],
         2,
         "`nonsense` is not a mode",
         "macvlan has the modes bridge, private, vepa, passthru, source"
     ),
-    to!(
-        ["nic0", "none", "--mode", ""],
-        2,
-        "`` is not a mode",
-        "macvlan has the modes"
-    ),
+    to!(["nic0", "none", "--mode", ""], 2, "`` is not a mode", "macvlan has the modes"),
     to!(
         ["nic0", "none", "--mode", "source"],
         2,
@@ -62,14 +52,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "pass --mode source as well"
     ),
     to!(
-        [
-            "nic0",
-            "none",
-            "--mode",
-            "source",
-            "--source-mac",
-            "01:00:5e:00:00:01"
-        ],
+        ["nic0", "none", "--mode", "source", "--source-mac", "01:00:5e:00:00:01"],
         2,
         "the group bit is set",
         MAC
@@ -96,54 +79,17 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "omit --mac"
     ),
     to!(
-        [
-            "nic0",
-            "none",
-            "--mode",
-            "passthru",
-            "--mac",
-            "02:00:00:00:00:05"
-        ],
+        ["nic0", "none", "--mode", "passthru", "--mac", "02:00:00:00:00:05"],
         2,
         "--mac cannot be used with a macvlan in mode `passthru`",
         "omit --mac"
     ),
-    to!(
-        ["nic0", "none", "--vlan", "0"],
-        2,
-        "`0` is not a VLAN: 0 means no VLAN",
-        "1 to 4094"
-    ),
-    to!(
-        ["nic0", "none", "--vlan", "4095"],
-        2,
-        "4095 is reserved",
-        "1 to 4094"
-    ),
-    to!(
-        ["nic0", "none", "--vlan", "4096"],
-        2,
-        "it is larger than 4094",
-        "1 to 4094"
-    ),
-    to!(
-        ["nic0", "none", "--vlan", "10.20"],
-        2,
-        "it is not a number",
-        "1 to 4094"
-    ),
-    to!(
-        ["nic0", "none", "--svlan", "0", "--vlan", "10"],
-        2,
-        "`0` is not a VLAN",
-        "1 to 4094"
-    ),
-    to!(
-        ["nic0", "none", "--svlan", "100"],
-        2,
-        "--svlan needs --vlan",
-        "--svlan 100 --vlan 10"
-    ),
+    to!(["nic0", "none", "--vlan", "0"], 2, "`0` is not a VLAN: 0 means no VLAN", "1 to 4094"),
+    to!(["nic0", "none", "--vlan", "4095"], 2, "4095 is reserved", "1 to 4094"),
+    to!(["nic0", "none", "--vlan", "4096"], 2, "it is larger than 4094", "1 to 4094"),
+    to!(["nic0", "none", "--vlan", "10.20"], 2, "it is not a number", "1 to 4094"),
+    to!(["nic0", "none", "--svlan", "0", "--vlan", "10"], 2, "`0` is not a VLAN", "1 to 4094"),
+    to!(["nic0", "none", "--svlan", "100"], 2, "--svlan needs --vlan", "--svlan 100 --vlan 10"),
     to!(
         ["lan9", "none", "--svlan", "100", "--vlan", "10"],
         2,
@@ -156,12 +102,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--trunk applies only to bridge ports, and `nic0` is a network interface",
         "with --vlan"
     ),
-    to!(
-        ["dummy", "none", "--vlan", "10"],
-        2,
-        "a dummy interface has no parent link",
-        ""
-    ),
+    to!(["dummy", "none", "--vlan", "10"], 2, "a dummy interface has no parent link", ""),
     to!(
         ["nic0", "none", "--vlan", "10"],
         1,
@@ -174,18 +115,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "an MTU of 9000 is larger than that of `nic0`, which is 1500",
         "ip link set nic0 mtu 9000"
     ),
-    to!(
-        ["nic0", "none", "--host-ifname", "foo"],
-        2,
-        "--host-ifname requires a bridge",
-        ""
-    ),
-    to!(
-        ["lan9", "none", "--host-shim"],
-        2,
-        "--host-shim applies only to a macvlan or ipvlan",
-        ""
-    ),
+    to!(["nic0", "none", "--host-ifname", "foo"], 2, "--host-ifname requires a bridge", ""),
+    to!(["lan9", "none", "--host-shim"], 2, "--host-shim applies only to a macvlan or ipvlan", ""),
     to!(
         ["nic0", "none", "--host-shim", "--mode", "private"],
         2,
@@ -204,12 +135,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "no network interface of this host has the MAC",
         "see `ip link`"
     ),
-    to!(
-        ["mac:02:00:00", "none"],
-        2,
-        "`02:00:00` is not a MAC address",
-        MAC
-    ),
+    to!(["mac:02:00:00", "none"], 2, "`02:00:00` is not a MAC address", MAC),
     to!(["mac:nic0", "none"], 2, "`nic0` is not a MAC address", MAC),
     to!(["macvlan:mac:", "none"], 2, "`` is not a MAC address", MAC),
     to!(
@@ -218,42 +144,17 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`nonsense` is not a kind of link",
         "the kinds are"
     ),
-    to!(
-        ["lo", "none"],
-        2,
-        "`lo` is the loopback interface",
-        "specify a network interface"
-    ),
-    to!(
-        ["ipvlan:lo", "none"],
-        2,
-        "`lo` is the loopback interface",
-        "specify a network interface"
-    ),
-    to!(
-        ["macvlan:none0", "none"],
-        4,
-        "no such link on this host: none0",
-        "see `ip link`"
-    ),
-    to!(
-        ["macvlan:lan9", "none", "--mode", "l3"],
-        2,
-        "`l3` is a mode of ipvlan",
-        ""
-    ),
+    to!(["lo", "none"], 2, "`lo` is the loopback interface", "specify a network interface"),
+    to!(["ipvlan:lo", "none"], 2, "`lo` is the loopback interface", "specify a network interface"),
+    to!(["macvlan:none0", "none"], 4, "no such link on this host: none0", "see `ip link`"),
+    to!(["macvlan:lan9", "none", "--mode", "l3"], 2, "`l3` is a mode of ipvlan", ""),
     to!(
         ["port0", "none"],
         3,
         "`port0` is a port of the bridge `lan9`",
         "take `port0` out of it: ip link set port0 nomaster"
     ),
-    to!(
-        ["ipvlan:port0", "none"],
-        3,
-        "a port can have neither macvlans nor ipvlans",
-        "nomaster"
-    ),
+    to!(["ipvlan:port0", "none"], 3, "a port can have neither macvlans nor ipvlans", "nomaster"),
     to!(
         ["mv0", "none"],
         3,
@@ -273,12 +174,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "a network interface can have either macvlans or ipvlans",
         "ip link del mv0"
     ),
-    to!(
-        ["nic3", "none"],
-        3,
-        "which uses the network interface exclusively",
-        "ip link del mv1"
-    ),
+    to!(["nic3", "none"], 3, "which uses the network interface exclusively", "ip link del mv1"),
     to!(
         ["mac:02:00:00:00:00:aa", "none"],
         3,
@@ -289,14 +185,12 @@ pub const CASES: &[BadInputCase<'_>] = &[
 
 fn nics() -> Host {
     let host = new_test_host();
-    host.sh(
-        "ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
+    host.sh("ip link add port0 type veth peer name port1 && ip link set port0 master lan9 && \
          ip link add nic2 type veth peer name nic3 && \
          ip link add mv0 link nic2 type macvlan mode bridge && \
          ip link add mv1 link nic3 type macvlan mode passthru && \
          ip link add twin0 address 02:00:00:00:00:aa type veth peer name twin1 \
-         address 02:00:00:00:00:aa",
-    );
+         address 02:00:00:00:00:aa");
     host
 }
 

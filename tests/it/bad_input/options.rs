@@ -9,12 +9,7 @@ const SYSCTL: &str = "write KEY=VALUE below `net`";
 /// Attaches with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
-        bad(
-            &["attach", "netns:blue", "br0", "none", $option, $value],
-            2,
-            $says,
-            $hint,
-        )
+        bad(&["attach", "netns:blue", "br0", "none", $option, $value], 2, $says, $hint)
     };
 }
 
@@ -27,12 +22,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!("--mac", "02:00:00:00:00:0g", "it takes six bytes", MAC),
     with!("--mac", "02-00:00-00-00-01", "it takes six bytes", MAC),
     with!("--mac", "", "`` is not a MAC address", MAC),
-    with!(
-        "--mac",
-        "U:",
-        "`U:` needs a string after the colon",
-        "--mac U:web"
-    ),
+    with!("--mac", "U:", "`U:` needs a string after the colon", "--mac U:web"),
     with!("--mtu", "67", "`67` is not an MTU", MTU),
     with!("--mtu", "65536", "`65536` is not an MTU", MTU),
     with!("--mtu", "", "`` is not an MTU", MTU),
@@ -51,35 +41,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--metric requires a default route",
         "pass --gateway or --default-route"
     ),
-    with!(
-        "--sysctl",
-        "kernel.panic=1",
-        "the key is not below `net`",
-        SYSCTL
-    ),
+    with!("--sysctl", "kernel.panic=1", "the key is not below `net`", SYSCTL),
     with!("--sysctl", "net.ipv4.ip_forward", "there is no `=`", SYSCTL),
-    with!(
-        "--sysctl",
-        "net.ipv4.ip_forward=",
-        "the value is empty",
-        SYSCTL
-    ),
-    with!(
-        "--sysctl",
-        "net/../kernel/panic=1",
-        "the key is not below",
-        SYSCTL
-    ),
+    with!("--sysctl", "net.ipv4.ip_forward=", "the value is empty", SYSCTL),
+    with!("--sysctl", "net/../kernel/panic=1", "the key is not below", SYSCTL),
     with!("--sysctl", "net.ipv4.x=1\n2", "control characters", SYSCTL),
     bad(
-        &[
-            "attach",
-            "netns:blue",
-            "br0",
-            "none",
-            "--sysctl",
-            "net.ipv4.nonsense=1",
-        ],
+        &["attach", "netns:blue", "br0", "none", "--sysctl", "net.ipv4.nonsense=1"],
         4,
         "no such sysctl: net/ipv4/nonsense",
         "see /proc/sys/net",
@@ -104,25 +72,10 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(&["nonsense"], 2, "unrecognized subcommand 'nonsense'", ""),
     bad(&["attach"], 2, "required arguments were not provided", ""),
     bad(&["attach", "netns:blue"], 2, "required arguments", ""),
-    bad(
-        &["detach", "netns:blue", "eth1", "--all"],
-        2,
-        "cannot be used with",
-        "",
-    ),
+    bad(&["detach", "netns:blue", "eth1", "--all"], 2, "cannot be used with", ""),
     bad(&["completions", "nosuch"], 2, "[possible values: bash", ""),
-    bad(
-        &["man", "nosuch"],
-        2,
-        "no such subcommand: nosuch",
-        "netpipe --help",
-    ),
-    bad(
-        &["bridge", "add", "br1", "--mtu", "10"],
-        2,
-        "`10` is not an MTU",
-        MTU,
-    ),
+    bad(&["man", "nosuch"], 2, "no such subcommand: nosuch", "netpipe --help"),
+    bad(&["bridge", "add", "br1", "--mtu", "10"], 2, "`10` is not an MTU", MTU),
     bad(
         &["bridge", "add", "br1", "--port", "none0"],
         4,
@@ -136,14 +89,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "specify the reserved address",
     ),
     bad(
-        &[
-            "attach",
-            "--reserved",
-            "--no-register",
-            "netns:blue",
-            "br0",
-            "10.0.0.9/24",
-        ],
+        &["attach", "--reserved", "--no-register", "netns:blue", "br0", "10.0.0.9/24"],
         2,
         "--reserved and --no-register cannot be used together",
         "use only one of them",
@@ -155,27 +101,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "",
     ),
     bad(
-        &[
-            "--engine",
-            "tcp://10.0.0.1:2375",
-            "attach",
-            "web",
-            "br0",
-            "none",
-        ],
+        &["--engine", "tcp://10.0.0.1:2375", "attach", "web", "br0", "none"],
         2,
         "engine `tcp://10.0.0.1:2375` is not a unix socket of this host",
         "unix:///PATH",
     ),
     bad(
-        &[
-            "--engine",
-            "unix://relative",
-            "attach",
-            "web",
-            "br0",
-            "none",
-        ],
+        &["--engine", "unix://relative", "attach", "web", "br0", "none"],
         2,
         "is not a unix socket of this host",
         "unix:///PATH",

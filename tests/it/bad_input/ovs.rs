@@ -21,12 +21,7 @@ macro_rules! address {
 /// Attaches to a bridge of Open vSwitch with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
-        bad(
-            &["attach", "netns:blue", "ovs0", "none", $option, $value],
-            2,
-            $says,
-            $hint,
-        )
+        bad(&["attach", "netns:blue", "ovs0", "none", $option, $value], 2, $says, $hint)
     };
 }
 
@@ -36,10 +31,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     address!("tcp:10.0.0.1:6640", "it is not a loopback address"),
     address!("tcp:127.0.0.1:0", "the port must not be 0"),
     address!("tcp:localhost", "`tcp:` needs an IP address"),
-    address!(
-        "ssl:127.0.0.1:6640",
-        "netpipe does not support TLS for OVSDB"
-    ),
+    address!("ssl:127.0.0.1:6640", "netpipe does not support TLS for OVSDB"),
     address!("punix:/run/db.sock", "it is a listening address"),
     address!("unix:db.sock", "the path is not absolute"),
     address!("http://127.0.0.1", "unknown connection method"),
@@ -48,29 +40,10 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!("--vlan", "4095", "4095 is reserved", VLAN),
     with!("--vlan", "4096", "it is larger than 4094", VLAN),
     with!("--trunk", "10-5", "10-5", ""),
-    with!(
-        "--trunk",
-        "10,native=10",
-        "it has no VLAN but the native one",
-        "--vlan"
-    ),
-    with!(
-        "--trunk",
-        "native=5,10",
-        "`native=` comes once",
-        "10,20-29,native=5"
-    ),
+    with!("--trunk", "10,native=10", "it has no VLAN but the native one", "--vlan"),
+    with!("--trunk", "native=5,10", "`native=` comes once", "10,20-29,native=5"),
     bad(
-        &[
-            "attach",
-            "netns:blue",
-            "ovs0",
-            "none",
-            "--vlan",
-            "5",
-            "--trunk",
-            "6",
-        ],
+        &["attach", "netns:blue", "ovs0", "none", "--vlan", "5", "--trunk", "6"],
         2,
         "cannot be used with",
         "",
@@ -93,18 +66,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`theirs` is a tun, not a bridge",
         "specify a bridge",
     ),
-    bad(
-        &["bridge", "add", "ovs:lan9"],
-        3,
-        "`lan9` is a bridge, not an Open vSwitch bridge",
-        "",
-    ),
-    bad(
-        &["bridge", "add", "macvlan:x"],
-        2,
-        "`macvlan` is not a kind of bridge",
-        "`ovs:NAME`",
-    ),
+    bad(&["bridge", "add", "ovs:lan9"], 3, "`lan9` is a bridge, not an Open vSwitch bridge", ""),
+    bad(&["bridge", "add", "macvlan:x"], 2, "`macvlan` is not a kind of bridge", "`ovs:NAME`"),
     bad(
         &["bridge", "add", "bridge:x", "--ovs"],
         2,
@@ -154,14 +117,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "ip link set inlan0 nomaster",
     ),
     bad(
-        &[
-            "attach",
-            "netns:blue",
-            "theirs",
-            "none",
-            "--host-ifname",
-            "gone0",
-        ],
+        &["attach", "netns:blue", "theirs", "none", "--host-ifname", "gone0"],
         3,
         "`gone0` is already a port of the Open vSwitch bridge `theirs`",
         "ovs-vsctl del-port gone0",
@@ -279,20 +235,8 @@ type Row = (&'static str, Act, &'static str, &'static str, Duration);
 const SOCKETS: &[Row] = &[
     ("garbage", garbage, "does not speak OVSDB", ELSEWHERE, SOON),
     ("hangs", hangs, "does not respond", HANGS, LATE),
-    (
-        "closes",
-        closes,
-        "closed the connection",
-        "see the log of ovsdb-server",
-        SOON,
-    ),
-    (
-        "too-much",
-        sends_too_much,
-        "sends a message of more than 16 MiB",
-        ELSEWHERE,
-        SOON,
-    ),
+    ("closes", closes, "closed the connection", "see the log of ovsdb-server", SOON),
+    ("too-much", sends_too_much, "sends a message of more than 16 MiB", ELSEWHERE, SOON),
     ("trickles", trickles, "does not respond", HANGS, LATE),
     ("chatters", chatters, "does not respond", HANGS, LATE),
     ("nests", nests, "does not speak OVSDB", ELSEWHERE, SOON),
@@ -328,18 +272,8 @@ fn fails(host: &Host, path: &Path, (says, hint): (&str, &str), longest: Duration
     let before = host.snapshot();
     let start = Instant::now();
     let db = format!("unix:{}", path.display());
-    let line = [
-        "--ovs-db",
-        &db,
-        "attach",
-        "netns:blue",
-        "ovs0",
-        "10.0.0.5/24",
-    ];
-    host.netpipe(line)
-        .status(1)
-        .stderr_has(says)
-        .stderr_has(hint);
+    let line = ["--ovs-db", &db, "attach", "netns:blue", "ovs0", "10.0.0.5/24"];
+    host.netpipe(line).status(1).stderr_has(says).stderr_has(hint);
     let took = start.elapsed();
     assert!(took < longest, "{}: {took:?}", path.display());
     before.assert_same_kernel(&host.snapshot());
@@ -353,12 +287,7 @@ fn what_is_no_socket_is_told_of() {
     let missing = host.directory().join("missing");
     fails(&host, &missing, ("No such file or directory", start), soon);
     let below = missing.join("db.sock");
-    fails(
-        &host,
-        &below,
-        ("cannot reach the OVSDB server", start),
-        soon,
-    );
+    fails(&host, &below, ("cannot reach the OVSDB server", start), soon);
     let file = host.directory().join("file");
     std::fs::write(&file, "").unwrap();
     let nothing = "no program listens there";
@@ -383,10 +312,7 @@ fn a_socket_of_somebody_elses_needs_their_permission() {
     std::fs::set_permissions(host.directory(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let db = format!("unix:{}", path.display());
     let list = host.command(["--ovs-db", &db, "bridge", "show", "ovs0"]);
-    list.with_uid(65534)
-        .run()
-        .status(1)
-        .stderr_has("error: netpipe needs root\nhint: sudo ");
+    list.with_uid(65534).run().status(1).stderr_has("error: netpipe needs root\nhint: sudo ");
 }
 
 #[test]
@@ -397,17 +323,8 @@ fn a_switch_that_hangs_hides_no_bridge_of_the_kernels() {
     let run = host.netpipe(["--ovs-db", &db, "bridge", "list"]).status(0);
     assert!(run.out.contains("lan9"), "{}", run.out);
     run.stderr_has("Open vSwitch bridges are not listed: the OVSDB server at");
-    host.netpipe(["--ovs-db", &db, "bridge", "show", "lan9"])
-        .status(0);
-    host.netpipe([
-        "--ovs-db",
-        &db,
-        "attach",
-        "netns:blue",
-        "br0",
-        "10.0.0.5/24",
-    ])
-    .status(0);
+    host.netpipe(["--ovs-db", &db, "bridge", "show", "lan9"]).status(0);
+    host.netpipe(["--ovs-db", &db, "attach", "netns:blue", "br0", "10.0.0.5/24"]).status(0);
 }
 
 #[test]
@@ -425,9 +342,7 @@ fn a_check_says_of_a_switch_that_cannot_be_asked() {
         .status(1)
         .stdout_has("Open vSwitch: drift\n  cannot list its tunnels: the OVSDB server at")
         .stderr_has("differ from the records");
-    check(&["--repair"])
-        .status(1)
-        .stdout_has("Open vSwitch: not repaired");
+    check(&["--repair"]).status(1).stdout_has("Open vSwitch: not repaired");
     let rows = check(&["--json"]).status(1).json();
     assert_eq!(rows[0]["switch"], db);
     assert!(!rows[0]["drift"][0].is_null(), "{rows}");
@@ -440,14 +355,7 @@ fn a_signal_ends_the_wait_for_a_switch() {
     let path = host.directory().join("hangs");
     let listener = UnixListener::bind(&path).unwrap();
     let db = format!("unix:{}", path.display());
-    let call = host.command([
-        "--ovs-db",
-        &db,
-        "attach",
-        "netns:blue",
-        "ovs0",
-        "10.0.0.5/24",
-    ]);
+    let call = host.command(["--ovs-db", &db, "attach", "netns:blue", "ovs0", "10.0.0.5/24"]);
     let child = call.spawn();
     let (mut asked, _) = listener.accept().unwrap();
     question(&mut asked);

@@ -23,40 +23,16 @@ const ROWS: &[BadInputCase<'_>] = &[
     with!(["--rate", "0mbit"], "`0mbit` is not a rate", RATE),
     with!(["--rate", "10 mbit"], "`10 mbit` is not a rate", RATE),
     with!(["--rate", "1e9bit"], "`1e9bit` is not a rate", RATE),
-    with!(
-        ["--rate", "10Mbps"],
-        "is ambiguous",
-        "write 10mbit for bits, or 80mbit for bytes"
-    ),
+    with!(["--rate", "10Mbps"], "is ambiguous", "write 10mbit for bits, or 80mbit for bytes"),
     with!(["--rate", "2tbit"], "`2tbit` is not a rate", RATE),
     with!(["--rate", "1..5mbit"], "`1..5mbit` is not a rate", RATE),
     with!(["--rate", "10mbit\u{1b}[31m"], "is not a rate", RATE),
-    with!(
-        ["--rate", "99999999999999999999999gbit"],
-        "is not a rate",
-        RATE
-    ),
+    with!(["--rate", "99999999999999999999999gbit"], "is not a rate", RATE),
     with!(["--rate", "50%"], "`50%` is not a rate", RATE),
-    with!(
-        ["--rate", "1mbit", "--burst", "0"],
-        "`0` is not a size",
-        SIZE
-    ),
-    with!(
-        ["--rate", "1mbit", "--burst", "4gb"],
-        "`4gb` is not a size",
-        SIZE
-    ),
-    with!(
-        ["--rate", "1mbit", "--burst", "1x"],
-        "`1x` is not a size",
-        SIZE
-    ),
-    with!(
-        ["--rate", "1mbit", "--latency", "50"],
-        "`50` is not a time",
-        TIME
-    ),
+    with!(["--rate", "1mbit", "--burst", "0"], "`0` is not a size", SIZE),
+    with!(["--rate", "1mbit", "--burst", "4gb"], "`4gb` is not a size", SIZE),
+    with!(["--rate", "1mbit", "--burst", "1x"], "`1x` is not a size", SIZE),
+    with!(["--rate", "1mbit", "--latency", "50"], "`50` is not a time", TIME),
     with!(["--delay", "100"], "`100` is not a time", TIME),
     with!(["--delay", "1h"], "`1h` is not a time", TIME),
     with!(["--delay", "0ms"], "`0ms` is not a time", TIME),
@@ -64,62 +40,24 @@ const ROWS: &[BadInputCase<'_>] = &[
     with!(["--delay=-1ms"], "`-1ms` is not a time", TIME),
     with!(["--loss", "1"], "`1` is not a percentage", PERCENT),
     with!(["--loss", "101%"], "`101%` is not a percentage", PERCENT),
-    with!(
-        ["--loss", "0%"],
-        "`0%` is not a percentage",
-        "leave the option out for 0%"
-    ),
+    with!(["--loss", "0%"], "`0%` is not a percentage", "leave the option out for 0%"),
     with!(["--duplicate", "%"], "`%` is not a percentage", PERCENT),
     with!(["--corrupt", "1%%"], "`1%%` is not a percentage", PERCENT),
     with!(["--reorder", "NaN%"], "`NaN%` is not a percentage", PERCENT),
-    with!(
-        ["--rate", "1mbit", "--rate", "2mbit"],
-        "cannot be used multiple times",
-        ""
-    ),
+    with!(["--rate", "1mbit", "--rate", "2mbit"], "cannot be used multiple times", ""),
     with!(["--rate", "1mbit", "--clear"], "cannot be used with", ""),
-    with!(
-        ["--burst", "32kb"],
-        "--burst needs --rate",
-        "before the rate applies"
-    ),
-    with!(
-        ["--latency", "50ms"],
-        "--latency needs --rate",
-        "to delay all packets, pass --delay"
-    ),
-    with!(
-        ["--jitter", "10ms"],
-        "--jitter needs --delay",
-        "jitter varies the delay"
-    ),
-    with!(
-        ["--loss", "1%", "--reorder", "25%"],
-        "--reorder needs --delay",
-        "pass --delay as well"
-    ),
+    with!(["--burst", "32kb"], "--burst needs --rate", "before the rate applies"),
+    with!(["--latency", "50ms"], "--latency needs --rate", "to delay all packets, pass --delay"),
+    with!(["--jitter", "10ms"], "--jitter needs --delay", "jitter varies the delay"),
+    with!(["--loss", "1%", "--reorder", "25%"], "--reorder needs --delay", "pass --delay as well"),
     with!(
         ["--delay", "3s", "--jitter", "3s"],
         "a jitter of 3s is too long",
         "the kernel accepts up to 2s"
     ),
-    with!(
-        ["--dry-run"],
-        "--dry-run requires a change to show",
-        "such as --rate 10mbit"
-    ),
-    bad(
-        &["shape", "--rate", "10mbit"],
-        2,
-        "no target is specified",
-        "netpipe shape TARGET",
-    ),
-    bad(
-        &["shape", "netns:blue", "--clear"],
-        4,
-        "has no attachment",
-        "netpipe list",
-    ),
+    with!(["--dry-run"], "--dry-run requires a change to show", "such as --rate 10mbit"),
+    bad(&["shape", "--rate", "10mbit"], 2, "no target is specified", "netpipe shape TARGET"),
+    bad(&["shape", "netns:blue", "--clear"], 4, "has no attachment", "netpipe list"),
     bad(
         &["shape", "netns:blue", "../eth1", "--rate", "1mbit"],
         2,
@@ -138,12 +76,7 @@ const ROWS: &[BadInputCase<'_>] = &[
         "`netns:blue` has no netpipe attachment `lo`",
         "`netpipe list` shows all attachments",
     ),
-    bad(
-        &["shape", "netns:none", "eth1"],
-        4,
-        "`netns:none` has no netpipe attachment",
-        "",
-    ),
+    bad(&["shape", "netns:none", "eth1"], 4, "`netns:none` has no netpipe attachment", ""),
 ];
 
 const OF_A_LINK: &[BadInputCase<'_>] = &[

@@ -8,11 +8,8 @@ use super::new_test_host;
 use crate::support::Host;
 
 /// Commands that read or change the store.
-const COMMANDS: [&str; 3] = [
-    "attach netns:blue br0 10.0.0.5/24",
-    "list",
-    "ip reserve br0 10.0.0.9",
-];
+const COMMANDS: [&str; 3] =
+    ["attach netns:blue br0 10.0.0.5/24", "list", "ip reserve br0 10.0.0.9"];
 
 /// A host whose store holds an attachment that is no more, and its file.
 fn used() -> (Host, std::path::PathBuf) {
@@ -154,10 +151,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     let address = "/netpipe/v1/addresses/br0/10.0.0.5";
     let kept = host.dump_store();
     assert!(kept.iter().any(|(key, _)| key == address), "{kept:?}");
-    assert!(
-        kept.contains(&(RECORD.into(), "garbage".into())),
-        "{kept:?}"
-    );
+    assert!(kept.contains(&(RECORD.into(), "garbage".into())), "{kept:?}");
     host.sh("ip link show master br0 | grep -q /h1/netns:blue/eth1");
 }
 

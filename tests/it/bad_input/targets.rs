@@ -26,10 +26,8 @@ fn files_of_other_kinds_are_no_namespaces() {
         "/proc/self/ns/user",
     ];
     let lines = files.map(|name| ["attach", name, "br0", "none"]);
-    let rows: Vec<BadInputCase<'_>> = lines
-        .iter()
-        .map(|args| bad(args, 2, NO_NAMESPACE, GIVE))
-        .collect();
+    let rows: Vec<BadInputCase<'_>> =
+        lines.iter().map(|args| bad(args, 2, NO_NAMESPACE, GIVE)).collect();
     assert_each_rejected(&host, &rows);
 }
 
@@ -51,18 +49,8 @@ fn what_is_not_there_is_not_found() {
                 "no such process: 4194304",
                 "`ps` lists",
             ),
-            bad(
-                &["attach", &path, "br0", "none"],
-                4,
-                "no such namespace: ",
-                "",
-            ),
-            bad(
-                &["attach", "/dev/null/x", "br0", "none"],
-                4,
-                "no such namespace: /dev/null/x",
-                "",
-            ),
+            bad(&["attach", &path, "br0", "none"], 4, "no such namespace: ", ""),
+            bad(&["attach", "/dev/null/x", "br0", "none"], 4, "no such namespace: /dev/null/x", ""),
         ],
     );
 }

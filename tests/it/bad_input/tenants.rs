@@ -9,9 +9,8 @@ use crate::support::Host;
 fn refuses_lines(make: impl Fn() -> Host, rows: &[(&str, i32, &str, &str)]) {
     let words: Vec<Vec<&str>> = rows.iter().map(|row| row.0.split(' ').collect()).collect();
     let rows = rows.iter().zip(&words);
-    let table: Vec<BadInputCase<'_>> = rows
-        .map(|(row, words)| bad(words, row.1, row.2, row.3))
-        .collect();
+    let table: Vec<BadInputCase<'_>> =
+        rows.map(|(row, words)| bad(words, row.1, row.2, row.3)).collect();
     assert_all_rejected(make, &table);
 }
 
@@ -106,32 +105,23 @@ fn attachments_are_refused() {
 #[test]
 fn a_port_of_a_socket_is_refused_with_its_process() {
     let host = with_tenants();
-    let bind = || {
-        (
-            TcpListener::bind("127.0.0.1:81").unwrap(),
-            UdpSocket::bind("[::]:82").unwrap(),
-        )
-    };
+    let bind = || (TcpListener::bind("127.0.0.1:81").unwrap(), UdpSocket::bind("[::]:82").unwrap());
     let _sockets = host.namespaces().run(bind);
     let before = host.snapshot();
     for (port, says) in [("81:80", "81/tcp"), ("192.0.2.1:82:80/udp", "82/udp")] {
-        let run = host
-            .netpipe(["attach", "netns:blue", "net:shop", "-p", port])
-            .status(3);
+        let run = host.netpipe(["attach", "netns:blue", "net:shop", "-p", port]).status(3);
         let run = run.stderr_has(&format!("port {says} is already in use by process"));
         run.stderr_has(&format!("pid {}", std::process::id()));
     }
     before.assert_same(&host.snapshot());
-    host.netpipe("attach netns:blue net:shop -p 192.0.2.1:81:80 -p 82:80")
-        .status(0);
+    host.netpipe("attach netns:blue net:shop -p 192.0.2.1:81:80 -p 82:80").status(0);
 }
 
 #[test]
 fn the_port_of_a_container_that_is_gone_is_free() {
     let host = with_tenants();
     host.remove_container(host.get_container("web"));
-    host.netpipe("attach netns:blue net:lan -p 8080:80")
-        .status(0);
+    host.netpipe("attach netns:blue net:lan -p 8080:80").status(0);
     host.netpipe("check").status(0).stdout_lacks("netns:web");
 }
 
@@ -141,11 +131,9 @@ fn another_state_directory_leaves_tenants_alone() {
     let other = format!("--state-dir {}", host.directory().join("other").display());
     let before = host.snapshot();
     let run = host.netpipe(format!("{other} network add x --tenant acme").as_str());
-    run.status(3)
-        .stderr_has("another state directory has tenants");
+    run.status(3).stderr_has("another state directory has tenants");
     for command in ["gc --force", "check --repair", "tenant del acme"] {
-        host.netpipe(format!("{other} {command}").as_str())
-            .status(0);
+        host.netpipe(format!("{other} {command}").as_str()).status(0);
     }
     before.assert_same(&host.snapshot());
     host.netpipe("check").status(0);

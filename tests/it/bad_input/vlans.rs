@@ -8,12 +8,7 @@ const LIST: &str = "write numbers and ascending ranges, each VLAN once, as in 10
 /// Attaches with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
-        bad(
-            &["attach", "netns:blue", "br0", "none", $option, $value],
-            2,
-            $says,
-            $hint,
-        )
+        bad(&["attach", "netns:blue", "br0", "none", $option, $value], 2, $says, $hint)
     };
 }
 
@@ -26,35 +21,15 @@ macro_rules! list {
 
 pub const CASES: &[BadInputCase<'_>] = &[
     with!("--vlan", "0", "`0` is not a VLAN: 0 means no VLAN", VLAN),
-    with!(
-        "--vlan",
-        "4095",
-        "`4095` is not a VLAN: 4095 is reserved",
-        VLAN
-    ),
-    with!(
-        "--vlan",
-        "4096",
-        "`4096` is not a VLAN: it is larger than 4094",
-        VLAN
-    ),
-    with!(
-        "--vlan=-1",
-        "--json",
-        "`-1` is not a VLAN: it is not a number",
-        VLAN
-    ),
+    with!("--vlan", "4095", "`4095` is not a VLAN: 4095 is reserved", VLAN),
+    with!("--vlan", "4096", "`4096` is not a VLAN: it is larger than 4094", VLAN),
+    with!("--vlan=-1", "--json", "`-1` is not a VLAN: it is not a number", VLAN),
     with!("--vlan", "x", "`x` is not a VLAN: it is not a number", VLAN),
     with!("--vlan", "+10", "`+10` is not a VLAN", VLAN),
     with!("--vlan", "", "`` is not a VLAN: it is empty", VLAN),
     with!("--vlan", "10,20", "`10,20` is not a VLAN", VLAN),
     with!("--vlan", "99999999999999999999", "is not a VLAN", VLAN),
-    with!(
-        "--trunk",
-        "",
-        "`` is not a list of VLANs: it is empty",
-        LIST
-    ),
+    with!("--trunk", "", "`` is not a list of VLANs: it is empty", LIST),
     with!("--trunk", "10-5", "`10-5` is not ascending", LIST),
     with!("--trunk", "10,10", "10 is listed twice", LIST),
     with!("--trunk", "10-20,15", "15 is listed twice", LIST),
@@ -62,31 +37,12 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!("--trunk", "10,,20", "`` is not a VLAN: it is empty", VLAN),
     with!("--trunk", "10,native=0", "`0` is not a VLAN", VLAN),
     with!("--trunk", "10,native=", "`` is not a VLAN", VLAN),
-    with!(
-        "--trunk",
-        "native=5",
-        "`native=` comes once, after the list",
-        "10,20-29,native=5"
-    ),
-    with!(
-        "--trunk",
-        "5,native=5",
-        "it has no VLAN but the native one",
-        "pass --vlan"
-    ),
+    with!("--trunk", "native=5", "`native=` comes once, after the list", "10,20-29,native=5"),
+    with!("--trunk", "5,native=5", "it has no VLAN but the native one", "pass --vlan"),
     with!("--trunk", "1-4095", "`4095` is not a VLAN", VLAN),
     with!("--trunk", "10\n20", "`10\\n20` is not a VLAN", VLAN),
     bad(
-        &[
-            "attach",
-            "netns:blue",
-            "br0",
-            "none",
-            "--vlan",
-            "10",
-            "--trunk",
-            "20",
-        ],
+        &["attach", "netns:blue", "br0", "none", "--vlan", "10", "--trunk", "20"],
         2,
         "cannot be used with",
         "",
@@ -116,12 +72,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "no such bridge: br0",
         "see `netpipe bridge list`",
     ),
-    bad(
-        &["vlan", "add", "nic0", "nic0", "10"],
-        3,
-        "`nic0` is a veth, not a bridge",
-        "",
-    ),
+    bad(&["vlan", "add", "nic0", "nic0", "10"], 3, "`nic0` is a veth, not a bridge", ""),
     bad(
         &["vlan", "add", "lan9", "nic0", "10"],
         3,
@@ -146,37 +97,15 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--pvid accepts only one VLAN",
         "the other VLANs with a second command",
     ),
+    bad(&["vlan", "list", "br7"], 4, "no such bridge: br7", "see `netpipe bridge list`"),
+    bad(&["vlan", "list", "nic0"], 3, "`nic0` is a veth, not a bridge", ""),
     bad(
-        &["vlan", "list", "br7"],
-        4,
-        "no such bridge: br7",
-        "see `netpipe bridge list`",
-    ),
-    bad(
-        &["vlan", "list", "nic0"],
-        3,
-        "`nic0` is a veth, not a bridge",
-        "",
-    ),
-    bad(
-        &[
-            "bridge",
-            "add",
-            "br1",
-            "--vlan-filtering",
-            "--vlan-protocol",
-            "802.1x",
-        ],
+        &["bridge", "add", "br1", "--vlan-filtering", "--vlan-protocol", "802.1x"],
         2,
         "`802.1x` is not a VLAN protocol",
         "write 802.1Q, or 802.1ad",
     ),
-    bad(
-        &["bridge", "add", "br1", "--vlan-protocol", "802.1ad"],
-        2,
-        "--vlan-filtering",
-        "",
-    ),
+    bad(&["bridge", "add", "br1", "--vlan-protocol", "802.1ad"], 2, "--vlan-filtering", ""),
 ];
 
 #[test]

@@ -16,8 +16,7 @@ fn export_attachment(host: &Host) -> Value {
 fn create_tenant_host() -> Host {
     let host = Host::new();
     host.add_container("web");
-    host.netpipe("network add shop --tenant acme --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add shop --tenant acme --subnet 10.0.0.0/24").status(0);
     host
 }
 
@@ -37,8 +36,7 @@ fn a_named_option_gets_its_value_and_the_others_stay() {
         return;
     }
     let attach = |host: &Host, options: &str| {
-        host.netpipe(format!("attach netns:web net:shop {options}"))
-            .status(0)
+        host.netpipe(format!("attach netns:web net:shop {options}")).status(0)
     };
     let host = create_tenant_host();
     let kept = "--in none --route 10.7.0.0/24 --mtu 1400";
@@ -61,15 +59,9 @@ fn a_named_option_gets_its_value_and_the_others_stay() {
     attach(&host, "--in any --dry-run").stdout_has("its list `in` is `none`, not `any`");
 
     let fresh = create_tenant_host();
-    attach(
-        &fresh,
-        &format!("{kept} -p 9090:80 --alias new --mac U:web"),
-    );
+    attach(&fresh, &format!("{kept} -p 9090:80 --alias new --mac U:web"));
     assert_eq!(export_attachment(&host), export_attachment(&fresh));
-    host.try_sh("nft list ruleset")
-        .stdout_has("9090")
-        .stdout_lacks(" 8080")
-        .stdout_lacks(" 8081");
+    host.try_sh("nft list ruleset").stdout_has("9090").stdout_lacks(" 8080").stdout_lacks(" 8081");
     host.netpipe("check").status(0);
 }
 
@@ -82,8 +74,7 @@ fn an_automatic_address_stays_one_beside_an_added_address() {
         "fd00::5/64@fd00::1 -i eth1",
         "none -i eth1 --mac U:web",
     ] {
-        host.netpipe(format!("attach netns:web br0 {words}"))
-            .status(0);
+        host.netpipe(format!("attach netns:web br0 {words}")).status(0);
     }
 
     web.try_sh("ip address; ip route; ip -6 route")
@@ -136,8 +127,7 @@ fn a_file_removes_only_the_guards_that_it_has_set() {
         return;
     }
     let host = create_tenant_host();
-    host.netpipe("network add lab --tenant emca --subnet 10.9.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --tenant emca --subnet 10.9.0.0/24").status(0);
     let list_guards = || {
         let attachment = export_attachment(&host);
         json!(["in", "out", "shape"].map(|key| !attachment[key].is_null()))
@@ -145,16 +135,11 @@ fn a_file_removes_only_the_guards_that_it_has_set() {
 
     apply_and_prune(&host, "link: 'net:shop', out: none");
     // Repeating the file's guard for the sake of `--exact` leaves it the file's.
-    host.netpipe("attach netns:web net:shop --in none --out none --exact")
-        .status(0);
+    host.netpipe("attach netns:web net:shop --in none --out none --exact").status(0);
     host.netpipe("shape netns:web --rate 10mbit").status(0);
 
     // In place, on a new link, and in another tenant.
-    for attachment in [
-        "link: 'net:shop'",
-        "link: 'net:shop', mac: 'U:web'",
-        "link: 'net:lab'",
-    ] {
+    for attachment in ["link: 'net:shop'", "link: 'net:shop', mac: 'U:web'", "link: 'net:lab'"] {
         apply_and_prune(&host, attachment).stdout_has("1 changed");
         assert_eq!(list_guards(), json!([true, false, true]), "{attachment}");
         apply_and_prune(&host, attachment).stdout_has("1 unchanged");
@@ -192,12 +177,10 @@ fn a_file_does_not_rename_an_interface_that_others_guard() {
         return;
     }
     let host = create_tenant_host();
-    host.netpipe("network add lab --tenant emca --subnet 10.9.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --tenant emca --subnet 10.9.0.0/24").status(0);
     apply_and_prune(&host, "link: 'net:lab', ifname: a, out: none");
     apply_and_prune(&host, "link: 'net:shop', ifname: b").stdout_has("1 removed");
-    host.netpipe("attach netns:web net:shop --in none")
-        .status(0);
+    host.netpipe("attach netns:web net:shop --in none").status(0);
 
     let before = host.snapshot();
     for command in ["apply --prune --dry-run", "apply --prune"] {
@@ -229,8 +212,7 @@ fn a_file_changes_a_named_option_without_ifname_or_pruning() {
 fn a_named_address_from_a_pool_stays_when_it_leaves_the_pool() {
     let host = Host::new();
     host.add_container("web");
-    host.netpipe("network add br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add br0 --subnet 10.0.0.0/24").status(0);
     host.netpipe("attach netns:web br0 auto").status(0);
     host.netpipe("attach netns:web br0 10.0.0.1/24 --no-register")
         .status(0)
@@ -242,8 +224,7 @@ fn a_named_address_from_a_pool_stays_when_it_leaves_the_pool() {
 fn the_hint_for_another_bridge_address_keeps_the_existing_ones() {
     let host = Host::new();
     host.add_container("web");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     host.netpipe("attach netns:web br0 10.9.0.5/24").status(0);
     host.netpipe("trace host netns:web")
         .stdout_has("bridge add br0 --address 10.0.0.1/24 --address ADDRESS/24");
@@ -257,11 +238,9 @@ fn an_export_keeps_own_port_security_beside_the_networks() {
     let network = "network add lan --bridge br0 --subnet 10.0.0.0/24 --port-security";
     let plain = "attach netns:web br0 10.0.0.5/24";
     let guarded = "attach netns:web br0 10.0.0.5/24 --port-security";
-    for (lines, is_own) in [
-        ([network, guarded], true),
-        ([guarded, network], true),
-        ([network, plain], false),
-    ] {
+    for (lines, is_own) in
+        [([network, guarded], true), ([guarded, network], true), ([network, plain], false)]
+    {
         let (host, copy) = (Host::new(), Host::new());
         host.add_container("web");
         copy.add_container("web");

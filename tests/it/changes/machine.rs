@@ -55,13 +55,7 @@ impl<'a> ChangeFixture<'a> {
         if !group.shell.is_empty() {
             host.sh(group.shell);
         }
-        Self {
-            group,
-            way,
-            etcd,
-            _dhcp: dhcp,
-            host,
-        }
+        Self { group, way, etcd, _dhcp: dhcp, host }
     }
 
     /// A fresh host whose subject has these options.
@@ -78,10 +72,7 @@ impl<'a> ChangeFixture<'a> {
             ChangeMethod::Apply => machine.change_command(options).run().into_result()?,
             ChangeMethod::Command => {
                 for object in group.list_objects(options) {
-                    machine
-                        .command(&object.into_command())
-                        .run()
-                        .into_result()?;
+                    machine.command(&object.into_command()).run().into_result()?;
                 }
             }
         }
@@ -136,29 +127,18 @@ impl<'a> ChangeFixture<'a> {
         if report["changes"] == json!([]) {
             return Ok(());
         }
-        Err(format!(
-            "a repeat changes {} {}",
-            report["changes"], run.err
-        ))
+        Err(format!("a repeat changes {} {}", report["changes"], run.err))
     }
 
     /// This host after a reboot and a repair: the same records, and new namespaces.
     pub fn reboot_copy(&self) -> Result<Self, String> {
         let copy = Self::new(self.group, self.way);
         let state = self.host.state_dir();
-        copy.host.sh(&format!(
-            "cp -a {} {}",
-            state.display(),
-            copy.host.directory().display()
-        ));
+        copy.host.sh(&format!("cp -a {} {}", state.display(), copy.host.directory().display()));
 
         if let Some(etcd) = &copy.etcd {
             let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-            let dump = self
-                .command("kv get --prefix /netpipe/")
-                .run()
-                .status(0)
-                .out;
+            let dump = self.command("kv get --prefix /netpipe/").run().status(0).out;
             let dump = dump.replace(boot.trim(), "11111111-2222-3333-4444-555555555555");
             let lines = Vec::from_iter(dump.lines());
             let pairs = lines.chunks(2).map(|pair| (pair[0].into(), pair[1].into()));
@@ -167,8 +147,7 @@ impl<'a> ChangeFixture<'a> {
             fixtures::set_stale_boot_id_in_records(&copy.host);
             // Records name the socket of Open vSwitch.
             let [old, new] = [self, &copy].map(|it| it.host.directory().display().to_string());
-            copy.host
-                .rewrite_store_values(|record| record.replace(&old, &new));
+            copy.host.rewrite_store_values(|record| record.replace(&old, &new));
         }
         copy.command("check --repair").run().into_result()?;
         Ok(copy)

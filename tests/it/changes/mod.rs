@@ -126,9 +126,7 @@ fn change_once(machine: &ChangeFixture<'_>, from: &State, to: &State) -> Result<
     machine.command("check").run().into_result()?;
     machine.expect_no_change(to.options)?;
 
-    machine
-        .reboot_copy()?
-        .expect_state(&to.fresh, "after a reboot and a repair")
+    machine.reboot_copy()?.expect_state(&to.fresh, "after a reboot and a repair")
 }
 
 fn break_changes(group: &ChangeCaseGroup, path: &[&State]) -> Result<(), String> {

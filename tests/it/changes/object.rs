@@ -28,22 +28,13 @@ impl<'a> TestObjectSpec<'a> {
                 Some((key, values)) => options.insert(key, values.split('+').collect()),
             };
         }
-        Self {
-            noun,
-            name,
-            options,
-        }
+        Self { noun, name, options }
     }
 
     pub fn into_command(mut self) -> String {
         let mut take = |key| self.options.remove(key).unwrap_or_default().join(" ");
         let mut line = match self.noun {
-            "attach" => format!(
-                "attach netns:{} {} {}",
-                self.name,
-                take("link"),
-                take("address")
-            ),
+            "attach" => format!("attach netns:{} {} {}", self.name, take("link"), take("address")),
             noun => format!("{noun} add {} {}", take("kind"), self.name),
         };
 

@@ -7,10 +7,7 @@ fn kill_and_repeat(host: &Host, reset: &str, change: &str) {
     let mut step = 1;
     loop {
         host.netpipe(reset).status(0);
-        let killed = host
-            .command(change)
-            .inject_fault(&format!("kill:{step}"))
-            .run();
+        let killed = host.command(change).inject_fault(&format!("kill:{step}")).run();
         if killed.signal().is_none() {
             killed.status(0);
             break;
@@ -19,10 +16,7 @@ fn kill_and_repeat(host: &Host, reset: &str, change: &str) {
         eprintln!("`{change}` was killed at step {step}");
         host.netpipe(change).status(0);
         host.netpipe("check").status(0);
-        assert_eq!(
-            host.netpipe(format!("{change} --dry-run")).status(0).out,
-            ""
-        );
+        assert_eq!(host.netpipe(format!("{change} --dry-run")).status(0).out, "");
         step += 1;
     }
     assert!(step > 1, "`{change}` has no step");
@@ -36,19 +30,14 @@ fn create_host_with_member() -> Host {
         "network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1 --default-route",
     )
     .status(0);
-    host.netpipe("attach netns:web net:lan 10.0.0.5/24 --no-probe")
-        .status(0);
+    host.netpipe("attach netns:web net:lan 10.0.0.5/24 --no-probe").status(0);
     host
 }
 
 #[test]
 fn of_a_bridge() {
     let host = create_host_with_member();
-    for option in [
-        "--mac 02:00:00:00:00:02",
-        "--mtu 1400",
-        "--address 10.3.0.1/24",
-    ] {
+    for option in ["--mac 02:00:00:00:00:02", "--mtu 1400", "--address 10.3.0.1/24"] {
         let reset = "bridge add br0 --address 10.2.0.1/24 --exact";
         kill_and_repeat(&host, reset, &format!("bridge add br0 {option}"));
     }
@@ -66,11 +55,7 @@ fn of_a_port() {
 #[test]
 fn of_a_network() {
     let via = |gateway| format!("network add lan --subnet 10.0.0.0/24 --gateway {gateway}");
-    kill_and_repeat(
-        &create_host_with_member(),
-        &via("10.0.0.1"),
-        &via("10.0.0.254"),
-    );
+    kill_and_repeat(&create_host_with_member(), &via("10.0.0.1"), &via("10.0.0.254"));
 }
 
 #[test]

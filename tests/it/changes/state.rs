@@ -29,10 +29,7 @@ pub fn read_state<'a>(host: &Host, command: impl Fn(&str) -> TestCommand<'a>) ->
     lines.extend(addresses.lines().map(str::to_owned));
 
     let mut facts = StateLineCounts::new();
-    for line in lines
-        .iter()
-        .filter(|line| !line.starts_with("export.name="))
-    {
+    for line in lines.iter().filter(|line| !line.starts_with("export.name=")) {
         *facts.entry(remove_random_parts(line)).or_default() += 1;
     }
     facts
@@ -49,9 +46,7 @@ pub fn compare_states(
 
     let mut message = moment.to_owned();
     for (word, one, other) in [("surplus", found, wanted), ("missing", wanted, found)] {
-        let more = one
-            .iter()
-            .filter(|(line, count)| other.get(*line) < Some(count));
+        let more = one.iter().filter(|(line, count)| other.get(*line) < Some(count));
         message.extend(more.take(6).map(|(line, _)| format!("\n  {word} {line}")));
     }
     Err(message)

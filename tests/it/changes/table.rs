@@ -62,10 +62,7 @@ const TENANT: &str = "network shop tenant=acme subnet=10.0.0.0/24";
 
 pub const ON_BRIDGE: ChangeCaseGroup = ChangeCaseGroup {
     features: &["nftables_netdev"],
-    commands: &[
-        "network add pool --subnet 10.5.0.0/24",
-        "ip reserve pool 10.5.0.9",
-    ],
+    commands: &["network add pool --subnet 10.5.0.0/24", "ip reserve pool 10.5.0.9"],
     before: &["bridge br0 address=10.0.0.1/24", DB],
     subject: WEB,
     rows: &[
@@ -195,10 +192,7 @@ pub const IN_VLAN: ChangeCaseGroup = ChangeCaseGroup {
     shell: "ip link add lan0 address 02:00:00:00:02:00 up type bridge",
     before: &["attach db link=br0 address=10.0.0.6/24 vlan=10"],
     subject: WEB,
-    rows: &[
-        "trunk=10,20 > trunk=10,native=5",
-        "link=lan0 vlan=10 vlan-filtering > link=lan0",
-    ],
+    rows: &["trunk=10,20 > trunk=10,native=5", "link=lan0 vlan=10 vlan-filtering > link=lan0"],
     faulted: &["vlan=10 > vlan=20"],
     ..EMPTY
 };
@@ -244,11 +238,7 @@ pub const OVS_BRIDGE: ChangeCaseGroup = ChangeCaseGroup {
     service: Some(RequiredDaemon::OpenVswitch),
     subject: "bridge ovs0",
     after: &[DB_ON_OVS],
-    rows: &[
-        "ovs datapath=netdev stp",
-        "mac=02:00:00:00:00:01",
-        "port=nic1 > port=nic2",
-    ],
+    rows: &["ovs datapath=netdev stp", "mac=02:00:00:00:00:01", "port=nic1 > port=nic2"],
     faulted: &["address=10.0.0.1/24 mtu=1400 > address=10.0.0.2/24 mtu=9000"],
     ..EMPTY
 };
@@ -337,11 +327,7 @@ pub const TENANT_NETWORK: ChangeCaseGroup = ChangeCaseGroup {
         "mtu=1400 > mtu=1300",
         "subnet=10.0.0.0/24+fd00::/64",
     ],
-    faulted: &[
-        "in=web > in=none",
-        "subnet=10.0.0.0/23",
-        "exclude=10.0.0.1 gateway=10.0.0.99",
-    ],
+    faulted: &["in=web > in=none", "subnet=10.0.0.0/23", "exclude=10.0.0.1 gateway=10.0.0.99"],
     ..EMPTY
 };
 

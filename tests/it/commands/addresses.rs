@@ -6,15 +6,8 @@ use crate::support::{Host, TestCommand, fixtures, needs};
 fn several_of_both_families_at_once() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    let all = [
-        "10.0.0.5/24",
-        "10.0.0.6/24",
-        "172.16.0.1/31",
-        "fd00::5/64",
-        "fd01::1/127",
-    ];
-    host.netpipe(format!("attach netns:blue br0 {}", all.join(" ")))
-        .status(0);
+    let all = ["10.0.0.5/24", "10.0.0.6/24", "172.16.0.1/31", "fd00::5/64", "fd01::1/127"];
+    host.netpipe(format!("attach netns:blue br0 {}", all.join(" "))).status(0);
     let inside = blue.sh("ip -br address show dev eth1");
     for address in all {
         assert!(inside.contains(address), "{address}: {inside}");
@@ -41,14 +34,11 @@ fn an_address_belongs_to_one_container_of_a_network() {
     let _all = [host.add_container("blue"), host.add_container("red")];
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
-    host.netpipe("attach netns:red br0 10.0.0.5/24")
-        .status(3)
-        .stdout("")
-        .stderr(
-            "error: cannot attach `netns:red` to `br0`: address 10.0.0.5 of network `br0` belongs \
+    host.netpipe("attach netns:red br0 10.0.0.5/24").status(3).stdout("").stderr(
+        "error: cannot attach `netns:red` to `br0`: address 10.0.0.5 of network `br0` belongs \
              to `eth1` on `netns:blue` of host `h1`\nhint: specify another address, or free it: \
              netpipe detach netns:blue eth1\n",
-        );
+    );
     before.assert_same(&host.snapshot());
     // Another network has addresses of its own.
     host.netpipe("attach netns:red br1 10.0.0.5/24").status(0);
@@ -63,11 +53,8 @@ fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
     host.remove_container(blue.clone());
     let before = host.snapshot();
     let attach = "attach netns:red br0 10.0.0.5/24 --no-probe";
-    host.netpipe(attach)
-        .status(3)
-        .stderr_has("free it: netpipe detach netns:blue eth1");
-    host.netpipe("bridge add br0 --address 10.0.0.5/24")
-        .status(3);
+    host.netpipe(attach).status(3).stderr_has("free it: netpipe detach netns:blue eth1");
+    host.netpipe("bridge add br0 --address 10.0.0.5/24").status(3);
     before.assert_same(&host.snapshot());
     assert!(blue.sh("ip address show dev eth1").contains("10.0.0.5/24"));
 
@@ -80,8 +67,7 @@ fn a_namespace_that_lives_on_without_its_name_keeps_its_address() {
 fn an_address_that_was_set_aside_is_refused() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("ip reserve br0 10.0.0.5 --note printer")
-        .status(0);
+    host.netpipe("ip reserve br0 10.0.0.5 --note printer").status(0);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24")
         .status(3)
@@ -98,18 +84,9 @@ fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
     fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
     for (address, what) in [
-        (
-            "192.168.7.9/24",
-            "`192.168.7.9/24` conflicts with the route `192.168.7.0/24 dev up0`",
-        ),
-        (
-            "192.168.7.9/16",
-            "`192.168.7.9/16` conflicts with the route `192.168.7.0/24 dev up0`",
-        ),
-        (
-            "fd07::9/64",
-            "`fd07::9/64` conflicts with the route `fd07::/64",
-        ),
+        ("192.168.7.9/24", "`192.168.7.9/24` conflicts with the route `192.168.7.0/24 dev up0`"),
+        ("192.168.7.9/16", "`192.168.7.9/16` conflicts with the route `192.168.7.0/24 dev up0`"),
+        ("fd07::9/64", "`fd07::9/64` conflicts with the route `fd07::/64"),
         ("192.168.7.2/24", "`192.168.7.2` is already on `up0`"),
     ] {
         host.netpipe(format!("attach netns:blue br0 {address}"))
@@ -125,11 +102,8 @@ fn two_interfaces_are_in_one_subnet_if_that_is_wanted() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe("attach netns:blue br1 10.0.0.6/24")
-        .status(3)
-        .stderr_has("pass --same-subnet");
-    host.netpipe("attach netns:blue br1 10.0.0.6/24 --same-subnet")
-        .status(0);
+    host.netpipe("attach netns:blue br1 10.0.0.6/24").status(3).stderr_has("pass --same-subnet");
+    host.netpipe("attach netns:blue br1 10.0.0.6/24 --same-subnet").status(0);
     blue.sh("ip link del eth2");
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
@@ -140,8 +114,7 @@ fn two_interfaces_are_in_one_subnet_if_that_is_wanted() {
 fn unregistered_addresses_leave_no_reservation() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --no-register")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --no-register").status(0);
     host.netpipe("ip list --json").status(0).stdout("[]\n");
     assert!(blue.sh("ip -br address").contains("10.0.0.5/24"));
     host.netpipe("list").status(0).stdout_has("netns:blue");
@@ -154,9 +127,7 @@ fn an_address_that_a_killed_command_reserved_is_free_at_once() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");
-    let killed = host
-        .command("attach netns:blue br0 10.0.0.5/24")
-        .inject_fault("kill:1");
+    let killed = host.command("attach netns:blue br0 10.0.0.5/24").inject_fault("kill:1");
     killed.run().assert_killed();
     let began = std::time::Instant::now();
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(0);
@@ -168,8 +139,7 @@ fn an_address_that_a_killed_command_reserved_is_free_at_once() {
 fn one_without_a_prefix_route_lacks_nothing() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.sh("ip -4 address flush br0 && ip address add 10.0.0.1/24 dev br0 noprefixroute");
     blue.sh("ip -4 address flush eth1 && ip address add 10.0.0.5/24 dev eth1 noprefixroute");
@@ -183,8 +153,7 @@ fn those_in_a_vrf_lack_no_route() {
     }
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let vrf = "ip link add vrf1 up type vrf table 10";
     host.sh(&format!("{vrf} && ip link set br0 master vrf1"));

@@ -28,9 +28,7 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
     }
     host.netpipe("list").status(0).stdout_lacks("unplugged");
     host.sh("ip link del br0");
-    host.netpipe("list netns:web")
-        .status(0)
-        .stdout_has("unplugged");
+    host.netpipe("list netns:web").status(0).stdout_has("unplugged");
     host.netpipe("check --repair").status(0);
 
     let agent = start(&host);
@@ -51,8 +49,7 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
 #[test]
 fn it_is_seen_once_the_hosts_store_is_a_member() {
     let host = Host::new();
-    host.netpipe("network add lan --subnet 10.1.0.0/16")
-        .status(0);
+    host.netpipe("network add lan --subnet 10.1.0.0/16").status(0);
     let _agent = start(&host);
     let _member = LoggingProcess::start(host.command("kv serve"));
     let end = Instant::now() + Duration::from_secs(60);

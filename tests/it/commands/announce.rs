@@ -27,10 +27,7 @@ impl Capture {
         let listens = said.any(|line| line.unwrap().starts_with("listening on"));
         assert!(listens, "tcpdump does not listen");
         let lines = BufReader::new(child.stdout.take().unwrap());
-        Self {
-            _process: ChildGuard(child),
-            lines,
-        }
+        Self { _process: ChildGuard(child), lines }
     }
 
     /// The frames from that MAC, up to the echo request that ends the capture.
@@ -54,8 +51,7 @@ const MAC: &str = "02:00:00:00:00:05";
 fn heard(options: &str) -> Vec<String> {
     let host = Host::new();
     let (ears, blue) = (host.add_container("ears"), host.add_container("blue"));
-    host.netpipe("attach netns:ears br0 10.0.0.9/24 fd00::9/64")
-        .status(0);
+    host.netpipe("attach netns:ears br0 10.0.0.9/24 fd00::9/64").status(0);
     let capture = Capture::start(&ears);
     host.netpipe(format!(
         "attach netns:blue br0 10.0.0.5/24 10.0.0.6/24 fd00::5/64 --mac {MAC} {options}"
@@ -86,11 +82,7 @@ fn each_address_is_announced_three_times_with_the_right_mac() {
     }
     let advertised = "neighbor advertisement, tgt is fd00::5";
     assert_eq!(count(&frames, advertised), 3, "{frames:#?}");
-    assert_eq!(
-        count(&frames, &format!("{MAC} > 33:33:00:00:00:01")),
-        3,
-        "{frames:#?}"
-    );
+    assert_eq!(count(&frames, &format!("{MAC} > 33:33:00:00:00:01")), 3, "{frames:#?}");
 }
 
 #[test]
@@ -100,9 +92,8 @@ fn no_announce_says_nothing() {
     for address in ["10.0.0.5", "10.0.0.6"] {
         let own = format!("tell {address}, length");
         let request = format!("Request who-has {address} ");
-        let gratuitous = frames
-            .iter()
-            .filter(|line| line.contains(&request) && line.contains(&own));
+        let gratuitous =
+            frames.iter().filter(|line| line.contains(&request) && line.contains(&own));
         assert_eq!(gratuitous.count(), 0, "{frames:#?}");
     }
 }
@@ -113,14 +104,12 @@ fn a_neighbours_cache_follows_the_address_to_its_new_container() {
     let ears = host.add_container("ears");
     let _all = [host.add_container("blue"), host.add_container("red")];
     host.netpipe("attach netns:ears br0 10.0.0.9/24").status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mac 02:00:00:00:00:01")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mac 02:00:00:00:00:01").status(0);
     assert!(ears.eventually_reaches("10.0.0.5"));
     let cached = || ears.sh("ip neigh show 10.0.0.5");
     assert!(cached().contains("02:00:00:00:00:01"), "{}", cached());
     host.netpipe("detach netns:blue").status(0);
-    host.netpipe("attach netns:red br0 10.0.0.5/24 --mac 02:00:00:00:00:02")
-        .status(0);
+    host.netpipe("attach netns:red br0 10.0.0.5/24 --mac 02:00:00:00:00:02").status(0);
     assert!(ears.eventually_reaches("10.0.0.5"));
     assert!(cached().contains("02:00:00:00:00:02"), "{}", cached());
 }
@@ -132,8 +121,7 @@ fn no_announcement_is_lost_when_many_come_at_once() {
     const COUNT: usize = 12;
     let host = Host::new();
     let ears = host.add_container("ears");
-    host.netpipe("attach netns:ears br0 10.0.0.200/24")
-        .status(0);
+    host.netpipe("attach netns:ears br0 10.0.0.200/24").status(0);
     let names: Vec<_> = (1..=COUNT).map(|number| format!("c{number}")).collect();
     let _all: Vec<_> = names.iter().map(|name| host.add_container(name)).collect();
     let sniffer = Sniffer::start(&ears);

@@ -66,10 +66,7 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
         }
     }
     for name in ["web", "twin", "plain"] {
-        assert!(
-            host.get_container(name).eventually_reaches("192.168.7.1"),
-            "{name}"
-        );
+        assert!(host.get_container(name).eventually_reaches("192.168.7.1"), "{name}");
     }
     let (whole, exported) = (snapshot(&host), export(&host));
     for implied in ["route", "metric", "npr"] {
@@ -84,10 +81,8 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
     run(&fresh, "apply", &exported).status(0);
     assert_eq!(export(&fresh), exported);
     for name in ["web", "twin", "plain"] {
-        let routes = |host: &Host| {
-            host.get_container(name)
-                .sh("ip route; ip -6 route | grep via; true")
-        };
+        let routes =
+            |host: &Host| host.get_container(name).sh("ip route; ip -6 route | grep via; true");
         assert_eq!(routes(&fresh), routes(&host));
     }
 
@@ -121,9 +116,7 @@ fn a_changed_file_changes_ports_and_networks() {
     assert!(!now.contains("www") && !now.contains("udp"), "{now}");
 
     // The one that takes the port comes first in the file.
-    let swapped = fewer
-        .replace("8081:80", "8083:80")
-        .replace("8080:80", "8081:80");
+    let swapped = fewer.replace("8081:80", "8083:80").replace("8080:80", "8081:80");
     let now = apply("apply --prune", &swapped);
     assert!(now.contains("8083:80") && !now.contains("8080:80"), "{now}");
 
@@ -149,9 +142,7 @@ fn conflicts_are_told_with_their_place_before_any_change() {
     ] {
         host.netpipe(line).status(0);
     }
-    let _server = host
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:9001").unwrap());
+    let _server = host.namespaces().run(|| TcpListener::bind("0.0.0.0:9001").unwrap());
     let before = snapshot(&host);
     let file = "\
 version: 1

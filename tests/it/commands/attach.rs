@@ -32,11 +32,7 @@ fn the_log_names_the_steps_under_their_crate() {
     let _blue = host.add_container("blue");
     let log = |options: &str, filter: Option<&str>| {
         let call = host.command(format!("{options} attach netns:blue br0 10.0.0.5/24"));
-        let stderr = call
-            .envs(filter.map(|it| ("NETPIPE_LOG", it)))
-            .run()
-            .status(0)
-            .err;
+        let stderr = call.envs(filter.map(|it| ("NETPIPE_LOG", it))).run().status(0).err;
         host.netpipe("detach netns:blue").status(0);
         stderr
     };
@@ -52,16 +48,11 @@ fn the_log_names_the_steps_under_their_crate() {
 fn two_containers_reach_each_other() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64")
-        .status(0);
-    for (from, to) in [
-        (&blue, "10.0.0.6"),
-        (&blue, "fd00::6"),
-        (&red, "10.0.0.5"),
-        (&red, "fd00::5"),
-    ] {
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64").status(0);
+    for (from, to) in
+        [(&blue, "10.0.0.6"), (&blue, "fd00::6"), (&red, "10.0.0.5"), (&red, "fd00::5")]
+    {
         assert!(from.eventually_reaches(to), "{to} does not respond");
     }
 }
@@ -73,8 +64,7 @@ fn the_bridge_keeps_its_mac_when_ports_come_and_go() {
     let mac = || host.sh("ip -br link show br0 | tr -s ' ' | cut -d' ' -f3");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let first = mac();
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --mac 02:00:00:00:00:01")
-        .status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --mac 02:00:00:00:00:01").status(0);
     assert_eq!(mac(), first);
     host.netpipe("detach netns:blue").status(0);
     assert_eq!(mac(), first);
@@ -93,9 +83,7 @@ fn every_kind_of_target_is_the_same_namespace() {
         };
         host.netpipe(format!("attach {target} br0 10.0.0.5/24"))
             .status(0)
-            .stdout(&format!(
-                "attached: {target} eth1 in br0 with 10.0.0.5/24\n"
-            ));
+            .stdout(&format!("attached: {target} eth1 in br0 with 10.0.0.5/24\n"));
         blue.sh("ip link show eth1");
         host.netpipe(format!("detach {target}")).status(0);
         blue.try_sh("ip link show eth1").status(1);
@@ -187,8 +175,6 @@ fn a_path_by_another_way_is_the_same_target() {
         .stdout_has("unchanged: netns:blue eth1");
     // Also when the namespace is gone.
     host.remove_container(blue);
-    host.netpipe(format!("detach {path}"))
-        .status(0)
-        .stdout_has("detached: netns:blue eth1");
+    host.netpipe(format!("detach {path}")).status(0).stdout_has("detached: netns:blue eth1");
     assert_eq!(host.dump_store(), []);
 }

@@ -55,9 +55,7 @@ fn the_store_gets_back_what_the_host_has() {
         ("rm -r state", "gc"),
     ] {
         beside_state(&host, damage);
-        host.netpipe("check")
-            .status(1)
-            .stdout_has("the store is missing changes of this host");
+        host.netpipe("check").status(1).stdout_has("the store is missing changes of this host");
         host.netpipe(next).status(0);
         before.assert_same(&host.snapshot());
         host.netpipe("check").status(0).stderr("");
@@ -77,9 +75,7 @@ fn a_backup_is_noticed_that_comes_after_a_new_store() {
     // The new store will have far fewer revisions.
     let store = LocalKv::open(&host.state_dir()).unwrap();
     for _ in 0..300 {
-        store
-            .txn_unsynced(&Txn::unconditional([Op::put("other", "")]))
-            .unwrap();
+        store.txn_unsynced(&Txn::unconditional([Op::put("other", "")])).unwrap();
     }
     beside_state(&host, "cp -a state backup");
     all(&host, &["attach netns:web br0 10.0.0.5/24"]);
@@ -102,9 +98,7 @@ fn an_address_plugin_gives_nothing_out_twice() {
     let add = |id: &str| {
         let call = host.command_as(&plugin, "").env("CNI_COMMAND", "ADD");
         let call = call.env("CNI_CONTAINERID", id).env("CNI_IFNAME", "eth0");
-        let call = call
-            .env("CNI_NETNS", blue.netns_path())
-            .env("CNI_PATH", "/");
+        let call = call.env("CNI_NETNS", blue.netns_path()).env("CNI_PATH", "/");
         call.stdin_text(config).run().status(0).json()["ips"][0]["address"].clone()
     };
     let first = add("web");
@@ -118,17 +112,12 @@ fn the_agent_needs_no_command() {
     let host = backed_up();
     let before = host.snapshot();
     let _agent = LoggingProcess::start(host.command("agent --no-dns"));
-    until_within(RECONNECT_TIMEOUT, "it runs", || {
-        host.netpipe("agent status").code() == Some(0)
-    });
+    until_within(RECONNECT_TIMEOUT, "it runs", || host.netpipe("agent status").code() == Some(0));
     let is_whole = || {
         let lines = before.difference(&host.snapshot());
         lines.is_empty().ok_or(lines)
     };
-    for damage in [
-        "cp backup/kv.redb new && mv new state/kv.redb",
-        "cp backup/kv.redb state/",
-    ] {
+    for damage in ["cp backup/kv.redb new && mv new state/kv.redb", "cp backup/kv.redb state/"] {
         beside_state(&host, damage);
         until_within(RECONNECT_TIMEOUT, damage, is_whole);
     }
@@ -143,19 +132,12 @@ fn the_agent_needs_no_command() {
 fn pruning_leaves_the_bridge_of_a_link_without_a_record() {
     let host = Host::new();
     host.add_container("web");
-    all(
-        &host,
-        &["bridge add br0", "attach netns:web br0 10.0.0.5/24"],
-    );
+    all(&host, &["bridge add br0", "attach netns:web br0 10.0.0.5/24"]);
     remove_matching_keys(&host, &["/"]);
     let before = host.kernel_snapshot();
-    let prune = host
-        .command("apply -f - --prune=all")
-        .stdin_text("version: 1\nname: t\n");
+    let prune = host.command("apply -f - --prune=all").stdin_text("version: 1\nname: t\n");
     assert_ne!(prune.run().code(), Some(0));
-    host.netpipe("bridge del br0")
-        .status(3)
-        .stderr_has("has no record");
+    host.netpipe("bridge del br0").status(3).stderr_has("has no record");
     before.assert_same(&host.kernel_snapshot());
 }
 
@@ -179,10 +161,7 @@ fn links_without_a_record_stay_and_are_adopted() {
     all(&host, &lines);
     let (kernel, store) = (host.kernel_snapshot(), host.dump_store());
     for is_remembered in [true, false] {
-        remove_matching_keys(
-            &host,
-            &["/attachments/", "/users/", "/tunnels/", "10.0.0.1"],
-        );
+        remove_matching_keys(&host, &["/attachments/", "/users/", "/tunnels/", "10.0.0.1"]);
         if !is_remembered {
             host.sh("rm -r /run/netpipe/journal");
         }
@@ -201,15 +180,8 @@ fn links_without_a_record_stay_and_are_adopted() {
             .status(3)
             .stderr_has("belongs to `eth1` on `netns:web`");
     }
-    all(
-        &host,
-        &["detach netns:web", "detach netns:db", "tunnel del vx10"],
-    );
-    assert!(
-        host.dump_store()
-            .iter()
-            .all(|(key, _)| !key.contains("netns:"))
-    );
+    all(&host, &["detach netns:web", "detach netns:db", "tunnel del vx10"]);
+    assert!(host.dump_store().iter().all(|(key, _)| !key.contains("netns:")));
 }
 
 #[test]
@@ -217,10 +189,7 @@ fn a_macvlan_in_mode_passthru_is_adopted_as_a_macvlan() {
     let host = Host::new();
     host.add_container("db");
     host.sh("ip link add nic0 up type veth peer name far0 && ip link set far0 up");
-    all(
-        &host,
-        &["attach netns:db macvlan:nic0 10.1.0.1/24 --mode passthru"],
-    );
+    all(&host, &["attach netns:db macvlan:nic0 10.1.0.1/24 --mode passthru"]);
     remove_matching_keys(&host, &["/attachments/", "/users/"]);
     host.sh("rm -r /run/netpipe/journal");
 
@@ -234,10 +203,7 @@ fn so_are_the_links_of_tenants() {
     for name in ["web", "twin", "new"] {
         host.add_container(name);
     }
-    all(
-        &host,
-        &["network add blog --tenant emca --subnet 10.1.0.0/24"],
-    );
+    all(&host, &["network add blog --tenant emca --subnet 10.1.0.0/24"]);
     beside_state(&host, "cp -a state backup");
     let lines = [
         "network add shop --tenant acme --subnet 10.1.0.0/24 --ipv6",
@@ -255,12 +221,8 @@ fn so_are_the_links_of_tenants() {
         if !is_remembered {
             host.sh("rm -r /run/netpipe/journal");
         }
-        host.netpipe("gc")
-            .status(0)
-            .stderr_has("netns:web eth1 has no record, and stays");
-        host.netpipe("network del blog")
-            .status(3)
-            .stderr_has("has no record");
+        host.netpipe("gc").status(0).stderr_has("netns:web eth1 has no record, and stays");
+        host.netpipe("network del blog").status(3).stderr_has("has no record");
         all(&host, &["check --repair", "check"]);
         if is_remembered {
             assert_eq!(host.dump_store(), store);
@@ -276,8 +238,5 @@ fn so_are_the_links_of_tenants() {
             .status(3)
             .stderr_has("belongs to `eth1` on `netns:twin`");
     }
-    all(
-        &host,
-        &["detach netns:web", "detach netns:twin", "tenant del acme"],
-    );
+    all(&host, &["detach netns:web", "detach netns:twin", "tenant del acme"]);
 }

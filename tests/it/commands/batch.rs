@@ -37,25 +37,16 @@ fn a_line_that_cannot_be_read_stops_all_of_them() {
     host.add_container("blue");
     let before = host.snapshot();
     for (bad, says) in [
-        (
-            "attach netns:blue br0 10.0.0.5/33",
-            "`/33` is not a prefix length",
-        ),
+        ("attach netns:blue br0 10.0.0.5/33", "`/33` is not a prefix length"),
         ("detach netns:blue", "line 2"),
-        (
-            "attach netns:blue br0 dhcp --hold",
-            "--hold cannot be used in a batch",
-        ),
+        ("attach netns:blue br0 dhcp --hold", "--hold cannot be used in a batch"),
         ("nonsense", "line 2"),
     ] {
-        run_batch(
-            &host,
-            &format!("attach netns:blue br0 10.0.0.5/24\n{bad}\n"),
-        )
-        .status(2)
-        .stdout("")
-        .stderr_has("line 2")
-        .stderr_has(says);
+        run_batch(&host, &format!("attach netns:blue br0 10.0.0.5/24\n{bad}\n"))
+            .status(2)
+            .stdout("")
+            .stderr_has("line 2")
+            .stderr_has(says);
         before.assert_same(&host.snapshot());
     }
 }
@@ -109,8 +100,7 @@ fn several_lines_for_one_container_keep_their_order() {
 #[test]
 fn pool_addresses_are_distinct() {
     let host = Host::new();
-    host.netpipe("network add br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add br0 --subnet 10.0.0.0/24").status(0);
     let mut lines = String::new();
     for n in 1..=5 {
         host.add_container(&format!("c{n}"));

@@ -29,20 +29,15 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
         .status(0)
         .stdout_has("spanning tree")
         .stdout_has("10.0.0.1/24,fd00::1/64");
-    host.netpipe("bridge del lan0")
-        .status(0)
-        .stdout("removed: bridge lan0\n");
+    host.netpipe("bridge del lan0").status(0).stdout("removed: bridge lan0\n");
     before.assert_same(&host.snapshot());
-    host.netpipe("bridge del lan0")
-        .status(0)
-        .stdout("not there: bridge lan0\n");
+    host.netpipe("bridge del lan0").status(0).stdout("not there: bridge lan0\n");
 }
 
 #[test]
 fn a_repeat_changes_only_the_options_that_it_names() {
     let host = Host::new();
-    host.netpipe("bridge add lan0 --address 10.0.0.1/24 --mtu 1400")
-        .status(0);
+    host.netpipe("bridge add lan0 --address 10.0.0.1/24 --mtu 1400").status(0);
     let before = host.snapshot();
     host.netpipe("bridge add lan0 --address 10.0.0.1/24 --mtu 1400")
         .status(0)
@@ -51,15 +46,10 @@ fn a_repeat_changes_only_the_options_that_it_names() {
 
     for (options, difference) in [
         ("--mtu 9000", "its MTU is 1400, not 9000"),
-        (
-            "--mac 02:00:00:00:00:01",
-            "its MAC is the default, not 02:00:00:00:00:01",
-        ),
+        ("--mac 02:00:00:00:00:01", "its MAC is the default, not 02:00:00:00:00:01"),
         ("--stp", "its STP is off"),
     ] {
-        host.netpipe(format!("bridge add lan0 {options}"))
-            .status(0)
-            .stdout_has(difference);
+        host.netpipe(format!("bridge add lan0 {options}")).status(0).stdout_has(difference);
     }
     host.netpipe(
         "bridge add lan0 --address 10.0.0.1/24 --mtu 9000 --mac 02:00:00:00:00:01 --stp --exact",
@@ -108,9 +98,7 @@ fn one_that_is_not_netpipes_stays() {
         .status(3)
         .stderr_has("bridge `br0` already exists, and is not managed by netpipe");
     before.assert_same(&host.snapshot());
-    host.netpipe("bridge list --json")
-        .status(0)
-        .stdout_has("\"owned\": false");
+    host.netpipe("bridge list --json").status(0).stdout_has("\"owned\": false");
 }
 
 #[test]
@@ -135,10 +123,8 @@ fn without_a_mac_it_is_the_same_each_time_and_no_ports() {
     let mac = || host.netpipe("bridge show lan0 --json").json()["mac"].clone();
     host.netpipe("bridge add lan0").status(0);
     let first = mac();
-    host.sh(
-        "ip link add port0 address 00:00:00:00:00:01 type veth peer name x && \
-         ip link set port0 master lan0",
-    );
+    host.sh("ip link add port0 address 00:00:00:00:00:01 type veth peer name x && \
+         ip link set port0 master lan0");
     assert_eq!(mac(), first);
     host.netpipe("bridge del lan0").status(0);
     host.netpipe("bridge add lan0").status(0);
@@ -149,8 +135,7 @@ fn without_a_mac_it_is_the_same_each_time_and_no_ports() {
 fn a_port_of_another_mtu_does_not_change_the_bridges() {
     let host = Host::new();
     host.sh("ip link add port0 mtu 1300 type veth peer name x");
-    host.netpipe("bridge add lan0 --mtu 1400 --port port0")
-        .status(0);
+    host.netpipe("bridge add lan0 --mtu 1400 --port port0").status(0);
     let shown = host.netpipe("bridge show lan0 --json").json();
     assert_eq!(shown["mtu"], 1400);
 }
@@ -158,24 +143,13 @@ fn a_port_of_another_mtu_does_not_change_the_bridges() {
 #[test]
 fn list_is_a_table() {
     let host = Host::new();
-    host.netpipe("bridge add lan0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add lan0 --address 10.0.0.1/24").status(0);
     let table = host.netpipe("bridge list").status(0).out;
     let head = table.lines().next().unwrap();
     let columns: Vec<_> = head.split_whitespace().collect();
     assert_eq!(
         columns,
-        [
-            "BRIDGE",
-            "KIND",
-            "MAC",
-            "MTU",
-            "STATE",
-            "OWNER",
-            "VLANS",
-            "ADDRESSES",
-            "PORTS"
-        ]
+        ["BRIDGE", "KIND", "MAC", "MTU", "STATE", "OWNER", "VLANS", "ADDRESSES", "PORTS"]
     );
     assert!(table.contains("10.0.0.1/24"), "{table}");
 }
@@ -192,8 +166,7 @@ fn it_gets_no_address_that_a_container_on_it_has() {
             .stderr_has("`eth1` of `netns:blue` has the address 10.0.0.1");
     }
     before.assert_same(&host.snapshot());
-    host.netpipe("bridge add br0 --address 10.0.0.254/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.254/24").status(0);
 }
 
 #[test]
@@ -203,8 +176,7 @@ fn it_gets_the_address_of_a_container_that_is_gone() {
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
     blue.sh("ip link del eth1");
     host.remove_container(blue);
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
 }
 
 #[test]
@@ -218,8 +190,7 @@ fn a_topology_moves_an_address_from_a_container_to_it() {
              attachments:\n  netns:blue:\n    - {{link: br0, ifname: eth1, address: 10.0.0.{blue}/24}}\n"
         );
         std::fs::write(&file, text).unwrap();
-        host.netpipe(format!("apply --prune -f {}", file.display()))
-            .status(0);
+        host.netpipe(format!("apply --prune -f {}", file.display())).status(0);
     }
     assert!(host.get_container("blue").reaches("10.0.0.1"));
 }

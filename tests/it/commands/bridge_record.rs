@@ -12,8 +12,7 @@ fn plugged() -> (Host, Snapshot) {
     host.netpipe(ADD).status(0);
     host.add_container("blue");
     // To be announced, it would wait until the spanning tree has its port forward.
-    host.netpipe("attach netns:blue lan0 10.0.0.5/24@10.0.0.1 --no-announce")
-        .status(0);
+    host.netpipe("attach netns:blue lan0 10.0.0.5/24@10.0.0.1 --no-announce").status(0);
     let before = host.snapshot();
     (host, before)
 }
@@ -28,20 +27,14 @@ fn after_a_boot_it_is_made_again_before_what_is_on_it() {
         .status(1)
         .stdout_has("bridge lan0: drift\n  bridge `lan0` is missing\n")
         .stderr_has("2 of 2 attachments and bridges differ");
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("bridge lan0: repaired\n");
-    let bridge = |now: &Snapshot| {
-        now.without_lines_containing("np")
-            .without_lines_containing("blue")
-    };
+    host.netpipe("check --repair").status(0).stdout_has("bridge lan0: repaired\n");
+    let bridge =
+        |now: &Snapshot| now.without_lines_containing("np").without_lines_containing("blue");
     bridge(&before).assert_same_kernel(&bridge(&host.snapshot()));
     // The spanning tree listens and learns first, for half a minute.
-    host.sh(
-        "ip link set lan0 type bridge stp_state 0; ip -o link show master lan0 | \
+    host.sh("ip link set lan0 type bridge stp_state 0; ip -o link show master lan0 | \
          sed 's/^[0-9]*: \\([^@:]*\\).*/\\1/' | while read port; do \
-         bridge link set dev $port state 3; done; true",
-    );
+         bridge link set dev $port state 3; done; true");
     assert!(blue.eventually_reaches("10.0.0.1"));
 }
 
@@ -51,13 +44,9 @@ fn one_target_is_repaired_with_its_bridge() {
     host.sh("ip link del lan0");
     fixtures::set_stale_boot_id_in_records(&host);
     host.add_container("blue");
-    host.netpipe("check netns:blue --repair")
-        .status(0)
-        .stdout_has("bridge lan0: repaired\n");
+    host.netpipe("check netns:blue --repair").status(0).stdout_has("bridge lan0: repaired\n");
     assert!(host.sh("ip -br address show lan0").contains("10.0.0.1/24"));
-    host.netpipe("check netns:blue")
-        .status(0)
-        .stdout("netns:blue eth1: ok\n");
+    host.netpipe("check netns:blue").status(0).stdout("netns:blue eth1: ok\n");
 }
 
 #[test]
@@ -66,8 +55,7 @@ fn who_is_plugged_in_after_a_boot_finds_it_as_it_was() {
     host.sh("ip link del lan0");
     fixtures::set_stale_boot_id_in_records(&host);
     host.add_container("red");
-    host.netpipe("attach netns:red bridge:lan0 10.0.0.6/24")
-        .status(0);
+    host.netpipe("attach netns:red bridge:lan0 10.0.0.6/24").status(0);
     assert!(host.sh("ip -br address show lan0").contains("10.0.0.1/24"));
 }
 
@@ -75,24 +63,13 @@ fn who_is_plugged_in_after_a_boot_finds_it_as_it_was() {
 fn what_differs_is_told_and_mended() {
     let (host, before) = plugged();
     for (damage, drift) in [
-        (
-            "ip address del 10.0.0.1/24 dev lan0",
-            "address 10.0.0.1/24 is missing",
-        ),
-        (
-            "ip link set lan0 type bridge stp_state 0",
-            "`lan0` has STP off",
-        ),
-        (
-            "ip link set port0 nomaster",
-            "`port0` is not a port of `lan0`",
-        ),
+        ("ip address del 10.0.0.1/24 dev lan0", "address 10.0.0.1/24 is missing"),
+        ("ip link set lan0 type bridge stp_state 0", "`lan0` has STP off"),
+        ("ip link set port0 nomaster", "`port0` is not a port of `lan0`"),
         ("ip link set lan0 mtu 1300", "its MTU is 1300, not 1400"),
     ] {
         host.sh(damage);
-        host.netpipe("check")
-            .status(1)
-            .stdout_has(&format!("bridge lan0: drift\n  {drift}\n"));
+        host.netpipe("check").status(1).stdout_has(&format!("bridge lan0: drift\n  {drift}\n"));
         host.netpipe("check --repair").status(0);
         before.assert_same(&host.snapshot());
     }
@@ -106,10 +83,7 @@ fn vlan_filtering_comes_back_too() {
     let host = Host::new();
     host.netpipe("bridge add lan0 --vlan-filtering").status(0);
     let before = host.snapshot();
-    for damage in [
-        "ip link set lan0 type bridge vlan_filtering 0",
-        "ip link del lan0",
-    ] {
+    for damage in ["ip link set lan0 type bridge vlan_filtering 0", "ip link del lan0"] {
         host.sh(damage);
         host.netpipe("check").status(1);
         host.netpipe("check --repair").status(0);
@@ -129,9 +103,7 @@ fn a_port_that_is_gone_does_not_hold_up_the_rest() {
     host.sh("ip link add port0 mtu 1400 type veth peer name port1");
     host.netpipe("check --repair").status(0);
     host.sh("ip link del port0");
-    host.netpipe("bridge port del lan0 port0 --dry-run")
-        .status(0)
-        .stdout("");
+    host.netpipe("bridge port del lan0 port0 --dry-run").status(0).stdout("");
     host.netpipe("bridge port del lan0 port0").status(0);
     host.netpipe("check").status(0);
 }
@@ -142,12 +114,9 @@ fn a_tunnel_that_was_given_as_a_port_leaves_the_bridge() {
         return;
     }
     let host = Host::new();
-    host.sh(
-        "ip link add up0 type veth peer name up1 && ip link set up0 up && \
-         ip address add 192.0.2.1/24 dev up0",
-    );
-    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.0.2.2")
-        .status(0);
+    host.sh("ip link add up0 type veth peer name up1 && ip link set up0 up && \
+         ip address add 192.0.2.1/24 dev up0");
+    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.0.2.2").status(0);
     host.netpipe("bridge add lan0 --port vx0").status(0);
     assert!(host.sh("ip link show vx0").contains("master lan0"));
 
@@ -158,13 +127,10 @@ fn a_tunnel_that_was_given_as_a_port_leaves_the_bridge() {
 #[test]
 fn one_that_is_gone_can_be_forgotten() {
     let host = Host::new();
-    host.netpipe("bridge add lan0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add lan0 --address 10.0.0.1/24").status(0);
     host.sh("ip link del lan0");
     host.netpipe("check").status(1);
-    host.netpipe("bridge del lan0")
-        .status(0)
-        .stdout("removed: bridge lan0\n");
+    host.netpipe("bridge del lan0").status(0).stdout("removed: bridge lan0\n");
     assert_eq!(host.dump_store(), []);
     host.netpipe("check").status(0);
     // Somebody else's has the name by now.
@@ -183,10 +149,8 @@ fn one_that_is_gone_can_be_forgotten() {
 #[test]
 fn more_that_is_asked_for_later_is_recorded_too() {
     let host = Host::new();
-    host.netpipe("bridge add lan0 --address 10.0.0.1/24")
-        .status(0);
-    host.netpipe("bridge add lan0 --address 10.0.0.1/24,10.1.0.1/24")
-        .status(0);
+    host.netpipe("bridge add lan0 --address 10.0.0.1/24").status(0);
+    host.netpipe("bridge add lan0 --address 10.0.0.1/24,10.1.0.1/24").status(0);
     host.sh("ip link del lan0");
     host.netpipe("check --repair").status(0);
     let addresses = host.sh("ip -br address show lan0");
@@ -198,17 +162,14 @@ fn a_record_that_only_names_a_topology_stands() {
     let host = Host::new();
     let file = host.directory().join("lab.yaml");
     std::fs::write(&file, "version: 1\nname: lab\nbridges: {br0: {}}\n").unwrap();
-    host.netpipe(format!("apply -f {}", file.display()))
-        .status(0);
+    host.netpipe(format!("apply -f {}", file.display())).status(0);
     // As releases before wrote it.
     host.rewrite_store_values(|value| match value.split_once(r#","made":"#) {
         Some((start, _)) => format!("{start}}}"),
         None => value.to_owned(),
     });
     host.netpipe("check").status(0);
-    host.netpipe("export --name lab")
-        .status(0)
-        .stdout_has("br0");
+    host.netpipe("export --name lab").status(0).stdout_has("br0");
     host.netpipe("bridge del br0").status(0);
     assert_eq!(host.dump_store(), []);
 }

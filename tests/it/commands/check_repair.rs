@@ -20,10 +20,7 @@ fn what_is_as_recorded_is_ok() {
     let (host, _blue) = attached();
     let before = host.snapshot();
     for line in ["check", "check netns:blue", "check --repair"] {
-        host.netpipe(line)
-            .status(0)
-            .stdout("netns:blue eth1: ok\n")
-            .stderr("");
+        host.netpipe(line).status(0).stdout("netns:blue eth1: ok\n").stderr("");
     }
     let report = host.netpipe("check --json").status(0).json();
     assert_eq!(report[0]["drift"], serde_json::json!([]));
@@ -37,11 +34,8 @@ fn damaged(on_host: bool, damage: &str, drift: &str) {
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
     let before = host.snapshot();
     let command = damage.replace("END", end.as_str().unwrap());
-    let place: &dyn Fn(&str) -> String = if on_host {
-        &|line| host.sh(line)
-    } else {
-        &|line| blue.sh(line)
-    };
+    let place: &dyn Fn(&str) -> String =
+        if on_host { &|line| host.sh(line) } else { &|line| blue.sh(line) };
     place(&command);
     let broken = host.snapshot();
     let drift = drift.replace("END", end.as_str().unwrap());
@@ -81,11 +75,7 @@ fn a_missing_bridge() {
 
 #[test]
 fn a_port_out_of_its_bridge() {
-    damaged(
-        true,
-        "ip link set END nomaster",
-        "the host's end is not in bridge `br0`",
-    );
+    damaged(true, "ip link set END nomaster", "the host's end is not in bridge `br0`");
 }
 
 #[test]
@@ -97,16 +87,8 @@ fn ends_that_are_down() {
 
 #[test]
 fn another_mtu() {
-    damaged(
-        false,
-        "ip link set eth1 mtu 1400",
-        "the MTU of `eth1` is 1400, not 1500",
-    );
-    damaged(
-        true,
-        "ip link set END mtu 1400",
-        "the MTU of `END` is 1400, not 1500",
-    );
+    damaged(false, "ip link set eth1 mtu 1400", "the MTU of `eth1` is 1400, not 1500");
+    damaged(true, "ip link set END mtu 1400", "the MTU of `END` is 1400, not 1500");
 }
 
 #[test]
@@ -120,30 +102,14 @@ fn another_mac() {
 
 #[test]
 fn missing_addresses() {
-    damaged(
-        false,
-        "ip address del 10.0.0.5/24 dev eth1",
-        "address 10.0.0.5/24 is missing",
-    );
-    damaged(
-        false,
-        "ip address del fd00::5/64 dev eth1",
-        "address fd00::5/64 is missing",
-    );
+    damaged(false, "ip address del 10.0.0.5/24 dev eth1", "address 10.0.0.5/24 is missing");
+    damaged(false, "ip address del fd00::5/64 dev eth1", "address fd00::5/64 is missing");
 }
 
 #[test]
 fn missing_routes() {
-    damaged(
-        false,
-        "ip route del default dev eth1",
-        "route `default via 10.0.0.1` is missing",
-    );
-    damaged(
-        false,
-        "ip route del 10.9.0.0/16",
-        "route `10.9.0.0/16` is missing",
-    );
+    damaged(false, "ip route del default dev eth1", "route `default via 10.0.0.1` is missing");
+    damaged(false, "ip route del 10.9.0.0/16", "route `10.9.0.0/16` is missing");
 }
 
 #[test]
@@ -175,9 +141,7 @@ fn a_new_namespace_gets_the_same_wiring() {
     let mac = old.sh("cat /sys/class/net/eth1/address 2>/dev/null; ip -o link show eth1");
     let new = host.add_container("blue");
     fixtures::add_default_uplink(&new);
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("the target has a new network namespace");
+    host.netpipe("check").status(1).stdout_has("the target has a new network namespace");
     host.netpipe("check --repair").status(0);
     let inside = new.sh("ip -o link show eth1");
     let address = mac.split("link/ether ").nth(1).unwrap();
@@ -218,8 +182,7 @@ fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
     let bare = host.snapshot();
     let first = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1";
     host.netpipe(first).status(0);
-    host.netpipe("attach netns:blue br1 10.1.0.5/24@10.1.0.1 -i eth2")
-        .status(0);
+    host.netpipe("attach netns:blue br1 10.1.0.5/24@10.1.0.1 -i eth2").status(0);
     let before = host.snapshot();
     host.netpipe("check").status(0);
     host.netpipe("check --repair").status(0);
@@ -244,8 +207,7 @@ fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64").status(0);
     // Somebody puts another default route in its place, and turns off what it needs.
     blue.sh("ip route replace default via 192.168.7.7 && \
              ip address del fd00::5/64 dev eth1 && \
@@ -254,10 +216,7 @@ fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
     assert!(v4_default(&blue).starts_with("default via 10.0.0.1 dev eth1"));
     host.netpipe("detach netns:blue").status(0);
     assert!(v4_default(&blue).starts_with("default via 192.168.7.7 dev up0"));
-    assert_eq!(
-        blue.sh("cat /proc/sys/net/ipv6/conf/lo/disable_ipv6"),
-        "1\n"
-    );
+    assert_eq!(blue.sh("cat /proc/sys/net/ipv6/conf/lo/disable_ipv6"), "1\n");
 }
 
 #[test]
@@ -266,10 +225,7 @@ fn a_repair_in_place_that_fails_notes_nothing() {
     blue.sh("ip route replace default via 192.168.7.7");
     let before = host.snapshot();
     for nth in 1..=2 {
-        host.command("check --repair")
-            .inject_fault(&format!("fail:{nth}"))
-            .run()
-            .status(1);
+        host.command("check --repair").inject_fault(&format!("fail:{nth}")).run().status(1);
         before.assert_same(&host.snapshot());
     }
 }
@@ -321,9 +277,7 @@ fn another_boot_may_give_the_same_cookie_again() {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
     host.rewrite_store_values(|value| value.replace(boot.trim(), earlier));
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("the target has a new network namespace");
+    host.netpipe("check").status(1).stdout_has("the target has a new network namespace");
 }
 
 #[test]
@@ -337,22 +291,17 @@ fn another_process_of_the_same_id_is_a_stranger() {
             "pid" => format!("pid:{}", sleeper.trim()),
             _ => format!("/proc/{}/ns/net", sleeper.trim()),
         };
-        host.netpipe(format!("attach {target} br0 10.0.0.5/24"))
-            .status(0);
+        host.netpipe(format!("attach {target} br0 10.0.0.5/24")).status(0);
         // The record of a process of an earlier boot is the same to netpipe.
         host.rewrite_store_values(|value| {
             value.replace(own.trim(), "00000000-0000-4000-8000-000000000000")
         });
         old.sh("ip link del eth1");
         for line in ["check", "check --repair"] {
-            host.netpipe(line)
-                .status(1)
-                .stdout_has("another process has its id now");
+            host.netpipe(line).status(1).stdout_has("another process has its id now");
         }
         old.try_sh("ip link show eth1").status(1);
-        host.netpipe(format!("attach {target} br0 10.0.0.6/24"))
-            .status(0)
-            .stdout_has("attached:");
+        host.netpipe(format!("attach {target} br0 10.0.0.6/24")).status(0).stdout_has("attached:");
         assert!(!old.sh("ip -br address show eth1").contains("10.0.0.5"));
         host.netpipe(format!("detach {target}")).status(0);
         host.sh(&format!("kill {}", sleeper.trim()));
@@ -371,9 +320,7 @@ fn one_odd_target_does_not_hide_the_others() {
         .status(1)
         .stdout_has("netns:blue eth1: ok\n")
         .stdout_has("is in the host's own network namespace");
-    host.netpipe("show netns:odd")
-        .status(0)
-        .stdout_has("is in the host's own network namespace");
+    host.netpipe("show netns:odd").status(0).stdout_has("is in the host's own network namespace");
 }
 
 #[test]
@@ -381,12 +328,8 @@ fn a_link_of_that_name_that_is_somebody_elses_is_left_alone() {
     let (host, _blue) = attached();
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
     let end = end.as_str().unwrap();
-    host.sh(&format!(
-        "ip link del {end} && ip link add {end} type veth peer name other0"
-    ));
-    host.netpipe("check")
-        .status(1)
-        .stdout_has(&format!("`{end}` is missing on the host"));
+    host.sh(&format!("ip link del {end} && ip link add {end} type veth peer name other0"));
+    host.netpipe("check").status(1).stdout_has(&format!("`{end}` is missing on the host"));
     let before = host.snapshot();
     host.netpipe("check --repair").status(1);
     before.assert_same(&host.snapshot());
@@ -415,8 +358,7 @@ fn a_link_that_goes_while_the_repair_waits_is_made_anew() {
 fn an_address_that_failed_duplicate_detection_is_not_there() {
     let host = Host::new();
     let (a, b) = (host.add_container("a"), host.add_container("b"));
-    host.netpipe("bridge add br0 --address fd00::1/64")
-        .status(0);
+    host.netpipe("bridge add br0 --address fd00::1/64").status(0);
     host.netpipe("attach netns:a br0 fd00::5/64").status(0);
     host.netpipe("attach netns:b br0 fd00::6/64").status(0);
     let anew = |ip: &str, dev: &str| {

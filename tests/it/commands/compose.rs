@@ -26,10 +26,7 @@ fn metadata_names_every_option() {
     let told = host.netpipe("compose metadata").status(0).stderr("").json();
     assert!(told["description"].is_string());
     let parameters = told["up"]["parameters"].as_array().unwrap();
-    let names: Vec<_> = parameters
-        .iter()
-        .map(|one| one["name"].as_str().unwrap())
-        .collect();
+    let names: Vec<_> = parameters.iter().map(|one| one["name"].as_str().unwrap()).collect();
     // What the help has is what Compose hears of; it drops everything else in silence.
     let help = host.netpipe("compose up --help").status(0).out;
     let own = help.split("Global options:").next().unwrap();
@@ -83,11 +80,7 @@ fn up_tells_what_it_made_and_another_one_only_what_there_is() {
     let up = host.snapshot();
     assert_eq!(messages(&host.netpipe(UP).status(0)), environment);
     assert_eq!(
-        messages(
-            &host
-                .netpipe("compose --project-name=lamp stop net")
-                .status(0)
-        ),
+        messages(&host.netpipe("compose --project-name=lamp stop net").status(0)),
         ["info stays until it is taken down"]
     );
     up.assert_same(&host.snapshot());
@@ -95,17 +88,11 @@ fn up_tells_what_it_made_and_another_one_only_what_there_is() {
         "PROJECT  SERVICE  STATE   BRIDGE   NETWORK  TUNNEL  MADE\n\
          lamp     net      active  br-lamp  lamp     -       bridge,network\n",
     );
-    let listed = host
-        .netpipe("compose --project-name=lamp list --json")
-        .json();
+    let listed = host.netpipe("compose --project-name=lamp list --json").json();
     assert_eq!(listed[0]["state"], "active");
     assert_eq!(listed[0]["options"].as_array().unwrap().len(), 7);
-    host.netpipe("compose --project-name=x list --json")
-        .status(0)
-        .stdout("[]\n");
-    host.netpipe("ip list lamp")
-        .status(0)
-        .stdout_has("netpipe:compose h1/lamp/net admin-1");
+    host.netpipe("compose --project-name=x list --json").status(0).stdout("[]\n");
+    host.netpipe("ip list lamp").status(0).stdout_has("netpipe:compose h1/lamp/net admin-1");
 
     let down = "compose --project-name=lamp down net";
     assert_eq!(
@@ -137,12 +124,10 @@ fn a_dry_run_prints_the_commands_that_come_to_the_same() {
     assert_eq!(host.dump_store(), []);
     host.netpipe(UP).status(0);
     let up = host.snapshot();
-    host.netpipe("compose --project-name=lamp down --dry-run net")
-        .status(0)
-        .stdout(
-            "netpipe ip release lamp 10.50.0.2\nnetpipe ip release lamp 10.50.0.9\n\
+    host.netpipe("compose --project-name=lamp down --dry-run net").status(0).stdout(
+        "netpipe ip release lamp 10.50.0.2\nnetpipe ip release lamp 10.50.0.9\n\
              netpipe network del lamp\nnetpipe bridge del br-lamp\n",
-        );
+    );
     up.assert_same(&host.snapshot());
 }
 
@@ -150,21 +135,15 @@ fn a_dry_run_prints_the_commands_that_come_to_the_same() {
 #[test]
 fn what_others_made_is_used_and_left() {
     let host = Host::new();
-    host.netpipe("bridge add br-lamp --address 10.50.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br-lamp --address 10.50.0.1/24").status(0);
     host.netpipe("network add lamp --bridge br-lamp --subnet 10.50.0.0/24 --gateway 10.50.0.1")
         .status(0);
-    host.netpipe("ip reserve lamp 10.50.0.2 --note printer")
-        .status(0);
+    host.netpipe("ip reserve lamp 10.50.0.2 --note printer").status(0);
     let before = host.snapshot();
     let told = messages(&host.netpipe(UP).status(0));
-    assert!(
-        told.contains(&"setenv ADDRESS_2=10.50.0.3".into()),
-        "{told:?}"
-    );
+    assert!(told.contains(&"setenv ADDRESS_2=10.50.0.3".into()), "{told:?}");
     host.netpipe("compose list").status(0).stdout_has("  -\n");
-    host.netpipe("compose --project-name=lamp down net")
-        .status(0);
+    host.netpipe("compose --project-name=lamp down net").status(0);
     before.assert_same(&host.snapshot());
     // Nor is an address added to a bridge that nobody could take it from again.
     let refused = host.netpipe(UP.replace("10.50.0.1/24", "10.50.0.99/24").as_str());
@@ -179,8 +158,7 @@ fn what_others_made_in_its_place_is_left() {
     host.netpipe(UP).status(0);
     host.netpipe("bridge del br-lamp").status(0);
     host.netpipe("bridge add br-lamp --mtu 1400").status(0);
-    host.netpipe("compose --project-name=lamp down net")
-        .status(0);
+    host.netpipe("compose --project-name=lamp down net").status(0);
     let left: Vec<String> = host.dump_store().into_iter().map(|(key, _)| key).collect();
     assert_eq!(left, ["/netpipe/v1/bridges/h1/br-lamp"]);
     host.sh("ip link show br-lamp");
@@ -190,8 +168,7 @@ fn what_others_made_in_its_place_is_left() {
     host.netpipe("bridge del br-lamp").status(0);
     let told = messages(&host.netpipe(UP).status(0));
     assert_eq!(told[0], "info made bridge br-lamp");
-    host.netpipe("compose --project-name=lamp down net")
-        .status(0);
+    host.netpipe("compose --project-name=lamp down net").status(0);
     host.try_sh("ip link show br-lamp").status(1);
 }
 
@@ -200,21 +177,15 @@ fn what_others_made_in_its_place_is_left() {
 fn a_bridge_of_attachments_becomes_the_projects() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br-lamp 10.50.0.5/24 --network lamp --no-announce")
-        .status(0);
+    host.netpipe("attach netns:blue br-lamp 10.50.0.5/24 --network lamp --no-announce").status(0);
     let up = "compose --project-name=lamp up --bridge=br-lamp net";
     host.netpipe(up).status(0);
     host.netpipe("detach netns:blue").status(0);
     host.sh("ip link show br-lamp");
     host.netpipe("attach netns:blue br-lamp none").status(0);
-    let down = host
-        .netpipe("compose --project-name=lamp down net")
-        .status(0);
+    let down = host.netpipe("compose --project-name=lamp down net").status(0);
     let told = messages(&down);
-    assert!(
-        told[0].starts_with("info goes later: cannot remove bridge `br-lamp`"),
-        "{told:?}"
-    );
+    assert!(told[0].starts_with("info goes later: cannot remove bridge `br-lamp`"), "{told:?}");
     host.netpipe("detach netns:blue").status(0);
     host.try_sh("ip link show br-lamp").status(1);
     assert_eq!(host.dump_store(), []);
@@ -235,15 +206,9 @@ fn the_first_service_to_leave_hands_on_to_the_next() {
         let line = format!("compose --project-name={project} list --json");
         host.netpipe(line.as_str()).json()[0]["made"].clone()
     };
-    assert_eq!(
-        (made("a"), made("b")),
-        (json!(["bridge", "network"]), json!([]))
-    );
+    assert_eq!((made("a"), made("b")), (json!(["bridge", "network"]), json!([])));
     verb("down", "a", "");
-    assert_eq!(
-        (made("b"), made("c")),
-        (json!(["bridge", "network"]), json!([]))
-    );
+    assert_eq!((made("b"), made("c")), (json!(["bridge", "network"]), json!([])));
     verb("down", "c", "");
     verb("down", "b", "");
     assert_eq!(host.dump_store(), []);
@@ -254,10 +219,7 @@ fn the_first_service_to_leave_hands_on_to_the_next() {
 #[test]
 fn options_may_change_after_a_crash() {
     let host = Host::new();
-    host.command(UP)
-        .inject_fault("kill:4")
-        .run()
-        .assert_killed();
+    host.command(UP).inject_fault("kill:4").run().assert_killed();
     host.netpipe("compose list").status(0).stdout_has("pending");
     let other = "compose --project-name=lamp up --bridge=br-other net";
     host.netpipe(other).status(0);
@@ -301,8 +263,7 @@ fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
     let before = host.snapshot();
     let down = "compose --project-name=lamp down net";
     host.netpipe(UP).status(0);
-    host.netpipe("attach --reserved netns:blue net:lamp 10.50.0.9/24 --no-announce")
-        .status(0);
+    host.netpipe("attach --reserved netns:blue net:lamp 10.50.0.9/24 --no-announce").status(0);
     let told = messages(&host.netpipe(down).status(0));
     assert!(
         told.contains(&"info left address 10.50.0.9 of lamp, to `eth1` of `netns:blue`".into()),
@@ -310,10 +271,7 @@ fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
     );
     // It comes back for the service if that does.
     let again = messages(&host.netpipe(UP).status(0));
-    assert!(
-        again.contains(&"setenv ADDRESS_1=10.50.0.9".into()),
-        "{again:?}"
-    );
+    assert!(again.contains(&"setenv ADDRESS_1=10.50.0.9".into()), "{again:?}");
     let list = host.netpipe("ip list lamp").status(0).out;
     assert!(list.contains("(reserved)"), "{list}");
     host.netpipe(down).status(0);
@@ -328,13 +286,11 @@ fn an_address_of_anothers_network_is_left_to_its_user() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("bridge add br-x").status(0);
-    host.netpipe("network add x --bridge br-x --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("network add x --bridge br-x --subnet 10.1.0.0/24").status(0);
     let before = host.snapshot();
     host.netpipe("compose --project-name=p up --bridge=br-x --network=x --subnet=10.1.0.0/24 --address=10.1.0.9 net")
         .status(0);
-    host.netpipe("attach --reserved netns:blue net:x 10.1.0.9/24 --no-announce")
-        .status(0);
+    host.netpipe("attach --reserved netns:blue net:x 10.1.0.9/24 --no-announce").status(0);
     host.netpipe("compose --project-name=p down --dry-run net")
         .status(0)
         .stdout("netpipe ip release x 10.1.0.9\n");
@@ -348,13 +304,11 @@ fn an_address_of_anothers_network_is_left_to_its_user() {
 #[test]
 fn a_repaired_bridge_still_goes_with_its_service() {
     let host = Host::new();
-    host.netpipe("compose --project-name=lamp up --bridge=br-lamp net")
-        .status(0);
+    host.netpipe("compose --project-name=lamp up --bridge=br-lamp net").status(0);
     host.sh("ip link del br-lamp");
     host.netpipe("check --repair").status(0);
     host.sh("ip link show br-lamp");
-    host.netpipe("compose --project-name=lamp down net")
-        .status(0);
+    host.netpipe("compose --project-name=lamp down net").status(0);
     host.try_sh("ip link show br-lamp").status(1);
     assert_eq!(host.dump_store(), []);
 }
@@ -364,8 +318,7 @@ fn a_failure_leaves_an_automatic_bridge_to_its_attachments() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.3/24").status(0);
-    host.netpipe("network add lab --subnet 10.9.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --subnet 10.9.0.0/24").status(0);
     let before = host.snapshot();
     let up = "compose --project-name=p up --bridge=br0";
     host.netpipe(format!("{up} --bridge-address=10.0.0.3/24 net"))

@@ -91,9 +91,7 @@ fn an_edit_that_would_strand_a_container_works_right_after_its_removal() {
         host.netpipe(ATTACH).status(0);
 
         let before = host.snapshot();
-        run_up(&host, &edited)
-            .status(3)
-            .stderr_has("docker compose down");
+        run_up(&host, &edited).status(3).stderr_has("docker compose down");
         before.assert_same(&host.snapshot());
 
         host.remove_container(web);
@@ -139,8 +137,7 @@ fn an_edit_leaves_the_objects_of_another_project_alone() {
         before.assert_same(&host.snapshot());
     }
 
-    host.netpipe("tunnel add vxlan t0 --vni 7 --remote 192.0.2.4 --bridge br0 --exact")
-        .status(0);
+    host.netpipe("tunnel add vxlan t0 --vni 7 --remote 192.0.2.4 --bridge br0 --exact").status(0);
     run_up(&host, &FIRST.replace("192.0.2.2", "192.0.2.4")).status(0);
 }
 
@@ -181,8 +178,7 @@ fn a_network_that_another_service_has_edited_goes_with_the_project() {
         "down two",
         "down one",
     ] {
-        host.netpipe(format!("compose --project-name=a {line}"))
-            .status(0);
+        host.netpipe(format!("compose --project-name=a {line}")).status(0);
     }
     assert_eq!(host.dump_store(), []);
 }
@@ -196,8 +192,7 @@ fn down_leaves_the_tunnel_until_its_bridge_is_unused() {
     host.add_container("web");
     for is_permanent in [false, true] {
         if is_permanent {
-            host.netpipe("bridge add br0 --address 10.0.0.254/24")
-                .status(0);
+            host.netpipe("bridge add br0 --address 10.0.0.254/24").status(0);
         }
         let before = host.snapshot();
         run_up(&host, FIRST).status(0);
@@ -209,10 +204,7 @@ fn down_leaves_the_tunnel_until_its_bridge_is_unused() {
             .stdout_has("netpipe tunnel del t0");
         host.netpipe("gc").status(0);
         // An `up` that fails must not take the tunnel either.
-        host.command(up_line("a", FIRST))
-            .inject_fault("fail:1")
-            .run()
-            .status(1);
+        host.command(up_line("a", FIRST)).inject_fault("fail:1").run().status(1);
         host.sh("ip link show t0 | grep 'master br0'");
 
         host.netpipe("detach netns:web").status(0);
@@ -242,15 +234,11 @@ fn a_failed_up_removes_its_tunnel_from_a_used_bridge() {
     }
     let host = host_with_underlay();
     host.add_container("web");
-    host.netpipe("bridge add br0 --address 10.0.0.254/24")
-        .status(0);
-    host.netpipe("attach netns:web br0 10.0.0.5/24 --no-announce")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.254/24").status(0);
+    host.netpipe("attach netns:web br0 10.0.0.5/24 --no-announce").status(0);
 
     let before = host.snapshot();
-    run_up(&host, &FIRST.replace("spare=auto", "spare=10.0.0.5"))
-        .status(3)
-        .stderr_has("10.0.0.5");
+    run_up(&host, &FIRST.replace("spare=auto", "spare=10.0.0.5")).status(3).stderr_has("10.0.0.5");
     before.assert_same(&host.snapshot());
 }
 
@@ -334,10 +322,7 @@ fn down_leaves_a_network_while_a_command_guards_it() {
     let host = Host::new();
     let options = "--bridge=br0 --network=shop --subnet=10.0.0.0/24";
     // The command also takes over a guard that the service has set.
-    for first in [
-        options.to_owned(),
-        format!("{options} --port-security=true"),
-    ] {
+    for first in [options.to_owned(), format!("{options} --port-security=true")] {
         run_up(&host, &first).status(0);
         host.netpipe("network add shop --port-security").status(0);
 
@@ -357,8 +342,7 @@ fn down_leaves_a_network_while_a_command_guards_it() {
         run_up(&host, options).status(0);
         host.netpipe("export").stdout_has("port-security");
 
-        host.netpipe("network add shop --no-port-security")
-            .status(0);
+        host.netpipe("network add shop --no-port-security").status(0);
         run_down(&host);
         assert_eq!(host.dump_store(), []);
     }
@@ -370,21 +354,15 @@ fn up_keeps_the_port_security_that_a_command_has_set() {
     let options = "--bridge=br0 --network=shop --subnet=10.0.0.0/24";
     run_up(&host, options).status(0);
     host.netpipe("network add shop --port-security").status(0);
-    host.netpipe("network add shop --subnet 10.0.0.0/24 --port-security")
-        .status(0);
+    host.netpipe("network add shop --subnet 10.0.0.0/24 --port-security").status(0);
 
     run_up(&host, &options.replace("/24", "/23")).status(0);
-    host.netpipe("export")
-        .stdout_has("10.0.0.0/23")
-        .stdout_has("port-security");
+    host.netpipe("export").stdout_has("10.0.0.0/23").stdout_has("port-security");
 
     // Without a guard, the command asks for the network itself.
-    host.netpipe("network add shop --subnet 10.0.0.0/23")
-        .status(0);
+    host.netpipe("network add shop --subnet 10.0.0.0/23").status(0);
     let before = host.snapshot();
-    run_up(&host, options)
-        .status(3)
-        .stderr_has("the command that added it");
+    run_up(&host, options).status(3).stderr_has("the command that added it");
     before.assert_same(&host.snapshot());
 }
 
@@ -394,15 +372,12 @@ fn the_agent_undoes_a_killed_edit() {
     run_up(&host, "--bridge=br0").status(0);
     let edit = host.command(up_line("a", "--bridge=br1"));
     edit.inject_fault("kill:5").run().assert_killed();
-    host.netpipe("gc --dry-run")
-        .status(0)
-        .stdout_has("would be done: compose a/net: rolled back");
+    host.netpipe("gc --dry-run").status(0).stdout_has("would be done: compose a/net: rolled back");
     host.try_sh("ip link show br0").status(1);
 
     let _agent = Agent::start(&host);
     until("the edit is not undone", || {
-        host.try_sh("ip link show br0 up | grep -q br0 && ! ip link show br1")
-            .into_result()
+        host.try_sh("ip link show br0 up | grep -q br0 && ! ip link show br1").into_result()
     });
     run_down(&host);
     host.try_sh("ip link").stdout_lacks("br0");
@@ -418,14 +393,9 @@ fn either_release_edits_and_removes_what_the_other_has_brought_up() {
     let host = host_with_underlay();
     let empty = host.snapshot();
     let run = |program: &str, line: &str| drop(host.command_as(program, line).run().status(0));
-    let edited = FIRST
-        .replace("10.0.0.", "10.9.0.")
-        .replace("--vni=7", "--vni=8");
+    let edited = FIRST.replace("10.0.0.", "10.9.0.").replace("--vni=7", "--vni=8");
     let assert_down_leaves_nothing = |program: &str, project: &str| {
-        run(
-            program,
-            &format!("compose --project-name={project} down net"),
-        );
+        run(program, &format!("compose --project-name={project} down net"));
         if program == old {
             // The changelog's step after a rollback.
             host.sh("nft list tables | sed -n '/netpipe-tunnels-/s/^/delete /p' | nft -f -");
@@ -436,10 +406,7 @@ fn either_release_edits_and_removes_what_the_other_has_brought_up() {
     for creator in programs {
         for editor in programs {
             for remover in programs {
-                run(
-                    creator,
-                    &up_line("a", &format!("{FIRST} --port-security=true")),
-                );
+                run(creator, &up_line("a", &format!("{FIRST} --port-security=true")));
                 run(editor, &up_line("a", &edited));
                 host.netpipe("export").stdout_lacks("port-security");
                 run(creator, &up_line("b", &edited));

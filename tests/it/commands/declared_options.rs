@@ -71,10 +71,8 @@ fn split_options(command: &str) -> impl Iterator<Item = (&str, &str)> {
 
 fn create_host(need: &str) -> Host {
     let host = Host::new();
-    host.sh(
-        "ip link add eth0 up type veth peer name lan0 && ip link set lan0 up && \
-         ip address add 192.0.2.1/24 dev eth0",
-    );
+    host.sh("ip link add eth0 up type veth peer name lan0 && ip link set lan0 up && \
+         ip address add 192.0.2.1/24 dev eth0");
     if need == "ovs" {
         host.start_ovs();
     }
@@ -99,21 +97,14 @@ fn check_sample(&(need, command, service): &OptionSample) {
 
     let file = host.netpipe("export").status(0).out;
     let applied = create_host(need);
-    applied
-        .command("apply -f -")
-        .stdin_text(&file)
-        .run()
-        .status(0);
+    applied.command("apply -f -").stdin_text(&file).run().status(0);
     assert_eq!(export(&applied), exported, "{file}");
 
     if service.is_empty() {
         return;
     }
     let provided = create_host(need);
-    let up = format!(
-        "compose --project-name=shop up net --{}",
-        service.replace(' ', " --")
-    );
+    let up = format!("compose --project-name=shop up net --{}", service.replace(' ', " --"));
     provided.netpipe(&up).status(0);
     assert_eq!(export(&provided), exported, "{up}");
 
@@ -125,9 +116,7 @@ fn check_sample(&(need, command, service): &OptionSample) {
 
     let previewed = create_host(need);
     for line in previewed.netpipe(up + " --dry-run").status(0).out.lines() {
-        previewed
-            .netpipe(line.trim_start_matches("netpipe "))
-            .status(0);
+        previewed.netpipe(line.trim_start_matches("netpipe ")).status(0);
     }
     assert_eq!(export(&previewed), exported, "{service}");
 }
@@ -137,20 +126,14 @@ const RARE_NEEDS: [&str; 2] = ["vlan_filtering", "gretap"];
 #[test]
 fn options_pass_through_export_apply_and_the_provider() {
     if needs("vxlan") {
-        SAMPLES
-            .iter()
-            .filter(|it| !RARE_NEEDS.contains(&it.0))
-            .for_each(check_sample);
+        SAMPLES.iter().filter(|it| !RARE_NEEDS.contains(&it.0)).for_each(check_sample);
     }
 }
 
 #[test]
 fn vlan_and_gre_options_pass_through_export_apply_and_the_provider() {
     if needs("vlan_filtering") && needs("gretap") {
-        SAMPLES
-            .iter()
-            .filter(|it| RARE_NEEDS.contains(&it.0))
-            .for_each(check_sample);
+        SAMPLES.iter().filter(|it| RARE_NEEDS.contains(&it.0)).for_each(check_sample);
     }
 }
 
@@ -159,12 +142,7 @@ fn every_option_has_a_sample() {
     let host = Host::new();
     for noun in ["network", "bridge", "tunnel"] {
         let file = format!("version: 1\n{noun}s: {{one: {{zzz: 1}}}}");
-        let refusal = host
-            .command("plan -f -")
-            .stdin_text(&file)
-            .run()
-            .status(2)
-            .err;
+        let refusal = host.command("plan -f -").stdin_text(&file).run().status(2).err;
         let (_, keys) = refusal.split_once("the keys are: ").unwrap();
 
         let samples = SAMPLES.iter().filter(|it| it.1.starts_with(noun));

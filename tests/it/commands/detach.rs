@@ -7,8 +7,7 @@ fn a_detach_leaves_nothing_of_it() {
     let host = Host::new();
     let _blue = host.add_container("blue");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64").status(0);
     assert_ne!(before, host.snapshot());
     host.netpipe("detach netns:blue")
         .status(0)
@@ -22,15 +21,8 @@ fn a_detach_leaves_nothing_of_it() {
 fn what_is_detached_already_stays_so() {
     let host = Host::new();
     host.add_container("blue");
-    for line in [
-        "detach netns:blue",
-        "detach netns:blue eth7",
-        "detach netns:blue --all",
-    ] {
-        host.netpipe(line)
-            .status(0)
-            .stdout("nothing to detach: netns:blue\n")
-            .stderr("");
+    for line in ["detach netns:blue", "detach netns:blue eth7", "detach netns:blue --all"] {
+        host.netpipe(line).status(0).stdout("nothing to detach: netns:blue\n").stderr("");
     }
     let report = host.netpipe("detach netns:blue --json").status(0).json();
     assert_eq!(report["removed"], serde_json::json!([]));
@@ -41,8 +33,7 @@ fn what_is_attached_is_told_of_an_interface_that_is_not() {
     let host = Host::new();
     host.add_container("blue");
     for n in [1, 2] {
-        host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24")).status(0);
     }
     host.netpipe("detach netns:blue eth7")
         .status(0)
@@ -57,9 +48,7 @@ fn what_is_gone_is_no_typing_error_for_its_sibling() {
         host.add_container(name);
     }
     host.remove_container(one);
-    host.netpipe("detach netns:blue1")
-        .status(0)
-        .stdout("nothing to detach: netns:blue1\n");
+    host.netpipe("detach netns:blue1").status(0).stdout("nothing to detach: netns:blue1\n");
 }
 
 #[test]
@@ -84,8 +73,7 @@ fn one_of_several_has_to_be_named() {
     let host = Host::new();
     let blue = host.add_container("blue");
     for n in [1, 2] {
-        host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24")).status(0);
     }
     let before = host.snapshot();
     host.netpipe("detach netns:blue")
@@ -116,14 +104,10 @@ fn a_container_that_is_gone_is_detached_by_its_records() {
 fn with_foreign_links(host: &Host) -> Vec<String> {
     let mut names = Vec::new();
     for n in [1, 2] {
-        let report = host
-            .netpipe(format!("attach netns:blue br0 10.0.{n}.5/24 --json"))
-            .status(0)
-            .json();
+        let report =
+            host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24 --json")).status(0).json();
         let name = report["host_ifname"].as_str().unwrap().to_owned();
-        host.sh(&format!(
-            "ip link del {name} && ip link add {name} type veth peer name x{n}"
-        ));
+        host.sh(&format!("ip link del {name} && ip link add {name} type veth peer name x{n}"));
         names.push(name);
     }
     names
@@ -146,12 +130,10 @@ fn another_attachments_link_of_the_same_name_stays() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.add_container("red");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname up0")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname up0").status(0);
     host.remove_container(blue);
     host.sh("ip link del up0 2>/dev/null || true");
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --host-ifname up0")
-        .status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --host-ifname up0").status(0);
     host.netpipe("detach netns:blue").status(0);
     host.sh("ip link show up0");
     host.netpipe("check netns:red").status(0);
@@ -176,12 +158,9 @@ fn a_route_that_cannot_come_back_holds_nothing() {
     let blue = host.add_container("blue");
     blue.sh("ip link add d0 type veth peer name d1 && ip link set d0 up && ip link set d1 up");
     blue.sh("ip addr add 192.168.9.2/24 dev d0 && ip route add default via 192.168.9.1");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1").status(0);
     blue.sh("ip addr del 192.168.9.2/24 dev d0");
-    host.netpipe("detach netns:blue")
-        .status(0)
-        .stderr_has("warning: not restored: `");
+    host.netpipe("detach netns:blue").status(0).stderr_has("warning: not restored: `");
     assert_eq!(host.dump_store(), []);
 }
 
@@ -190,10 +169,8 @@ fn links_of_similar_names_stay() {
     let host = Host::new();
     host.add_container("blue");
     for (ifname, end) in [("e1", "h1"), ("e1-1", "h1-1"), ("e1-10", "h1-10")] {
-        host.netpipe(format!(
-            "attach netns:blue br0 none -i {ifname} --host-ifname {end}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:blue br0 none -i {ifname} --host-ifname {end}"))
+            .status(0);
     }
     host.netpipe("detach netns:blue e1-1").status(0);
     host.try_sh("ip link show h1-1").status(1);
@@ -232,9 +209,7 @@ fn one_that_was_killed_shows_as_detaching_until_it_is_finished() {
     let call = host.command("detach netns:blue");
     call.inject_fault("kill:1").run().assert_killed();
     host.netpipe("list").status(0).stdout_has("detaching");
-    host.netpipe("show netns:blue")
-        .status(0)
-        .stdout_has("state       detaching");
+    host.netpipe("show netns:blue").status(0).stdout_has("state       detaching");
     for line in ["list --json", "show netns:blue --json"] {
         let all = host.netpipe(line).status(0).json();
         assert_eq!(all[0]["state"], "detaching", "{line}");

@@ -9,10 +9,8 @@ use crate::support::{Host, needs};
 fn dockers_words_are_commands() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("network create lan --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:blue net:lan")
-        .stdout_has("with 10.0.0.1/24");
+    host.netpipe("network create lan --bridge br0 --subnet 10.0.0.0/24").status(0);
+    host.netpipe("attach netns:blue net:lan").stdout_has("with 10.0.0.1/24");
     for (dockers, own) in [
         ("ls", "list"),
         ("ps --json", "list --json"),
@@ -35,8 +33,7 @@ fn dockers_words_are_commands() {
         host.netpipe(line).stderr_has(hint);
     }
     host.netpipe("rm netns:blue").stdout_has("detached");
-    host.netpipe("network rm lan")
-        .stdout_has("removed: network lan");
+    host.netpipe("network rm lan").stdout_has("removed: network lan");
 }
 
 #[test]
@@ -58,9 +55,7 @@ fn a_network_with_nothing_but_a_name_is_a_tenant() {
     }
     let host = Host::new();
     let before = host.snapshot();
-    host.netpipe("network add lan --bridge br0")
-        .status(2)
-        .stderr_has("needs --subnet");
+    host.netpipe("network add lan --bridge br0").status(2).stderr_has("needs --subnet");
     assert_eq!(host.snapshot(), before);
     for word in ["registered", "there already"] {
         host.netpipe("network create shop")
@@ -77,30 +72,23 @@ fn a_network_gives_all_its_containers_a_default_route() {
     host.netpipe(add).status(2).stderr_has("--gateway");
     host.netpipe(format!("{add} --gateway 10.0.0.1")).status(0);
     host.netpipe("attach netns:blue net:lan").status(0);
-    host.netpipe("network show lan")
-        .stdout_has("10.0.0.1 (default route)");
-    host.netpipe("attach netns:red net:lan --metric 7")
-        .status(0);
-    host.netpipe("attach netns:green br0 10.0.0.9/24@10.0.0.254")
-        .status(0);
+    host.netpipe("network show lan").stdout_has("10.0.0.1 (default route)");
+    host.netpipe("attach netns:red net:lan --metric 7").status(0);
+    host.netpipe("attach netns:green br0 10.0.0.9/24@10.0.0.254").status(0);
     for (container, route) in [
         (&blue, "via 10.0.0.1 dev eth1"),
         (&red, "via 10.0.0.1 dev eth1 proto static metric 7"),
         (&green, "via 10.0.0.254 dev eth1"),
     ] {
         let routes = container.sh("ip route show default");
-        assert!(
-            routes.contains(route) && routes.lines().count() == 1,
-            "{routes}"
-        );
+        assert!(routes.contains(route) && routes.lines().count() == 1, "{routes}");
     }
     let file = host.directory().join("lan.yaml");
     let exported = host.netpipe("export").stdout_has("default-route: true").out;
     std::fs::write(&file, exported).unwrap();
     host.netpipe("detach --all netns:blue").status(0);
     for verb in ["apply", "plan --exit-code"] {
-        host.netpipe(format!("{verb} -f {}", file.display()))
-            .status(0);
+        host.netpipe(format!("{verb} -f {}", file.display())).status(0);
     }
     blue.sh("ip route del default");
     host.netpipe("check").status(1);
@@ -128,8 +116,7 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
     let host = Host::new();
     let [_, red] = ["blue", "red"].map(|name| host.add_container(name));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --alias db")
-        .status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --alias db").status(0);
     let listen = || std::net::TcpListener::bind("0.0.0.0:5432").unwrap();
     let _server = red.namespaces().run(listen);
     let hosts = host.directory().join("hosts");
@@ -141,8 +128,7 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
             .stdout_has("(10.0.0.6 port 5432)");
     }
     host.add_container("red:5432");
-    host.netpipe("trace netns:blue netns:red:5432")
-        .stderr_has("has no address");
+    host.netpipe("trace netns:blue netns:red:5432").stderr_has("has no address");
     host.netpipe("trace netns:blue db:5433").status(1);
     host.netpipe("trace netns:blue db:5432 80").status(2);
 }
@@ -151,8 +137,7 @@ fn trace_takes_a_name_of_the_dns_with_a_port() {
 fn a_shell_is_offered_commands_topics_and_all_names() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --alias www")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --alias www").status(0);
     for (line, wanted) in [
         ("ins", "inspect"),
         ("vers", "version"),
@@ -168,10 +153,7 @@ fn a_shell_is_offered_commands_topics_and_all_names() {
         let call = host.command(format!("-- netpipe {line}"));
         let call = call.env("NETPIPE_COMPLETE", "bash");
         let offered = call.env("_CLAP_COMPLETE_INDEX", last).run().out;
-        assert!(
-            offered.lines().any(|one| one == wanted),
-            "{line}: {offered}"
-        );
+        assert!(offered.lines().any(|one| one == wanted), "{line}: {offered}");
     }
 }
 
@@ -180,22 +162,16 @@ fn the_screens_fit_and_have_addresses_and_times() {
     let host = Host::new();
     let name = "a-rather-long-name-of-a-project-and-of-its-service-1";
     host.add_container(name);
-    host.netpipe("bridge add bridge-of-15chr --address 10.0.0.1/24")
-        .status(0);
-    host.netpipe(format!("attach netns:{name} bridge-of-15chr 10.0.0.5/24"))
-        .status(0);
+    host.netpipe("bridge add bridge-of-15chr --address 10.0.0.1/24").status(0);
+    host.netpipe(format!("attach netns:{name} bridge-of-15chr 10.0.0.5/24")).status(0);
     host.netpipe("stats").stdout_has(name);
     let narrow = host.command("stats").env("COLUMNS", "80").run();
     let stats = narrow.status(0).stdout_has("RECEIVES").stdout_has(name).out;
-    assert!(
-        stats.lines().all(|line| line.chars().count() <= 80),
-        "{stats}"
-    );
+    assert!(stats.lines().all(|line| line.chars().count() <= 80), "{stats}");
     let wide = host.command("stats").env("COLUMNS", "200").run();
     wide.stdout_has(name).stdout_has("ERRORS");
     for format in ["svg", "dot", "mermaid"] {
-        host.netpipe(format!("graph --format {format}"))
-            .stdout_has("10.0.0.1/24");
+        host.netpipe(format!("graph --format {format}")).stdout_has("10.0.0.1/24");
     }
     let nodes = host.netpipe("graph --json").json();
     assert_eq!(nodes["nodes"][1]["addresses"], json!(["10.0.0.1/24"]));
@@ -205,10 +181,7 @@ fn the_screens_fit_and_have_addresses_and_times() {
     agent.wait_for_line("DNS is answered");
     let events = LoggingProcess::start(host.command("events").env("TZ", "UTC"));
     // It hears only of what happens after the agent has taken its connection, which is before a later one.
-    host.sh(&format!(
-        "until ss -xp | grep -q pid={},; do sleep 0.02; done",
-        events.pid()
-    ));
+    host.sh(&format!("until ss -xp | grep -q pid={},; do sleep 0.02; done", events.pid()));
     host.netpipe("agent status").status(0);
     let day = host.sh("date -u +%Y-");
     host.netpipe(format!("detach netns:{name}")).status(0);

@@ -44,9 +44,7 @@ fn every_check_has_the_same_fields() {
         names.sort_unstable();
         assert_eq!(
             names,
-            [
-                "check", "code", "detail", "fix", "host", "matters", "risk", "status", "subject"
-            ]
+            ["check", "code", "detail", "fix", "host", "matters", "risk", "status", "subject"]
         );
         let status = check["status"].as_str().unwrap();
         assert!(["ok", "warn", "info"].contains(&status), "{check}");
@@ -104,11 +102,8 @@ fn a_kind_is_ok_if_ip_can_make_it() {
         ("geneve", "id 2 remote 127.0.0.1"),
         ("gretap", "remote 127.0.0.1"),
     ] {
-        let (link, options) = if arguments.starts_with("link") {
-            (arguments, "")
-        } else {
-            ("", arguments)
-        };
+        let (link, options) =
+            if arguments.starts_with("link") { (arguments, "") } else { ("", arguments) };
         let scratch = Host::in_namespaces(Namespaces::new_host());
         scratch.sh("ip link add far0 type veth peer name far1");
         let made = scratch.try_sh(&format!("ip link add {link} probe type {kind} {options}"));
@@ -130,10 +125,9 @@ fn a_kind_is_ok_if_ip_can_make_it() {
 fn a_discipline_is_ok_if_tc_can_use_it() {
     let host = Host::new();
     let all = doctor(&host);
-    for (kind, arguments) in [
-        ("tbf", "rate 8mbit burst 10kb latency 50ms"),
-        ("netem", "limit 1000"),
-    ] {
+    for (kind, arguments) in
+        [("tbf", "rate 8mbit burst 10kb latency 50ms"), ("netem", "limit 1000")]
+    {
         let scratch = Host::in_namespaces(Namespaces::new_host());
         scratch.sh("ip link add far0 type veth peer name far1");
         let check = find(&all, &format!("shape {kind}"));
@@ -174,11 +168,7 @@ fn settings_and_mounts_are_read_from_this_host() {
 #[test]
 fn what_keeps_netpipe_from_working_is_bad() {
     let host = Host::new();
-    let run = host
-        .command("doctor --json")
-        .with_uid(65534)
-        .run()
-        .status(1);
+    let run = host.command("doctor --json").with_uid(65534).run().status(1);
     let error = run.err.clone();
     let all = checks(run);
     for name in ["CAP_NET_ADMIN", "CAP_SYS_ADMIN", "store writable"] {
@@ -218,20 +208,14 @@ fn people_see_what_matters_and_a_verdict() {
     for check in &checks {
         let start = format!("\n{} ", check["check"].as_str().unwrap());
         assert!(all.contains(&start), "{check}");
-        assert!(
-            check["matters"] == false || short.contains(&start),
-            "{check}"
-        );
+        assert!(check["matters"] == false || short.contains(&start), "{check}");
     }
     let verdict = short.lines().last().unwrap();
     assert!(verdict.starts_with("verdict: "), "{short}");
     assert_eq!(all.lines().last(), Some(verdict));
     host.sh("echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter");
     let worse = host.netpipe("doctor").status(0).out;
-    assert!(
-        worse.ends_with(" attention\n") && !worse.contains(verdict),
-        "{worse}"
-    );
+    assert!(worse.ends_with(" attention\n") && !worse.contains(verdict), "{worse}");
     let unprivileged = host.command("doctor").with_uid(65534).run().status(1);
     unprivileged.stdout_has("checks have failed\n");
 }
@@ -245,14 +229,8 @@ fn a_drop_policy_is_told_with_its_fix_apart() {
     let warning = find(&all, "firewall");
     assert_eq!(warning["status"], "warn");
     let fix = warning["fix"].as_str().unwrap();
-    assert!(
-        fix.starts_with("add a rule there for the ports of `BRIDGE` alone"),
-        "{fix}"
-    );
+    assert!(fix.starts_with("add a rule there for the ports of `BRIDGE` alone"), "{fix}");
     let detail = warning["detail"].as_str().unwrap();
-    assert!(
-        detail.starts_with("chain `crossing` of `table bridge l2` drops"),
-        "{detail}"
-    );
+    assert!(detail.starts_with("chain `crossing` of `table bridge l2` drops"), "{detail}");
     assert!(!detail.contains("insert"), "{detail}");
 }

@@ -28,10 +28,7 @@ fn the_commands_make_the_same() {
     // The marks name the store, so there has to be one.
     host.netpipe("gc").status(0);
     let before = host.snapshot();
-    let commands = host
-        .netpipe(format!("{EVERYTHING} --dry-run"))
-        .status(0)
-        .out;
+    let commands = host.netpipe(format!("{EVERYTHING} --dry-run")).status(0).out;
     assert!(commands.contains("iptables"), "{commands}");
     host.sh(&format!("set -e\n{commands}"));
     let by_hand = host.snapshot();
@@ -47,9 +44,7 @@ fn the_commands_make_the_same() {
     let rule = "counter accept";
     let by_netpipe = host.snapshot().without_lines_containing(rule);
     assert_eq!(rules(), rules_by_hand);
-    by_hand
-        .without_lines_containing(rule)
-        .assert_same_kernel(&by_netpipe);
+    by_hand.without_lines_containing(rule).assert_same_kernel(&by_netpipe);
 }
 
 #[test]
@@ -65,10 +60,7 @@ fn announcements_are_shown_too() {
 fn json_is_a_list_of_commands() {
     let host = Host::new();
     host.add_container("blue");
-    let commands = host
-        .netpipe("attach netns:blue br0 none --dry-run --json")
-        .status(0)
-        .json();
+    let commands = host.netpipe("attach netns:blue br0 none --dry-run --json").status(0).json();
     let commands = commands.as_array().unwrap();
     assert!(commands.iter().all(serde_json::Value::is_string));
     assert!(commands[0].as_str().unwrap().starts_with("ip link add br0"));
@@ -79,21 +71,15 @@ fn of_what_is_there_already_it_prints_nothing() {
     let host = Host::new();
     host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run")
-        .status(0)
-        .stdout("");
-    host.netpipe("attach netns:blue br1 10.0.0.5/24 -i eth1 --dry-run")
-        .status(3);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run").status(0).stdout("");
+    host.netpipe("attach netns:blue br1 10.0.0.5/24 -i eth1 --dry-run").status(3);
 }
 
 #[test]
 fn the_host_end_is_up_before_the_containers() {
     let host = Host::new();
     host.add_container("blue");
-    let commands = host
-        .netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run")
-        .status(0)
-        .out;
+    let commands = host.netpipe("attach netns:blue br0 10.0.0.5/24 --dry-run").status(0).out;
     let at = |piece: &str| {
         let found = commands.lines().position(|line| line.contains(piece));
         found.unwrap_or_else(|| panic!("no {piece} in\n{commands}"))
@@ -113,11 +99,7 @@ fn a_replacement_takes_down_what_was_there_first() {
     let line = "attach netns:blue br0 10.0.0.6/24@10.0.0.2 fd00::6/64 -i eth1 --mtu 1400 \
                 --no-announce --mac 02:00:00:00:07:01 --exact";
     let before = host.snapshot();
-    let commands = host
-        .netpipe(format!("{line} --dry-run"))
-        .status(0)
-        .stderr("")
-        .out;
+    let commands = host.netpipe(format!("{line} --dry-run")).status(0).stderr("").out;
     before.assert_same(&host.snapshot());
     let first = commands.lines().find(|line| !line.starts_with('#'));
     assert!(first.unwrap().starts_with("ip link del"), "{commands}");
@@ -190,9 +172,7 @@ fn of_a_target_that_is_gone_the_bridge_goes_as_well() {
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.remove_container(blue);
-    host.netpipe("detach netns:blue --dry-run")
-        .status(0)
-        .stdout_has("ip link del br0\n");
+    host.netpipe("detach netns:blue --dry-run").status(0).stdout_has("ip link del br0\n");
 }
 
 #[test]
@@ -232,9 +212,6 @@ fn a_repair_is_announced() {
     dry_run().stdout("").stderr("");
     blue.sh("ip link set eth1 down");
     dry_run().stdout_has("#   `eth1` is down").stderr("");
-    host.netpipe(format!("{attach} --dry-run --json"))
-        .stderr_has("`eth1` is down");
-    host.netpipe(format!("{attach} --exact"))
-        .stdout_has("repaired: ")
-        .stdout_has("`eth1` is down");
+    host.netpipe(format!("{attach} --dry-run --json")).stderr_has("`eth1` is down");
+    host.netpipe(format!("{attach} --exact")).stdout_has("repaired: ").stdout_has("`eth1` is down");
 }

@@ -29,9 +29,7 @@ fn assert_same_error(host: &Host, line: &str, code: i32, piece: &str) {
 }
 
 fn kill_at(host: &Host, line: &str, nth: u32) -> RunOutput {
-    host.command(line)
-        .inject_fault(&format!("kill:{nth}"))
-        .run()
+    host.command(line).inject_fault(&format!("kill:{nth}")).run()
 }
 
 #[test]
@@ -155,10 +153,7 @@ fn apply_fails_for_a_missing_port_only_if_the_file_has_it() {
     let error = "cannot repair bridge lan0: its port `port0` no longer exists";
     for run in [dry_run(&host, &apply), host.netpipe(&apply)] {
         let run = run.status(1);
-        assert!(
-            run.out.contains(error) || run.err.contains(error),
-            "{run:?}"
-        );
+        assert!(run.out.contains(error) || run.err.contains(error), "{run:?}");
     }
     // The real command has repaired what it could.
     host.sh("ip link show lan0");

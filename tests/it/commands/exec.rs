@@ -16,10 +16,8 @@ fn the_exit_status_is_the_programs() {
     exec(&host, &["--", "sh", "-c", "exit 7"]).status(7);
     let killed = exec(&host, &["sh", "-c", "kill -TERM $$"]);
     assert_eq!(killed.signal(), Some(15), "{killed:?}");
-    let line = format!(
-        "{} exec netns:blue sh -c 'kill -TERM $$'; echo $?",
-        checkout::netpipe_binary()
-    );
+    let line =
+        format!("{} exec netns:blue sh -c 'kill -TERM $$'; echo $?", checkout::netpipe_binary());
     assert!(host.sh(&line).ends_with("143\n"));
 }
 
@@ -49,19 +47,13 @@ fn the_program_sees_the_targets_links_and_what_is_mounted_below_sys() {
     let own = host.sh("nsenter --net=/run/netns/blue ip -o link | wc -l");
     let seen = exec(&host, &["sh", "-c", &format!("{listing} | wc -l")]);
     seen.status(0).stdout(&own);
-    exec(&host, &["ls", "-1", "/sys/class/net"])
-        .status(0)
-        .stdout_has("eth1\n");
-    exec(&host, &["ip", "-br", "link"])
-        .status(0)
-        .stdout_has("eth1@");
+    exec(&host, &["ls", "-1", "/sys/class/net"]).status(0).stdout_has("eth1\n");
+    exec(&host, &["ip", "-br", "link"]).status(0).stdout_has("eth1@");
     let below = "awk '$5 ~ \"^/sys/\" {print $5, $(NF-2)}' /proc/self/mountinfo | sort";
     let cgroups = "find /sys/fs/cgroup -maxdepth 2 | sort | head -50";
     for command in [below, cgroups] {
         let outside = host.sh(command);
-        exec(&host, &["sh", "-c", command])
-            .status(0)
-            .stdout(&outside);
+        exec(&host, &["sh", "-c", command]).status(0).stdout(&outside);
     }
 }
 
@@ -80,11 +72,9 @@ fn the_hosts_mounts_stay_as_they_are() {
 fn files_of_etc_netns_lie_over_those_of_etc() {
     let host = Host::new();
     let _blue = host.add_container("blue");
-    host.sh(
-        "cp -a /etc /run/etc && mount --bind /run/etc /etc && rm -f /etc/resolv.conf \
+    host.sh("cp -a /etc /run/etc && mount --bind /run/etc /etc && rm -f /etc/resolv.conf \
          && echo outside > /etc/resolv.conf && mkdir -p /etc/netns/blue \
-         && echo inside > /etc/netns/blue/resolv.conf && echo x > /etc/netns/blue/not-in-etc",
-    );
+         && echo inside > /etc/netns/blue/resolv.conf && echo x > /etc/netns/blue/not-in-etc");
     exec(&host, &["cat", "/etc/resolv.conf"])
         .status(0)
         .stdout("inside\n")
@@ -112,9 +102,7 @@ fn the_hosts_own_namespace_and_missing_targets_are_refused() {
     host.netpipe("exec /proc/self/ns/net true")
         .status(2)
         .stderr_has("the host's own network namespace");
-    host.netpipe("exec netns:none true")
-        .status(4)
-        .stderr_has("no such namespace: /run/netns/none");
+    host.netpipe("exec netns:none true").status(4).stderr_has("no such namespace: /run/netns/none");
     host.netpipe("exec netns:none").status(2);
 }
 
@@ -123,17 +111,10 @@ fn without_privilege_it_says_what_is_needed() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.sh("rm /run/netns/blue && touch /run/netns/blue");
-    host.sh(&format!(
-        "mount --bind {} /run/netns/blue",
-        blue.netns_path()
-    ));
-    TestCommand::new(
-        host.namespaces(),
-        checkout::netpipe_binary(),
-        "exec netns:blue true",
-    )
-    .with_uid(65534)
-    .run()
-    .status(1)
-    .stderr_has("error: netpipe needs root\nhint: sudo ");
+    host.sh(&format!("mount --bind {} /run/netns/blue", blue.netns_path()));
+    TestCommand::new(host.namespaces(), checkout::netpipe_binary(), "exec netns:blue true")
+        .with_uid(65534)
+        .run()
+        .status(1)
+        .stderr_has("error: netpipe needs root\nhint: sudo ");
 }

@@ -26,10 +26,8 @@ fn traffic_of_both_families_passes_dockers_drop_policy() {
     }
     let (host, blue, red) = pair();
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64").status(0);
     assert_eq!(has_rules(&host), [true, true]);
     assert!(blue.eventually_reaches("10.0.0.6") && blue.eventually_reaches("fd00::6"));
     assert!(red.eventually_reaches("10.0.0.5") && red.eventually_reaches("fd00::5"));
@@ -47,10 +45,8 @@ fn without_the_rule_it_does_not() {
         return;
     }
     let (host, blue, _red) = pair();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --no-firewall")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --no-firewall")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --no-firewall").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --no-firewall").status(0);
     assert_eq!(has_rules(&host), [false, false]);
     assert!(!blue.reaches("10.0.0.6"));
     assert_eq!(host.netpipe("check").code(), Some(0));
@@ -127,9 +123,7 @@ fn a_lost_rule_is_drift_and_repaired() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
     host.sh(LOSE);
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("a firewall rule is missing: iptables");
+    host.netpipe("check").status(1).stdout_has("a firewall rule is missing: iptables");
     host.netpipe("check --repair").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -145,18 +139,14 @@ fn a_bridge_that_is_filtered_by_its_own_setting_gets_the_rule_too() {
     host.sh("ip link add br0 address 02:00:00:00:00:01 type bridge nf_call_iptables 1");
     host.sh("ip link set br0 up");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 fd00::6/64").status(0);
     assert_eq!(has_rules(&host), [true, false]);
     assert!(blue.eventually_reaches("10.0.0.6") && blue.eventually_reaches("fd00::6"));
     let attached = host.snapshot();
     host.sh(LOSE);
     assert!(!blue.reaches("10.0.0.6"));
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("a firewall rule is missing: iptables");
+    host.netpipe("check").status(1).stdout_has("a firewall rule is missing: iptables");
     host.netpipe("check --repair").status(0);
     attached.assert_same(&host.snapshot());
     let report = host.netpipe("doctor --json").status(0).json();
@@ -229,10 +219,7 @@ fn a_ctrl_c_does_not_end_what_edits_the_rules() {
     host.add_container("blue");
     host.command(BOTH).env("PATH", &path).run().status(0);
     assert_eq!(host.sh(LEGACY).matches("netpipe:br0").count(), 2);
-    host.command("detach netns:blue")
-        .env("PATH", &path)
-        .run()
-        .status(0);
+    host.command("detach netns:blue").env("PATH", &path).run().status(0);
 }
 
 #[test]
@@ -241,17 +228,12 @@ fn a_tunnel_keeps_no_rule() {
         return;
     }
     let (host, _blue, _red) = pair();
-    host.sh(
-        "ip link add up0 type veth peer name up1 && ip link set up0 up && \
-         ip address add 192.0.2.1/24 dev up0",
-    );
+    host.sh("ip link add up0 type veth peer name up1 && ip link set up0 up && \
+         ip address add 192.0.2.1/24 dev up0");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.0.2.2 --bridge br0")
-        .status(0);
+    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.0.2.2 --bridge br0").status(0);
     assert_eq!(has_rules(&host), [true, true]);
-    host.netpipe("detach netns:blue --dry-run")
-        .status(0)
-        .stdout_has("netpipe:br0");
+    host.netpipe("detach netns:blue --dry-run").status(0).stdout_has("netpipe:br0");
     host.netpipe("detach netns:blue").status(0);
     assert_eq!(has_rules(&host), [false, false]);
     host.netpipe("tunnel del vx0").status(0);
@@ -278,26 +260,18 @@ fn attach_trace_and_doctor_give_one_advice_until_it_is_followed() {
         return;
     }
     let (host, blue, _red) = pair();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0).stderr("");
     host.sh("nft 'table inet mine { chain crossing { \
          type filter hook forward priority 0; counter drop; }; }'");
     let fix = r#"nft 'insert rule inet mine crossing iifname "br0" oifname "br0" accept'"#;
-    host.netpipe("attach netns:red br0 10.0.0.6/24")
-        .status(0)
-        .stderr_has(fix);
-    host.netpipe("trace netns:blue netns:red")
-        .status(1)
-        .stdout_has(fix);
+    host.netpipe("attach netns:red br0 10.0.0.6/24").status(0).stderr_has(fix);
+    host.netpipe("trace netns:blue netns:red").status(1).stdout_has(fix);
     host.netpipe("doctor").stdout_has(fix);
     host.sh(fix);
     assert!(blue.eventually_reaches("10.0.0.6"));
     assert!(!host.netpipe("doctor").out.contains("inet mine"));
     host.netpipe("detach netns:red").status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:red br0 10.0.0.6/24").status(0).stderr("");
 }
 
 fn drop_in(host: &Host, family: &str, hook: &str) {

@@ -25,19 +25,13 @@ fn before_setup_each_hint_for_the_agent_names_setup() {
         call.env("NETPIPE_SETUP_ROOT", host.directory()).run()
     };
     netpipe("dns").stdout_has("start it with: netpipe setup");
-    netpipe("network add shop")
-        .status(0)
-        .stderr_has("no agent is running: run `netpipe setup`");
+    netpipe("network add shop").status(0).stderr_has("no agent is running: run `netpipe setup`");
     netpipe("status").stdout_has("fix: start it: netpipe setup");
     netpipe("events").stderr_has("hint: start it: netpipe setup");
 
     install_agent_unit(&host);
     let run = netpipe("events").status(1);
-    assert!(
-        run.err.contains("start it: ") && !run.err.contains("setup"),
-        "{}",
-        run.err
-    );
+    assert!(run.err.contains("start it: ") && !run.err.contains("setup"), "{}", run.err);
 }
 
 #[test]
@@ -52,9 +46,7 @@ fn attach_warns_only_while_a_restart_would_lose_the_link() {
     netpipe(&attach).status(0).stderr(
         "warning: a container loses its link when it restarts, until you run `netpipe setup`\n",
     );
-    netpipe("attach netns:blue br0 10.0.0.6/24")
-        .status(0)
-        .stderr("");
+    netpipe("attach netns:blue br0 10.0.0.6/24").status(0).stderr("");
 
     let agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
     netpipe(&attach).status(0).stderr("");
@@ -78,11 +70,8 @@ fn the_network_of_a_link_is_known_to_every_view() {
         host.netpipe("status --json").json()["networks"],
         json!([{ "name": "br0", "tenant": null, "containers": 1 }])
     );
-    host.netpipe("network list")
-        .stderr("in use, but not registered: br0\n");
-    host.netpipe("attach netns:b net:br0")
-        .status(4)
-        .stderr_has("network `br0` is not registered");
+    host.netpipe("network list").stderr("in use, but not registered: br0\n");
+    host.netpipe("attach netns:b net:br0").status(4).stderr_has("network `br0` is not registered");
 
     host.netpipe("detach netns:a").status(0);
     host.netpipe("network show br0").status(4);
@@ -97,12 +86,10 @@ fn common_mistakes_are_told_in_dockers_words() {
     for command in ["show", "detach", "check"] {
         let call = host.command(format!("{command} {typo}"));
         let run = call.env("NETPIPE_ENGINE", &engine.url).run();
-        run.status(4)
-            .stderr_has(&format!("no such container: {typo}\nhint: did you mean"));
+        run.status(4).stderr_has(&format!("no such container: {typo}\nhint: did you mean"));
     }
 
-    host.netpipe("network add lab --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --subnet 10.1.0.0/24").status(0);
     host.netpipe("network add lab")
         .status(3)
         .stderr_has("network `lab` exists and belongs to no tenant\n");
@@ -111,9 +98,7 @@ fn common_mistakes_are_told_in_dockers_words() {
     let socket = host.directory().join("stopped.sock");
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     let call = host.command("attach web br0 10.0.0.5/24");
-    let run = call
-        .env("NETPIPE_ENGINE", format!("unix://{}", socket.display()))
-        .run();
+    let run = call.env("NETPIPE_ENGINE", format!("unix://{}", socket.display())).run();
     run.status(1).stderr_has("hint: is Docker running?");
 }
 
@@ -132,8 +117,7 @@ fn a_changed_setting_gets_only_the_hint_that_works() {
     host.netpipe("attach netns:a br0 10.0.0.6/24")
         .status(3)
         .stderr_has("hint: to add it to `eth1`, pass --ifname eth1\n");
-    host.netpipe("attach netns:a br0 10.0.0.5/24 --mtu 1400 --ifname eth1 --exact")
-        .status(0);
+    host.netpipe("attach netns:a br0 10.0.0.5/24 --mtu 1400 --ifname eth1 --exact").status(0);
 }
 
 #[test]
@@ -142,11 +126,7 @@ fn pipework_advises_no_other_interface_for_a_taken_address() {
     let _containers = ["a", "b"].map(|name| host.add_container(name));
     host.netpipe("pipework br0 netns:a 10.0.0.5/24").status(0);
     let run = host.netpipe("pipework br0 netns:b 10.0.0.5/24").status(1);
-    assert!(
-        run.err.ends_with("netpipe detach netns:a eth1\n"),
-        "{}",
-        run.err
-    );
+    assert!(run.err.ends_with("netpipe detach netns:a eth1\n"), "{}", run.err);
 }
 
 #[test]
@@ -158,11 +138,7 @@ fn status_advises_gc_for_a_vanished_namespace() {
     let _agent = Agent::start_with(&host, &[]);
     let problem = until("the agent reports nothing", || {
         let problem = host.netpipe("status --json").json()["problems"][0].to_string();
-        if problem.contains("the agent cannot repair") {
-            Ok(problem)
-        } else {
-            Err(problem)
-        }
+        if problem.contains("the agent cannot repair") { Ok(problem) } else { Err(problem) }
     });
     assert!(problem.contains("`netpipe gc` removes"), "{problem}");
 }
@@ -175,8 +151,7 @@ fn trace_names_a_mistyped_service_and_check_a_missing_table_once() {
     let host = Host::new();
     let _containers = ["a", "b"].map(|name| host.add_container(name));
     host.netpipe("network add shop").status(0);
-    host.netpipe("attach netns:a net:shop --service api")
-        .status(0);
+    host.netpipe("attach netns:a net:shop --service api").status(0);
     host.netpipe("attach netns:b net:shop").status(0);
     host.netpipe("trace netns:b apj").status(4).stderr(
         "error: no such container or service: apj\nhint: did you mean the service `api`?\n",

@@ -14,10 +14,7 @@ fn with_nothing_to_do_nothing_is_changed() {
     host.netpipe("bridge add lan0").status(0);
     host.netpipe("ip reserve br0 10.0.0.99").status(0);
     let before = host.snapshot();
-    host.netpipe("gc")
-        .status(0)
-        .stdout("nothing to collect\n")
-        .stderr("");
+    host.netpipe("gc").status(0).stdout("nothing to collect\n").stderr("");
     before.assert_same(&host.snapshot());
 }
 
@@ -31,9 +28,7 @@ fn a_pending_record_is_rolled_back() {
         .run()
         .assert_killed();
     host.netpipe("list").status(0).stdout_has("pending");
-    host.netpipe("gc")
-        .status(0)
-        .stdout("netns:blue eth1: rolled back\n");
+    host.netpipe("gc").status(0).stdout("netns:blue eth1: rolled back\n");
     before.assert_same(&host.snapshot());
 }
 
@@ -42,9 +37,7 @@ fn a_pending_record_is_rolled_back() {
 #[track_caller]
 fn gc_after(host: &Host, line: &str, point: u32, says: &str) -> Vec<(String, String)> {
     let call = host.command(line);
-    call.inject_fault(&format!("kill:{point}"))
-        .run()
-        .assert_killed();
+    call.inject_fault(&format!("kill:{point}")).run().assert_killed();
     let gc = host.netpipe("gc").status(0);
     gc.stdout(&format!("netns:blue eth1: {says}\n"));
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
@@ -75,12 +68,7 @@ fn what_was_settled_is_named_for_what_it_is() {
     let says = format!("link removed after an interrupted repair{repair}");
     gc_after(&host, "check --repair", 2, &says);
     host.netpipe("check netns:blue --repair").status(0);
-    gc_after(
-        &host,
-        "detach netns:blue",
-        1,
-        "detached, to finish an interrupted command",
-    );
+    gc_after(&host, "detach netns:blue", 1, "detached, to finish an interrupted command");
 }
 
 #[test]
@@ -92,22 +80,14 @@ fn a_preview_says_the_same_and_changes_nothing() {
     host.remove_container(blue);
     // The kernel takes its links away after a while.
     host.sh("timeout 20 sh -c 'while ip -br link | grep -q ^np; do :; done'");
-    host.command("attach netns:red br1 10.1.0.5/24")
-        .inject_fault("kill:4")
-        .run()
-        .assert_killed();
+    host.command("attach netns:red br1 10.1.0.5/24").inject_fault("kill:4").run().assert_killed();
     let before = host.snapshot();
     let preview = host.netpipe("gc --dry-run").status(0).out;
     before.assert_same(&host.snapshot());
     let done = host.netpipe("gc").status(0).out;
-    let would: String = done
-        .lines()
-        .map(|line| format!("would be done: {line}\n"))
-        .collect();
+    let would: String = done.lines().map(|line| format!("would be done: {line}\n")).collect();
     assert_eq!(preview, would);
-    host.netpipe("gc --dry-run")
-        .status(0)
-        .stdout("nothing to collect\n");
+    host.netpipe("gc --dry-run").status(0).stdout("nothing to collect\n");
 }
 
 #[test]
@@ -123,10 +103,7 @@ fn a_bridge_that_was_not_marked_yet_is_known() {
     killed.assert_killed();
     assert!(!host.sh("ip link show br0").contains("alias"));
     host.netpipe(attach("red", 6)).status(0);
-    assert!(
-        host.sh("ip link show br0")
-            .contains("alias netpipe:bridge:auto:")
-    );
+    assert!(host.sh("ip link show br0").contains("alias netpipe:bridge:auto:"));
     host.netpipe("gc").status(0);
     host.sh("ip link show br0");
     host.netpipe("detach netns:red").status(0);
@@ -139,9 +116,7 @@ fn a_namespace_that_is_gone_is_released() {
     let blue = host.add_container("blue");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.remove_container(blue);
-    host.netpipe("gc")
-        .status(0)
-        .stdout("netns:blue eth1: released, the target no longer exists\n");
+    host.netpipe("gc").status(0).stdout("netns:blue eth1: released, the target no longer exists\n");
     assert_eq!(host.dump_store(), []);
     host.try_sh("ip link show br0").status(1);
 }
@@ -166,9 +141,7 @@ fn what_was_made_before_a_reboot_is_released() {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
     host.rewrite_store_values(|value| value.replace(boot.trim(), earlier));
-    host.netpipe("gc")
-        .status(0)
-        .stdout_has("netns:blue eth1: released");
+    host.netpipe("gc").status(0).stdout_has("netns:blue eth1: released");
     assert_eq!(host.dump_store(), []);
 }
 
@@ -215,10 +188,7 @@ fn another_hosts_records_stay() {
     let host = Host::new();
     host.add_container("blue");
     let place = "attach netns:blue br0 10.0.0.5/24";
-    host.command(place)
-        .env("NETPIPE_HOST", "h2")
-        .run()
-        .status(0);
+    host.command(place).env("NETPIPE_HOST", "h2").run().status(0);
     let store = host.dump_store();
     host.netpipe("gc").status(0);
     assert_eq!(host.dump_store(), store);
@@ -231,10 +201,7 @@ fn json_lists_what_was_done() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.remove_container(blue);
     let report = host.netpipe("gc --json").status(0).json();
-    assert_eq!(
-        report["done"][0],
-        "netns:blue eth1: released, the target no longer exists"
-    );
+    assert_eq!(report["done"][0], "netns:blue eth1: released, the target no longer exists");
     assert_eq!(report["errors"], serde_json::json!([]));
 }
 
@@ -268,16 +235,10 @@ fn what_was_attached_from_another_namespace_is_not_judged() {
                 "NETPIPE_HOST=h1 NETPIPE_STATE_DIR={state} {enter} {program} {line}"
             ))
         };
-        within("gc")
-            .status(1)
-            .stderr_has("was attached from another host network namespace");
-        within("check")
-            .status(1)
-            .stdout_has("another host network namespace");
+        within("gc").status(1).stderr_has("was attached from another host network namespace");
+        within("check").status(1).stdout_has("another host network namespace");
         for line in ["detach netns:blue", "detach netns:blue --dry-run"] {
-            within(line)
-                .status(1)
-                .stderr_has("was attached from another host network namespace");
+            within(line).status(1).stderr_has("was attached from another host network namespace");
         }
     }
     host.remove_container(red);
@@ -297,9 +258,7 @@ fn a_removed_container_does_not_hold_up_the_removal_of_its_network() {
         });
 
         host.remove_container(web);
-        host.netpipe(removal)
-            .status(3)
-            .stderr_has("still has 2 registered");
+        host.netpipe(removal).status(3).stderr_has("still has 2 registered");
         host.remove_container(db);
         host.netpipe(removal).status(0).stdout_has("removed");
         host.netpipe("ls").stdout_lacks("netns:");

@@ -23,10 +23,7 @@ fn the_same_again_changes_nothing() {
 fn the_same_bare_link_or_pool_address_again_changes_nothing() {
     let host = Host::new();
     let _all = [host.add_container("blue"), host.add_container("red")];
-    for line in [
-        "attach netns:blue br0 none",
-        "attach netns:red br0 auto --subnet 10.0.0.0/24",
-    ] {
+    for line in ["attach netns:blue br0 none", "attach netns:red br0 auto --subnet 10.0.0.0/24"] {
         host.netpipe(line).status(0).stdout_has("attached:");
         let before = host.snapshot();
         host.netpipe(line).status(0).stdout_has("unchanged:");
@@ -38,8 +35,7 @@ fn the_same_bare_link_or_pool_address_again_changes_nothing() {
 fn a_different_one_names_the_difference_and_is_refused_for_another_link() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --mac 02:00:00:00:00:01")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --mac 02:00:00:00:00:01").status(0);
     host.netpipe("attach netns:blue br1 10.0.0.5/24 -i eth1")
         .status(3)
         .stdout("")
@@ -51,22 +47,10 @@ fn a_different_one_names_the_difference_and_is_refused_for_another_link() {
             "its MAC is 02:00:00:00:00:01, not 02:00:00:00:00:02",
         ),
         ("br0 10.0.0.5/24 --mtu 1400", "its MTU is 1500, not 1400"),
-        (
-            "br0 10.0.0.5/24 --host-ifname x0",
-            "its host interface is np",
-        ),
-        (
-            "br0 10.0.0.5/24 --network acme",
-            "its network is br0, not acme",
-        ),
-        (
-            "br0 10.0.0.5/24@10.0.0.1",
-            "it has no default route via 10.0.0.1",
-        ),
-        (
-            "br0 10.0.0.5/24 --route 10.9.0.0/16",
-            "it has no route 10.9.0.0/16",
-        ),
+        ("br0 10.0.0.5/24 --host-ifname x0", "its host interface is np"),
+        ("br0 10.0.0.5/24 --network acme", "its network is br0, not acme"),
+        ("br0 10.0.0.5/24@10.0.0.1", "it has no default route via 10.0.0.1"),
+        ("br0 10.0.0.5/24 --route 10.9.0.0/16", "it has no route 10.9.0.0/16"),
         (
             "br0 10.0.0.5/24 --sysctl net.ipv4.ip_forward=1",
             "it lacks the sysctl net/ipv4/ip_forward=1",
@@ -89,8 +73,7 @@ fn a_different_one_names_the_difference_and_is_refused_for_another_link() {
 fn a_further_address_is_added() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.6/24 fd00::5/64 -i eth1")
         .status(0)
         .stdout("extended: netns:blue eth1 in br0 with 10.0.0.5/24,10.0.0.6/24,fd00::5/64\n");
@@ -135,8 +118,7 @@ fn a_new_namespace_under_the_old_name_is_attached_anew() {
 fn what_is_not_registered_is_not_extended_by_what_is() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --no-register")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --no-register").status(0);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.6/24 -i eth1")
         .status(3)

@@ -7,9 +7,7 @@ fn attach_web(host: &Host, arguments: &str) -> RunOutput {
 }
 
 fn list_addresses(host: &Host) -> String {
-    host.sh("ip -n web -o address show scope global | awk '{print $4}' | xargs")
-        .trim()
-        .into()
+    host.sh("ip -n web -o address show scope global | awk '{print $4}' | xargs").trim().into()
 }
 
 fn read_ifindex(host: &Host) -> String {
@@ -18,9 +16,7 @@ fn read_ifindex(host: &Host) -> String {
 
 fn list_mtus(host: &Host) -> String {
     let links = "ip link show br0; ip -n web link show eth1; ip -n db link show eth1";
-    host.sh(&format!("({links}) | awk '/mtu/ {{print $5}}' | xargs"))
-        .trim()
-        .into()
+    host.sh(&format!("({links}) | awk '/mtu/ {{print $5}}' | xargs")).trim().into()
 }
 
 #[test]
@@ -32,9 +28,7 @@ fn an_address_can_be_corrected() {
     web.sh("ip route add 10.7.0.0/24 via 10.0.0.1");
     let ifindex = read_ifindex(&host);
 
-    attach_web(&host, "br0 10.0.0.7/24")
-        .status(3)
-        .stderr_has("--exact");
+    attach_web(&host, "br0 10.0.0.7/24").status(3).stderr_has("--exact");
     attach_web(&host, "br0 10.0.0.7/24 -i eth1")
         .status(0)
         .stderr_has("also keeps 10.0.0.5/24")
@@ -50,8 +44,7 @@ fn an_address_can_be_corrected() {
         .stdout_has("updated: netns:web eth1 in br0 with 10.0.0.7/24, freed 10.0.0.5/24");
     assert_eq!(list_addresses(&host), "10.0.0.7/24");
     assert_eq!(read_ifindex(&host), ifindex);
-    web.try_sh("ip route")
-        .stdout_has("10.7.0.0/24 via 10.0.0.1");
+    web.try_sh("ip route").stdout_has("10.7.0.0/24 via 10.0.0.1");
     host.netpipe("attach netns:db br0 10.0.0.5/24").status(0);
 
     let before = host.snapshot();
@@ -79,8 +72,7 @@ fn auto_keeps_its_address_also_on_a_new_interface() {
     let host = Host::new();
     host.add_container("web");
     host.add_container("db");
-    host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24").status(0);
     host.netpipe("attach netns:db net:lan").status(0);
     attach_web(&host, "net:lan").status(0);
     host.netpipe("detach netns:db").status(0);
@@ -102,20 +94,11 @@ fn displaced_default_routes_come_back() {
 
     for (line, gateway) in [
         ("attach netns:web br0 10.0.0.5/24", "192.168.7.1"),
-        (
-            "attach netns:web br0 10.0.0.5/24@10.0.0.1 --exact",
-            "10.0.0.1",
-        ),
+        ("attach netns:web br0 10.0.0.5/24@10.0.0.1 --exact", "10.0.0.1"),
         ("attach netns:web br0 10.0.0.5/24 --exact", "192.168.7.1"),
-        (
-            "attach netns:web br0 10.0.0.5/24@10.0.0.1 --exact",
-            "10.0.0.1",
-        ),
+        ("attach netns:web br0 10.0.0.5/24@10.0.0.1 --exact", "10.0.0.1"),
         ("attach netns:web br1 10.1.0.5/24@10.1.0.1", "10.1.0.1"),
-        (
-            "attach netns:web br0 10.0.0.5/24@10.0.0.2 --exact",
-            "10.1.0.1",
-        ),
+        ("attach netns:web br0 10.0.0.5/24@10.0.0.2 --exact", "10.1.0.1"),
         ("detach netns:web eth2", "10.0.0.2"),
         ("attach netns:web br1 10.1.0.5/24@10.1.0.1", "10.1.0.1"),
         ("attach netns:web br0 10.0.0.5/24 --exact", "10.1.0.1"),
@@ -173,17 +156,14 @@ fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
     let host = Host::new();
     let web = host.add_container("web");
     attach_web(&host, "br0 fd00::5/64").status(0);
-    web.sh(
-        "set -e; ip link add own0 up type veth peer name own1; ip link set own1 up
-        ip route add fd07::/64 dev own0 src fd00::5",
-    );
+    web.sh("set -e; ip link add own0 up type veth peer name own1; ip link set own1 up
+        ip route add fd07::/64 dev own0 src fd00::5");
 
     for step in 1.. {
         let change = host.command("attach netns:web br0 fd00::5/60 --exact");
         let run = change.inject_fault(&format!("kill:{step}")).run();
         host.netpipe("check --repair").status(0);
-        web.try_sh("ip -6 route show fd07::/64")
-            .stdout_has("src fd00::5");
+        web.try_sh("ip -6 route show fd07::/64").stdout_has("src fd00::5");
         if run.signal().is_none() {
             run.status(0);
             break;
@@ -199,36 +179,27 @@ fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
     host.netpipe("bridge add br0").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
-    host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra")
-        .stdout("0\n");
-    host.get_container("web")
-        .try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra")
-        .stdout("0\n");
+    host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra").stdout("0\n");
+    host.get_container("web").try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra").stdout("0\n");
 }
 
 #[test]
 fn a_narrow_port_costs_its_bridge_no_ipv6_address() {
     let host = Host::new();
     let web = host.add_container("web");
-    host.netpipe("bridge add br0 --address fd00::1/64")
-        .status(0);
+    host.netpipe("bridge add br0 --address fd00::1/64").status(0);
     host.sh("ip link add br1 up type bridge && ip address add fd01::1/64 dev br1 nodad");
 
-    for (bridge, mtu, option) in [
-        ("br0", 1200, ""),
-        ("br0", 1100, "--exact"),
-        ("br1", 1200, "--exact"),
-    ] {
+    for (bridge, mtu, option) in
+        [("br0", 1200, ""), ("br0", 1100, "--exact"), ("br1", 1200, "--exact")]
+    {
         attach_web(&host, &format!("{bridge} 10.0.0.5/24 --mtu {mtu} {option}")).status(0);
         host.netpipe("check").status(0);
         web.sh("ip link del eth1");
         host.netpipe("check --repair").status(0);
 
-        web.try_sh("ip link show eth1")
-            .stdout_has(&format!("mtu {mtu}"));
-        host.try_sh("ip -6 address")
-            .stdout_has("fd00::1/64")
-            .stdout_has("fd01::1/64");
+        web.try_sh("ip link show eth1").stdout_has(&format!("mtu {mtu}"));
+        host.try_sh("ip -6 address").stdout_has("fd00::1/64").stdout_has("fd01::1/64");
     }
 }
 
@@ -249,15 +220,9 @@ fn a_changed_mtu_leaves_the_neighbours_alone() {
         assert_eq!(list_mtus(&host), format!("1500 {old} 1500"), "{option}");
 
         attach_web(&host, &format!("br0 10.0.0.5/24 {option} --exact")).status(0);
-        assert_eq!(
-            list_mtus(&host),
-            format!("1500 {new} 1500"),
-            "{old} {option}"
-        );
-        db.try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra")
-            .stdout("0\n");
-        host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra")
-            .stdout("0\n");
+        assert_eq!(list_mtus(&host), format!("1500 {new} 1500"), "{old} {option}");
+        db.try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra").stdout("0\n");
+        host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra").stdout("0\n");
         host.netpipe("check").status(0);
     }
 }
@@ -272,8 +237,7 @@ fn a_dropped_mtu_that_equals_the_default_follows_the_bridge_again() {
     host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
 
     attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
-    host.netpipe("attach netns:db br0 10.0.0.6/24 --mtu 1500 --exact")
-        .status(0);
+    host.netpipe("attach netns:db br0 10.0.0.6/24 --mtu 1500 --exact").status(0);
     host.netpipe("bridge add br0 --mtu 9000 --exact").status(0);
     assert_eq!(list_mtus(&host), "9000 9000 1500");
 }

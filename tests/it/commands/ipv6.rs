@@ -44,10 +44,8 @@ fn ipv6_added_later_is_taken_back_as_well() {
         "for each in all default lo; do echo 1 > /proc/sys/net/ipv6/conf/$each/disable_ipv6; done",
     );
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
-    host.netpipe("attach netns:blue br0 fd00::5/64 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
+    host.netpipe("attach netns:blue br0 fd00::5/64 -i eth1").status(0);
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -65,8 +63,7 @@ fn advertised_routers_are_not_followed() {
         ("eth4", "none --sysctl net.ipv6.conf.eth4.accept_ra=2", 2),
         ("eth5", "none --sysctl net.ipv6.conf.eth5.accept_ra=1", 1),
     ] {
-        host.netpipe(format!("attach netns:blue br0 {address} -i {ifname}"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue br0 {address} -i {ifname}")).status(0);
         let is = blue.sh(&format!("cat /proc/sys/net/ipv6/conf/{ifname}/accept_ra"));
         assert_eq!(is, format!("{value}\n"), "{ifname}");
     }
@@ -86,11 +83,8 @@ fn a_link_too_small_for_ipv6_can_be_made() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1000")
-        .status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1000")
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1000").status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1000").status(0).stdout_has("unchanged");
     host.netpipe("check").status(0);
     let link = blue.sh("ip link show eth1");
     assert!(link.contains("mtu 1000"), "{link}");

@@ -24,22 +24,16 @@ fn create_host() -> Host {
 #[test]
 fn detach_takes_each_name_of_an_attachment() {
     let host = create_host();
-    let after_target = OWN_NAMES
-        .iter()
-        .chain(&COMMON_NAMES)
-        .map(|name| format!("netns:web {name}"));
+    let after_target =
+        OWN_NAMES.iter().chain(&COMMON_NAMES).map(|name| format!("netns:web {name}"));
 
     for words in after_target.chain(OWN_NAMES.map(String::from)) {
         let line = format!("detach {words}");
-        host.netpipe(format!("{line} --dry-run"))
-            .status(0)
-            .stdout_has("veth-web");
+        host.netpipe(format!("{line} --dry-run")).status(0).stdout_has("veth-web");
         host.netpipe(&line)
             .status(0)
             .stdout("detached: netns:web eth1 from br0, freed 10.0.0.5/24,fd00::5/64\n");
-        host.netpipe(&line)
-            .status(0)
-            .stdout_has("nothing to detach");
+        host.netpipe(&line).status(0).stdout_has("nothing to detach");
         host.netpipe(ATTACH).status(0);
     }
 }
@@ -56,9 +50,7 @@ fn detach_refuses_a_name_that_may_mean_several_attachments() {
             .status(if name == "lab" { 0 } else { 2 })
             .stderr_has("netpipe detach netns:web eth1");
     }
-    host.netpipe("detach netns:web br1")
-        .status(2)
-        .stderr_has("eth2, eth3");
+    host.netpipe("detach netns:web br1").status(2).stderr_has("eth2, eth3");
     host.netpipe("detach 10.0.0.5 br1").status(2);
     host.netpipe("detach netns:web a/b").status(2);
     host.netpipe("detach netns:wbe net:lab").status(4);
@@ -74,15 +66,9 @@ fn a_repeated_detach_spares_a_macvlan_whose_parent_has_that_name() {
     host.sh("ip link add eth1 up type veth peer name lan0 && ip link set lan0 up");
     host.netpipe("attach netns:web eth1 none -i eth3").status(0);
 
-    host.netpipe("detach netns:web eth1")
-        .status(0)
-        .stdout_has("eth1 from br0");
-    host.netpipe("detach netns:web eth1")
-        .status(2)
-        .stderr_has("netpipe detach netns:web eth3");
-    host.netpipe("detach netns:web macvlan:eth1")
-        .status(0)
-        .stdout_has("eth3 from eth1");
+    host.netpipe("detach netns:web eth1").status(0).stdout_has("eth1 from br0");
+    host.netpipe("detach netns:web eth1").status(2).stderr_has("netpipe detach netns:web eth3");
+    host.netpipe("detach netns:web macvlan:eth1").status(0).stdout_has("eth3 from eth1");
 }
 
 #[test]
@@ -92,29 +78,22 @@ fn show_takes_each_name_of_an_attachment() {
 
     for name in OWN_NAMES.into_iter().chain(COMMON_NAMES) {
         host.netpipe(["show", name]).status(0).stdout(&expected);
-        host.netpipe(["show", "netns:web", name])
-            .status(0)
-            .stdout(&expected);
+        host.netpipe(["show", "netns:web", name]).status(0).stdout(&expected);
     }
     for words in ["10.0.0.6", "net:other", "netns:web net:other", "br0 eth2"] {
-        host.netpipe(format!("show {words}"))
-            .status(4)
-            .stderr_has("nothing is attached");
+        host.netpipe(format!("show {words}")).status(4).stderr_has("nothing is attached");
     }
 }
 
 #[test]
 fn show_names_the_owner_of_an_address_that_no_attachment_has() {
     let host = create_host();
-    host.netpipe("bridge add br2 --address 10.2.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br2 --address 10.2.0.1/24").status(0);
     host.netpipe("ip reserve lab 10.0.0.9").status(0);
 
-    for (ip, owner) in [
-        ("10.2.0.1", "bridge:br2"),
-        ("10.0.0.9", "reserved"),
-        ("10.0.0.1", "gateway"),
-    ] {
+    for (ip, owner) in
+        [("10.2.0.1", "bridge:br2"), ("10.0.0.9", "reserved"), ("10.0.0.1", "gateway")]
+    {
         host.netpipe(["show", ip]).status(4).stderr_has(owner);
     }
 }
@@ -135,8 +114,7 @@ fn each_end_of_a_veth_pair_owns_its_address() {
     assert_eq!(shown[0]["target"], "netns:right");
     assert_eq!(shown[0]["drift"], serde_json::json!([]));
 
-    host.netpipe("detach netns:right veth:netns:left/eth1")
-        .status(0);
+    host.netpipe("detach netns:right veth:netns:left/eth1").status(0);
     assert_eq!(host.dump_store(), []);
 }
 
@@ -161,12 +139,9 @@ fn attach_takes_the_name_of_a_network() {
     host.netpipe("attach netns:db my-project_default")
         .status(2)
         .stderr_has("net:my-project_default");
-    host.netpipe("attach 10.0.0.5 shop")
-        .stderr_has("belongs to `netns:web`");
+    host.netpipe("attach 10.0.0.5 shop").stderr_has("belongs to `netns:web`");
 
     // A link of the host comes first.
     host.sh("ip link add lab up type bridge");
-    host.netpipe("attach netns:db lab none")
-        .status(0)
-        .stdout_has(" in lab ");
+    host.netpipe("attach netns:db lab none").status(0).stdout_has(" in lab ");
 }

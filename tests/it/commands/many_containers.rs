@@ -8,9 +8,7 @@ use crate::support::{Host, RunOutput};
 fn addresses(run: RunOutput) -> Vec<String> {
     let report = run.status(0).json();
     let list = report["addresses"].as_array().unwrap();
-    list.iter()
-        .map(|ip| ip.as_str().unwrap().to_owned())
-        .collect()
+    list.iter().map(|ip| ip.as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
@@ -19,13 +17,9 @@ fn detach_all_of_sixty_four() {
     let blue = host.add_container("blue");
     let before = host.snapshot();
     for n in 1..=64 {
-        host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24 --no-announce"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue br0 10.0.{n}.5/24 --no-announce")).status(0);
     }
-    let report = host
-        .netpipe("detach netns:blue --all --json")
-        .status(0)
-        .json();
+    let report = host.netpipe("detach netns:blue --all --json").status(0).json();
     let removed = report["removed"].as_array().unwrap();
     let names: BTreeSet<_> = removed.iter().map(|one| one["ifname"].as_str()).collect();
     assert_eq!(names.len(), 64);
@@ -43,10 +37,7 @@ fn forty_pool_addresses_at_once_are_all_distinct() {
     let line = |name: &String| {
         format!("attach netns:{name} br0 auto --subnet 10.0.0.0/24 --no-announce --json")
     };
-    let started: Vec<_> = names
-        .iter()
-        .map(|name| host.command(line(name)).spawn_piped())
-        .collect();
+    let started: Vec<_> = names.iter().map(|name| host.command(line(name)).spawn_piped()).collect();
     let mut seen = BTreeSet::new();
     for child in started {
         let limit = std::time::Duration::from_secs(60);
@@ -69,10 +60,7 @@ fn every_line_of_a_batch_is_attached() {
         lines += &format!("attach netns:c{n} br0 10.0.0.{n}/24 fd00::{n}/64 --no-announce\n");
         expected += &format!("attached: netns:c{n} eth1 in br0 with 10.0.0.{n}/24,fd00::{n}/64\n");
     }
-    super::batch::run_batch(&host, &lines)
-        .status(0)
-        .stdout(&expected)
-        .stderr("");
+    super::batch::run_batch(&host, &lines).status(0).stdout(&expected).stderr("");
     assert!(all[0].eventually_reaches("10.0.0.40") && all[39].eventually_reaches("fd00::1"));
     host.netpipe("check").status(0);
     let before = host.snapshot();
@@ -90,10 +78,7 @@ fn a_port_that_learns_keeps_nobody_else_waiting() {
     host.netpipe("bridge add br0 --stp").status(0);
     host.sh("ip link set br0 type bridge forward_delay 500");
     let began = std::time::Instant::now();
-    let lines = [
-        "attach netns:blue br0 10.0.0.5/24",
-        "attach netns:red br0 10.0.0.6/24",
-    ];
+    let lines = ["attach netns:blue br0 10.0.0.5/24", "attach netns:red br0 10.0.0.6/24"];
     let both = lines.map(|line| host.command(line).spawn_piped());
     for (child, line) in both.into_iter().zip(lines) {
         RunOutput::wait(child, line, std::time::Duration::from_secs(60)).status(0);

@@ -7,19 +7,14 @@ use crate::support::Host;
 #[test]
 fn ip_netns_sees_what_netpipe_makes() {
     let host = Host::new();
-    host.netpipe("netns add lab")
-        .status(0)
-        .stdout("created: netns lab\n")
-        .stderr("");
+    host.netpipe("netns add lab").status(0).stdout("created: netns lab\n").stderr("");
     assert_eq!(host.sh("ip netns list").trim(), "lab");
     let links = host.sh("ip netns exec lab ip -br link");
     assert!(links.starts_with("lo               DOWN"), "{links}");
     let mounts = host.sh("grep ' /run/netns ' /proc/self/mountinfo");
     assert!(mounts.contains(" shared:"), "{mounts}");
     host.sh("ip netns add other && ip netns del lab");
-    host.netpipe("netns list")
-        .status(0)
-        .stdout("NETNS  ATTACHED\nother  -\n");
+    host.netpipe("netns list").status(0).stdout("NETNS  ATTACHED\nother  -\n");
 }
 
 #[test]
@@ -35,9 +30,7 @@ fn netpipe_sees_what_ip_netns_makes() {
         { "name": "b", "namespace": true, "attachments": ["eth1"] },
     ]);
     assert_eq!(list, expected);
-    host.netpipe("netns del a")
-        .status(0)
-        .stdout("removed: netns a\n");
+    host.netpipe("netns del a").status(0).stdout("removed: netns a\n");
     assert_eq!(host.sh("ip netns list | cut -d ' ' -f 1"), "b\n");
     host.netpipe("netns add c").status(0);
     assert_eq!(before, mounts(), "one mount point serves both");
@@ -58,9 +51,7 @@ fn a_name_is_taken_once() {
 #[test]
 fn what_is_not_there_is_not_found() {
     let host = Host::new();
-    host.netpipe("netns del none")
-        .status(4)
-        .stderr_has("hint: `netpipe netns list`");
+    host.netpipe("netns del none").status(4).stderr_has("hint: `netpipe netns list`");
     for bad in ["", "..", "a/b", "-x"] {
         host.netpipe(["netns", "add", "--", bad]).status(2);
     }
@@ -86,16 +77,10 @@ fn one_with_attachments_stays() {
 fn a_failure_leaves_no_file() {
     let host = Host::new();
     for (fault, status) in [("fail:1", 1), ("int:1", 130)] {
-        host.command("netns add lab")
-            .inject_fault(fault)
-            .run()
-            .status(status);
+        host.command("netns add lab").inject_fault(fault).run().status(status);
         assert_eq!(host.sh("ls /run/netns"), "");
     }
-    host.command("netns add lab")
-        .with_uid(65534)
-        .run()
-        .status(1);
+    host.command("netns add lab").with_uid(65534).run().status(1);
     assert_eq!(host.sh("ls /run/netns"), "");
 }
 
@@ -103,9 +88,7 @@ fn a_failure_leaves_no_file() {
 fn what_others_left_behind_can_be_removed() {
     let host = Host::new();
     host.sh("touch /run/netns/stale && ln -s /nowhere /run/netns/dangling");
-    host.netpipe("netns list")
-        .status(0)
-        .stdout_has("stale     (no namespace behind the name)");
+    host.netpipe("netns list").status(0).stdout_has("stale     (no namespace behind the name)");
     host.netpipe("netns add stale").status(3);
     for name in ["stale", "dangling"] {
         host.netpipe(["netns", "del", name]).status(0);

@@ -25,8 +25,7 @@ fn create_host(command: &str) -> Host {
 
 fn attach(host: &Host, name: &str, options: &str) -> Container {
     let container = host.add_container(name);
-    host.netpipe(format!("attach netns:{name} net:n {options}"))
-        .status(0);
+    host.netpipe(format!("attach netns:{name} net:n {options}")).status(0);
     container
 }
 
@@ -56,14 +55,8 @@ pub fn run_without_loss(host: &Host, address: &str, command: &str) {
     let ip: IpAddr = address.parse().unwrap();
     let db = host.get_container("db");
     assert!(db.eventually_reaches(address));
-    let receiver = host
-        .get_container("web")
-        .namespaces()
-        .run(|| UdpSocket::bind((ip, 7)))
-        .unwrap();
-    receiver
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .unwrap();
+    let receiver = host.get_container("web").namespaces().run(|| UdpSocket::bind((ip, 7))).unwrap();
+    receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     let sender = db.namespaces().run(|| UdpSocket::bind("[::]:0")).unwrap();
 
     let mut child = host.command(command).spawn_piped();
@@ -92,9 +85,7 @@ fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
             && has_enlarged_subnets(&host.get_container("db"))
     );
     host.netpipe("check").status(0);
-    host.netpipe(ENLARGE_NETWORK)
-        .status(0)
-        .stdout_has("there already");
+    host.netpipe(ENLARGE_NETWORK).status(0).stdout_has("there already");
 
     run_without_loss(&host, "fd00::2", &ENLARGE_NETWORK.replace("::ff", "::fe"));
     run_without_loss(&host, "fd00::2", &format!("{ADD_SMALL_NETWORK} --exact"));
@@ -105,18 +96,13 @@ fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
 fn a_served_network_grows_like_a_fresh_one() {
     for kind in ["--tenant t", "--tenant t --layer2", "--bridge br0 --nat"] {
         let large = format!("network add n {kind} --subnet 10.0.0.0/23,fd00::/60 --exact");
-        let host = create_host(&format!(
-            "network add n {kind} --subnet 10.0.0.0/24,fd00::/64"
-        ));
+        let host = create_host(&format!("network add n {kind} --subnet 10.0.0.0/24,fd00::/64"));
         run_without_loss(&host, "10.0.0.2", &large);
         host.netpipe("check").status(0);
 
         let fresh = create_host(&large);
         let web = host.get_container("web");
-        assert_eq!(
-            read_addressing(&web),
-            read_addressing(&fresh.get_container("web"))
-        );
+        assert_eq!(read_addressing(&web), read_addressing(&fresh.get_container("web")));
         attach(&host, "far", "10.0.1.9/23 fd00:0:0:9::9/60");
         for address in ["10.0.0.1", "fd00::1", "10.0.1.9", "fd00:0:0:9::9"] {
             assert!(web.eventually_reaches(address), "{kind}: {address}");
@@ -131,16 +117,13 @@ fn a_tenants_gateway_stays_unless_another_is_specified() {
     attach(&host, "api", "--service api -p 8080:80");
     let grow = "network add n --tenant t --subnet 10.0.0.0/23 --exact";
     host.netpipe(grow).status(0);
-    host.get_container("web")
-        .sh("ip route | grep 'default via 10.0.1.1'");
+    host.get_container("web").sh("ip route | grep 'default via 10.0.1.1'");
     host.netpipe("check").status(0);
-    host.netpipe("network add n --tenant t --exact")
-        .stdout_has("there already");
+    host.netpipe("network add n --tenant t --exact").stdout_has("there already");
 
     let before = host.snapshot();
     for option in ["--internal", "--layer2"] {
-        host.netpipe(format!("{grow} {option}"))
-            .stderr_has("cannot be updated");
+        host.netpipe(format!("{grow} {option}")).stderr_has("cannot be updated");
     }
     before.assert_same(&host.snapshot());
 }
@@ -152,18 +135,14 @@ fn compare_addressings(kind: &str, options: &str) {
         attach(&host, "api", options);
         host
     };
-    let host = create(&format!(
-        "network add n {kind} --subnet 10.0.0.0/24 --gateway 10.0.0.1"
-    ));
+    let host = create(&format!("network add n {kind} --subnet 10.0.0.0/24 --gateway 10.0.0.1"));
 
     for (subnets, gateways) in [
         ("10.0.0.0/24,fd00::/64", "10.0.0.1,fd00::1"),
         ("10.0.0.0/24,fd00::/64", "10.0.0.99,fd00::99"),
         ("10.0.0.0/24", "10.0.0.1"),
     ] {
-        let ranges = subnets
-            .replace(".0/24", ".2-10.0.0.9")
-            .replace("/64", "2-fd00::9");
+        let ranges = subnets.replace(".0/24", ".2-10.0.0.9").replace("/64", "2-fd00::9");
         let command = format!(
             "network add n {kind} --subnet {subnets} --gateway {gateways} --range {ranges} --exact"
         );
@@ -181,10 +160,7 @@ fn compare_addressings(kind: &str, options: &str) {
         let list_addresses = "ip -o address show scope global | awk '{print $4}' | sort";
         assert_eq!(host.sh(list_addresses), fresh.sh(list_addresses));
         for address in gateways.split(',').chain(["10.0.0.3"]) {
-            assert!(
-                host.get_container("web").eventually_reaches(address),
-                "{command}: {address}"
-            );
+            assert!(host.get_container("web").eventually_reaches(address), "{command}: {address}");
         }
     }
     host.netpipe("ip list n").stdout_lacks("fd00");
@@ -212,11 +188,7 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
     host.netpipe("attach host net:n").status(0);
     let fixed = attach(&host, "fixed", "10.0.0.9/24");
     let narrow = attach(&host, "narrow", "--subnet 10.0.0.0/24");
-    let disabled = attach(
-        &host,
-        "disabled",
-        "--sysctl net.ipv6.conf.all.disable_ipv6=1",
-    );
+    let disabled = attach(&host, "disabled", "--sysctl net.ipv6.conf.all.disable_ipv6=1");
 
     run_without_loss(&host, "10.0.0.2", "network add n --ipv6");
     assert!(read_addressing(&host.get_container("web")).contains("::2/64"));
@@ -236,10 +208,8 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
 #[test]
 fn a_new_family_leaves_another_interface_its_default_route() {
     let host = create_host("network add n --tenant t --subnet 10.0.0.0/24");
-    host.netpipe("network add v --tenant v --subnet 10.8.0.0/24 --ipv6")
-        .status(0);
-    host.netpipe("attach netns:web net:v --out none --default-route")
-        .status(0);
+    host.netpipe("network add v --tenant v --subnet 10.8.0.0/24 --ipv6").status(0);
+    host.netpipe("attach netns:web net:v --out none --default-route").status(0);
     let web = host.get_container("web");
     let show = "ip route show default; ip -6 route show default";
     let routes = web.sh(show);
@@ -256,9 +226,7 @@ fn a_failed_gain_of_ipv6_leaves_no_forwarding_behind() {
     let list_switches = "grep -r . /proc/sys/net/ipv6/conf/npr1/*forwarding";
     let before = host.sh(list_switches);
     for point in 2..6 {
-        let change = host
-            .command("network add n --ipv6")
-            .inject_fault(&format!("fail:{point}"));
+        let change = host.command("network add n --ipv6").inject_fault(&format!("fail:{point}"));
         change.run().stderr_has("nothing has changed");
         assert_eq!(host.sh(list_switches), before);
     }
@@ -273,10 +241,7 @@ fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
 
     let before = host.snapshot();
     for point in 1.. {
-        let run = host
-            .command(change)
-            .inject_fault(&format!("fail:{point}"))
-            .run();
+        let run = host.command(change).inject_fault(&format!("fail:{point}")).run();
         if run.code() == Some(0) {
             break;
         }
@@ -290,9 +255,7 @@ fn what_a_member_has_specified_stays() {
     let host = create_host(ADD_SMALL_NETWORK);
     let own = attach(&host, "own", "10.0.0.9/24 --gateway 10.0.0.1");
     let before = read_addressing(&own);
-    host.netpipe(ENLARGE_NETWORK)
-        .status(0)
-        .stderr_has("keep the prefix length");
+    host.netpipe(ENLARGE_NETWORK).status(0).stderr_has("keep the prefix length");
 
     let without_gateway = "network add n --bridge br0 --subnet 10.0.0.0/23,fd00::/60 --exact";
     host.netpipe(without_gateway).status(0);
@@ -302,8 +265,7 @@ fn what_a_member_has_specified_stays() {
     assert_eq!(read_addressing(&own), before);
 
     attach(&host, "routed", "--default-route");
-    host.netpipe(without_gateway)
-        .stderr_has("needs the gateway for its --default-route");
+    host.netpipe(without_gateway).stderr_has("needs the gateway for its --default-route");
 }
 
 #[test]
@@ -315,25 +277,17 @@ fn members_follow_port_security_unless_they_have_chosen() {
     attach(&host, "always", "--port-security");
     attach(&host, "never", "--no-port-security");
 
-    for (option, ports) in [
-        ("--port-security", 3),
-        ("--no-port-security", 1),
-        ("--port-security", 3),
-    ] {
-        run_without_loss(
-            &host,
-            "10.0.0.2",
-            &format!("{ADD_SMALL_NETWORK} {option} --exact"),
-        );
+    for (option, ports) in
+        [("--port-security", 3), ("--no-port-security", 1), ("--port-security", 3)]
+    {
+        run_without_loss(&host, "10.0.0.2", &format!("{ADD_SMALL_NETWORK} {option} --exact"));
         assert_eq!(count_secured_ports(&host), ports);
         host.netpipe("check").status(0);
     }
 
     // Only `web` makes the setting its own.
-    host.netpipe("attach netns:web net:n --port-security --exact")
-        .status(0);
-    host.netpipe("attach netns:db net:n -i eth1 --mac 02:00:00:00:07:01")
-        .status(0);
+    host.netpipe("attach netns:web net:n --port-security --exact").status(0);
+    host.netpipe("attach netns:db net:n -i eth1 --mac 02:00:00:00:07:01").status(0);
     host.netpipe("network add n --no-port-security").status(0);
     assert_eq!(count_secured_ports(&host), 2);
 }
@@ -368,8 +322,7 @@ fn members_of_an_earlier_release_follow() {
     before.assert_same(&host.snapshot());
 
     // An older host goes on attaching between two changes.
-    host.netpipe(ENLARGE_NETWORK.replace("10.0.1.1", "10.0.1.2"))
-        .status(0);
+    host.netpipe(ENLARGE_NETWORK.replace("10.0.1.1", "10.0.1.2")).status(0);
     downgrade();
     host.netpipe(ENLARGE_NETWORK).status(0);
     assert!(has_enlarged_subnets(&host.get_container("web")));
@@ -388,10 +341,7 @@ fn a_failed_change_is_undone_and_a_killed_one_is_finished() {
     });
 
     for point in 1.. {
-        let failed = host
-            .command(change)
-            .inject_fault(&format!("fail:{point}"))
-            .run();
+        let failed = host.command(change).inject_fault(&format!("fail:{point}")).run();
         if failed.code() == Some(0) {
             assert!(point > 4);
             break;
@@ -400,10 +350,7 @@ fn a_failed_change_is_undone_and_a_killed_one_is_finished() {
         before.assert_same(&host.snapshot());
 
         for remedy in [change, "check --repair"] {
-            host.command(change)
-                .inject_fault(&format!("kill:{point}"))
-                .run()
-                .assert_killed();
+            host.command(change).inject_fault(&format!("kill:{point}")).run().assert_killed();
             host.netpipe(remedy).status(0);
             after.assert_same(&host.snapshot());
             host.netpipe(back).status(0);
@@ -431,11 +378,7 @@ fn a_network_moves_only_with_all_its_members() {
 
     host.netpipe("detach netns:db").status(0);
     let file = format!("{{version: 1, name: site, {}}}", write_file("br1"));
-    host.command("apply -f -")
-        .stdin_text(&file)
-        .inject_fault("kill:1")
-        .run()
-        .assert_killed();
+    host.command("apply -f -").stdin_text(&file).inject_fault("kill:1").run().assert_killed();
     host.netpipe("check").stdout_has("its network has moved");
     apply(&host, &write_file("br1")).status(0);
     host.sh("ip link show master br1 | grep -q .");
@@ -447,9 +390,7 @@ fn an_empty_network_gains_a_tenant_and_keeps_its_owner() {
     let host = Host::new();
     apply(&host, "networks: {n: {subnet: 10.0.0.0/24}}").status(0);
     host.netpipe("ip reserve n 10.0.0.77").status(0);
-    host.netpipe("network add n --tenant t --exact")
-        .status(0)
-        .stdout_has("10.0.0.0/24");
+    host.netpipe("network add n --tenant t --exact").status(0).stdout_has("10.0.0.0/24");
     host.netpipe("ip list n").stdout_has("10.0.0.77");
     host.netpipe("check").status(0);
 
@@ -464,12 +405,8 @@ fn a_repeat_changes_only_the_options_that_it_names() {
     );
     let before = host.snapshot();
     let gateways = "network add n --gateway 10.0.1.1,fd00::ff --default-route";
-    host.netpipe(gateways)
-        .status(2)
-        .stderr_has("outside the subnets");
-    host.netpipe("network add n --exclude 10.0.0.9 --dry-run")
-        .status(0)
-        .stdout_has("fd00::1");
+    host.netpipe(gateways).status(2).stderr_has("outside the subnets");
+    host.netpipe("network add n --exclude 10.0.0.9 --dry-run").status(0).stdout_has("fd00::1");
     before.assert_same(&host.snapshot());
 
     for command in [
@@ -477,14 +414,11 @@ fn a_repeat_changes_only_the_options_that_it_names() {
         gateways,
         "network add n --exclude 10.0.0.9",
     ] {
-        host.netpipe(command)
-            .status(0)
-            .stdout_has("updated: network n");
+        host.netpipe(command).status(0).stdout_has("updated: network n");
         host.netpipe(command).status(0).stdout_has("there already");
     }
     assert!(has_enlarged_subnets(&host.get_container("web")));
-    host.netpipe(format!("{ENLARGE_NETWORK} --exclude 10.0.0.9"))
-        .stdout_has("there already");
+    host.netpipe(format!("{ENLARGE_NETWORK} --exclude 10.0.0.9")).stdout_has("there already");
 }
 
 /// Each guard of a network, as a command's option and a file's key, with the network that it needs.
@@ -505,11 +439,7 @@ fn create_host_with_exit_link() -> Host {
 #[track_caller]
 fn assert_guard(host: &Host, guard: &str, is_expected: bool) {
     let file = host.netpipe("export").status(0).out;
-    assert_eq!(
-        file.contains(&format!(" {guard}:")),
-        is_expected,
-        "{guard}: {file}"
-    );
+    assert_eq!(file.contains(&format!(" {guard}:")), is_expected, "{guard}: {file}");
 }
 
 #[test]
@@ -527,8 +457,7 @@ fn exact_removes_a_guard_only_if_it_names_the_removal() {
         }
         assert_guard(&host, guard, true);
 
-        host.netpipe(format!("{add} --exact --no-{guard}"))
-            .status(0);
+        host.netpipe(format!("{add} --exact --no-{guard}")).status(0);
         assert_guard(&host, guard, false);
         host.netpipe("network del n").status(0);
     }
@@ -540,18 +469,14 @@ fn a_file_removes_only_the_guards_that_it_has_set() {
     for (kind, guard, value) in GUARDS {
         let kind = kind.replace('=', ": ");
         let file = |keys: &str| format!("networks: {{n: {{{kind}, subnet: 10.0.0.0/24, {keys}}}}}");
-        let guarded = file(&format!(
-            "{guard}: {}",
-            if value.is_empty() { "true" } else { value }
-        ));
+        let guarded = file(&format!("{guard}: {}", if value.is_empty() { "true" } else { value }));
         apply(&host, &guarded).status(0);
         host.netpipe("network add n --exclude 10.0.0.9").status(0);
         apply(&host, &file("")).status(0);
         assert_guard(&host, guard, false);
 
         apply(&host, &guarded).status(0);
-        host.netpipe(format!("network add n --{guard} {value}"))
-            .status(0);
+        host.netpipe(format!("network add n --{guard} {value}")).status(0);
         for sections in [guarded, file("")] {
             apply(&host, &sections).status(0);
             assert_guard(&host, guard, true);
@@ -564,11 +489,8 @@ fn a_file_removes_only_the_guards_that_it_has_set() {
 fn a_file_without_prune_keeps_the_options_that_it_omits() {
     let host = Host::new();
     let keys = "bridge: br0, subnet: 10.0.0.0/24";
-    apply(
-        &host,
-        &format!("networks: {{n: {{{keys}, port-security: true, exclude: 10.0.0.9}}}}"),
-    )
-    .status(0);
+    apply(&host, &format!("networks: {{n: {{{keys}, port-security: true, exclude: 10.0.0.9}}}}"))
+        .status(0);
 
     let file =
         format!("{{version: 1, name: site, networks: {{n: {{{keys}, gateway: 10.0.0.1}}}}}}");
@@ -588,20 +510,16 @@ fn a_tenants_last_network_does_not_leave_its_limit_behind() {
         .status(3)
         .stderr_has("netpipe tenant set t --max-connections default");
 
-    host.netpipe("tenant set t --max-connections default")
-        .status(0);
+    host.netpipe("tenant set t --max-connections default").status(0);
     host.netpipe("tenant set t --rate 1mbit").status(0);
-    host.netpipe("network add n --exact")
-        .status(3)
-        .stderr_has("netpipe tenant set t --rate none");
+    host.netpipe("network add n --exact").status(3).stderr_has("netpipe tenant set t --rate none");
 }
 
 #[test]
 fn exact_leaves_the_exit_of_a_tenant_with_other_networks() {
     let host = Host::new();
     host.sh("ip link add wg0 up type veth peer name far0");
-    host.netpipe("network add m --tenant t --exit wg0")
-        .status(0);
+    host.netpipe("network add m --tenant t --exit wg0").status(0);
     host.netpipe("network add n --tenant t").status(0);
 
     let exact = "network add n --tenant t --exact";
@@ -615,10 +533,8 @@ fn a_change_spares_a_members_other_interfaces_and_routes() {
     let add = "network add n --bridge br0 --exact --subnet";
     let host = create_host(&format!("{add} 10.0.0.0/23"));
     attach(&host, "own", "--gateway 10.0.1.1");
-    host.netpipe("attach netns:db br1 10.0.4.5/24@10.0.4.1")
-        .status(0);
-    host.get_container("web")
-        .sh("ip link set lo up && ip route add 10.0.2.0/24 dev lo");
+    host.netpipe("attach netns:db br1 10.0.4.5/24@10.0.4.1").status(0);
+    host.get_container("web").sh("ip link set lo up && ip route add 10.0.2.0/24 dev lo");
 
     let before = host.snapshot();
     for (length, why) in [
@@ -626,18 +542,12 @@ fn a_change_spares_a_members_other_interfaces_and_routes() {
         (22, "conflicts with the route"),
         (21, "would overlap the subnet of its `eth2`"),
     ] {
-        host.netpipe(format!("{add} 10.0.0.0/{length}"))
-            .status(3)
-            .stderr_has(why);
+        host.netpipe(format!("{add} 10.0.0.0/{length}")).status(3).stderr_has(why);
         before.assert_same(&host.snapshot());
     }
 
-    host.netpipe(format!(
-        "{add} 10.0.0.0/23 --gateway 10.0.0.254 --default-route"
-    ))
-    .status(0);
-    host.get_container("db")
-        .sh("ip route get 192.0.2.1 | grep 'via 10.0.4.1'");
+    host.netpipe(format!("{add} 10.0.0.0/23 --gateway 10.0.0.254 --default-route")).status(0);
+    host.get_container("db").sh("ip route get 192.0.2.1 | grep 'via 10.0.4.1'");
     host.netpipe("check").status(0);
 }
 
@@ -656,9 +566,7 @@ fn the_hosts_network_does_not_grow_over_its_other_routes() {
 #[test]
 fn a_command_that_omits_the_implied_tenant_is_told_to_name_it() {
     let host = create_host("network add n");
-    host.netpipe("network add n --subnet 10.64.0.0/16 --exact")
-        .status(3)
-        .stderr_has("--tenant n");
+    host.netpipe("network add n --subnet 10.64.0.0/16 --exact").status(3).stderr_has("--tenant n");
 }
 
 #[test]
@@ -671,9 +579,7 @@ fn an_empty_network_keeps_its_implied_tenant_for_a_guard() {
     ] {
         host.netpipe("network add n").status(0);
         host.netpipe(guard).status(0);
-        host.netpipe("network add n --subnet 10.9.0.0/24 --exact")
-            .status(3)
-            .stderr_has(hint);
+        host.netpipe("network add n --subnet 10.9.0.0/24 --exact").status(3).stderr_has(hint);
         host.netpipe("network del n").status(0);
     }
 }
@@ -693,17 +599,13 @@ fn only_a_meaningful_order_is_a_change() {
                  range: [10.0.0.20, 10.0.0.30]";
     apply(&host, &file(lists)).status(0);
 
-    for (first, second, status) in [
-        ("10.0.0.8", "10.0.0.9", 0),
-        ("10.0.0.1", "'fd00::1'", 0),
-        ("10.0.0.20", "10.0.0.30", 5),
-    ] {
+    for (first, second, status) in
+        [("10.0.0.8", "10.0.0.9", 0), ("10.0.0.1", "'fd00::1'", 0), ("10.0.0.20", "10.0.0.30", 5)]
+    {
         let reordered = lists.replace(&format!("{first}, {second}"), &format!("{second}, {first}"));
         plan(&reordered).status(status);
     }
-    host.netpipe("network add n --exclude 10.0.0.9,10.0.0.8")
-        .status(0)
-        .stdout_has("there already");
+    host.netpipe("network add n --exclude 10.0.0.9,10.0.0.8").status(0).stdout_has("there already");
 }
 
 #[test]
@@ -713,10 +615,7 @@ fn a_repeat_removes_the_router_that_a_killed_change_has_left() {
 
     for (options, routers) in [("--tenant emca", 1), ("--subnet 10.0.0.0/24", 0)] {
         let change = format!("network add n {options} --exact");
-        host.command(&change)
-            .inject_fault("kill:1")
-            .run()
-            .assert_killed();
+        host.command(&change).inject_fault("kill:1").run().assert_killed();
         host.netpipe(&change).status(0);
         assert_eq!(host.sh("ip netns").matches("netpipe-").count(), routers);
         host.netpipe("check").status(0);

@@ -9,12 +9,8 @@ fn a_network_is_registered_shown_and_forgotten() {
     let host = Host::new();
     let line = "network add acme --bridge br7 --subnet 10.0.0.0/24 --subnet fd00::/64 \
         --gateway 10.0.0.1 --range 10.0.0.10-10.0.0.99 --exclude 10.0.0.20";
-    host.netpipe(line)
-        .status(0)
-        .stdout("registered: network acme\n");
-    host.netpipe(line)
-        .status(0)
-        .stdout("there already: network acme\n");
+    host.netpipe(line).status(0).stdout("registered: network acme\n");
+    host.netpipe(line).status(0).stdout("there already: network acme\n");
     let shown = host.netpipe("network show acme --json").status(0).json();
     for (field, value) in [
         ("bridge", json!("br7")),
@@ -36,15 +32,10 @@ fn another_subnet_takes_only_its_own_gateway_and_ranges_along() {
     let host = Host::new();
     host.netpipe("network add acme --subnet 10.0.0.0/24 --gateway 10.0.0.1 --exclude 10.0.0.9")
         .status(0);
-    host.netpipe("network add acme --subnet 10.0.0.0/23")
-        .status(0);
-    host.netpipe("network show acme")
-        .stdout_has("10.0.0.1 ")
-        .stdout_has("10.0.0.9");
+    host.netpipe("network add acme --subnet 10.0.0.0/23").status(0);
+    host.netpipe("network show acme").stdout_has("10.0.0.1 ").stdout_has("10.0.0.9");
 
-    host.netpipe("network add acme --subnet 10.5.0.0/24")
-        .status(0)
-        .stdout_has("10.0.0.9");
+    host.netpipe("network add acme --subnet 10.5.0.0/24").status(0).stdout_has("10.0.0.9");
     host.netpipe("network show acme").stdout_lacks("10.0.0.");
 }
 
@@ -52,8 +43,7 @@ fn another_subnet_takes_only_its_own_gateway_and_ranges_along() {
 fn one_with_taken_addresses_is_not_forgotten() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("network add br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add br0 --subnet 10.0.0.0/24").status(0);
     host.netpipe("attach netns:blue br0 auto").status(0);
     let before = host.snapshot();
     host.netpipe("network del br0").status(3);
@@ -66,8 +56,7 @@ fn one_with_taken_addresses_is_not_forgotten() {
 fn a_network_as_link() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("network add acme --bridge br7 --subnet 10.0.0.0/24 --gateway 10.0.0.1")
-        .status(0);
+    host.netpipe("network add acme --bridge br7 --subnet 10.0.0.0/24 --gateway 10.0.0.1").status(0);
     host.netpipe("attach netns:blue net:acme auto --default-route")
         .status(0)
         .stdout("attached: netns:blue eth1 in br7 with 10.0.0.2/24\n");
@@ -93,9 +82,7 @@ fn addresses_are_set_aside_and_freed() {
         .status(3)
         .stderr_has("is reserved with `netpipe ip reserve`");
     before.assert_same(&host.snapshot());
-    host.netpipe("ip release acme 10.0.0.9")
-        .status(0)
-        .stdout("released: 10.0.0.9 of acme\n");
+    host.netpipe("ip release acme 10.0.0.9").status(0).stdout("released: 10.0.0.9 of acme\n");
     host.netpipe("ip release acme 10.0.0.9")
         .status(4)
         .stderr_has("10.0.0.9 of network `acme` is not reserved");
@@ -117,8 +104,7 @@ fn an_attachments_address_is_not_released_by_hand() {
 #[test]
 fn an_address_outside_the_networks_subnets_is_refused() {
     let host = Host::new();
-    host.netpipe("network add acme --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add acme --subnet 10.0.0.0/24").status(0);
     let before = host.snapshot();
     host.netpipe("ip reserve acme 10.0.1.9")
         .status(2)
@@ -145,44 +131,32 @@ fn a_bridge_and_the_network_registered_for_it_share_one_register() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");
-    host.netpipe("network add acme --subnet 10.0.0.0/24 --bridge br0")
-        .status(0);
-    host.netpipe("attach netns:blue net:acme 10.0.0.5/24")
-        .status(0);
+    host.netpipe("network add acme --subnet 10.0.0.0/24 --bridge br0").status(0);
+    host.netpipe("attach netns:blue net:acme 10.0.0.5/24").status(0);
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(3);
     host.netpipe("attach netns:red br0 auto").status(0);
     host.netpipe("ip list").status(0).stdout_lacks("br0");
     // A network named after the link goes before others.
-    host.netpipe("network add br1 --subnet 10.1.0.0/24")
-        .status(0);
-    host.netpipe("network add other --subnet 10.1.0.0/24 --bridge br1")
-        .status(0);
+    host.netpipe("network add br1 --subnet 10.1.0.0/24").status(0);
+    host.netpipe("network add other --subnet 10.1.0.0/24 --bridge br1").status(0);
     let network = |line: &str| host.netpipe(line).status(0).json()["network"].clone();
-    assert_eq!(
-        network("attach netns:red br1 10.1.0.5/24 --json"),
-        "br1",
-        "the link's own"
-    );
+    assert_eq!(network("attach netns:red br1 10.1.0.5/24 --json"), "br1", "the link's own");
     // With several there is a choice to make, unless the address says it.
-    host.netpipe("network add acme2 --subnet 10.2.0.0/24 --bridge br0")
-        .status(0);
+    host.netpipe("network add acme2 --subnet 10.2.0.0/24 --bridge br0").status(0);
     host.netpipe("attach netns:blue br0 auto")
         .status(2)
         .stderr_has("several networks are registered for the bridge `br0`: acme, acme2")
         .stderr_has("hint: specify one with --network");
     assert_eq!(network("attach netns:blue br0 10.2.0.5/24 --json"), "acme2");
-    host.netpipe("attach netns:red br0 10.2.0.6/24 --network acme2")
-        .status(0);
+    host.netpipe("attach netns:red br0 10.2.0.6/24 --network acme2").status(0);
 }
 
 #[test]
 fn a_network_may_be_a_vlan_of_a_bridge() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("network add acme --subnet 10.0.0.0/24 --bridge br0 --vlan 10")
-        .status(0);
-    host.netpipe("network add umbrella --subnet 10.0.0.0/24 --bridge br0 --vlan 20")
-        .status(0);
+    host.netpipe("network add acme --subnet 10.0.0.0/24 --bridge br0 --vlan 10").status(0);
+    host.netpipe("network add umbrella --subnet 10.0.0.0/24 --bridge br0 --vlan 20").status(0);
     let shown = host.netpipe("network show acme --json").status(0).json();
     assert_eq!(shown["vlan"], 10);
     host.netpipe("attach netns:blue net:acme auto --vlan 20")

@@ -75,14 +75,9 @@ fn a_member_that_comes_after_the_validation_stops_the_change() {
     // No fault point precedes the write, so the test hides the write from the attach.
     let change = host.command(shrink).spawn_stopped(1);
     host.rewrite_store_values(|text| text.replace(".0/25", ".0/24"));
-    host.netpipe("attach netns:web net:n 10.0.0.200/24")
-        .status(0);
+    host.netpipe("attach netns:web net:n 10.0.0.200/24").status(0);
     host.rewrite_store_values(|text| {
-        if text.contains("inherited") {
-            text.to_owned()
-        } else {
-            text.replace(".0/24", ".0/25")
-        }
+        if text.contains("inherited") { text.to_owned() } else { text.replace(".0/24", ".0/25") }
     });
 
     change
@@ -100,9 +95,7 @@ fn a_change_stays_if_a_new_member_needs_it() {
     let change = host.command(DROP_IPV6).spawn_stopped(1);
     host.netpipe("attach netns:far net:n 10.0.1.9/23").status(0);
     change.send_signal(Signal::SIGINT);
-    change
-        .resume()
-        .stderr_has("the rollback was incomplete (`netns:far` is in network `n`");
+    change.resume().stderr_has("the rollback was incomplete (`netns:far` is in network `n`");
 
     host.netpipe("check --repair").status(0);
     assert!(read_addressing(&host.get_container("web")).contains("10.0.0.1/23"));
@@ -124,10 +117,7 @@ fn a_list_that_is_set_during_a_failing_change_stays() {
 
         RunningCommand(close).resume().status(0);
         let network = host.netpipe("export --json").json()["networks"]["n"].to_string();
-        assert!(
-            network.contains("none") && network.contains("10.0.0.0/24"),
-            "{network}"
-        );
+        assert!(network.contains("none") && network.contains("10.0.0.0/24"), "{network}");
         host.netpipe("check").status(0);
     }
 }
@@ -153,8 +143,7 @@ fn a_repair_during_a_rollback_gives_each_member_its_own_addresses() {
     });
     wait_until_blocked_on_lock(&mut change.0, "target", "netns:web");
     host.netpipe("check netns:db --repair").status(0);
-    host.netpipe("attach netns:gap net:n fd00::2/64")
-        .stderr_has("belongs to");
+    host.netpipe("attach netns:gap net:n fd00::2/64").stderr_has("belongs to");
     drop(held);
 
     change.resume().stderr_has("nothing has changed");
@@ -169,9 +158,7 @@ fn a_member_that_cannot_follow_is_found_before_the_others_change() {
     host.get_container("last").sh(BLOCK_GROWTH);
 
     let change = host.command(DROP_IPV6).inject_fault("kill:1").run();
-    change
-        .status(3)
-        .stderr_has("`netns:last` cannot be updated");
+    change.status(3).stderr_has("`netns:last` cannot be updated");
 }
 
 #[test]
@@ -181,18 +168,14 @@ fn a_family_that_returns_prefers_former_addresses_within_its_ranges() {
 
     for (option, address) in [("", "fd00::2/"), ("--range fd00::9", "fd00::9/")] {
         host.netpipe(DROP_IPV6).status(0);
-        host.netpipe(format!("{DUAL_STACK} {option} --exact"))
-            .status(0);
+        host.netpipe(format!("{DUAL_STACK} {option} --exact")).status(0);
         assert!(read_addressing(&host.get_container("web")).contains(address));
     }
 }
 
 #[test]
 fn a_failed_gain_of_a_family_leaves_no_trace() {
-    let host = create_host(
-        "network add n --bridge br0 --subnet 10.0.0.0/24",
-        &["web", "db"],
-    );
+    let host = create_host("network add n --bridge br0 --subnet 10.0.0.0/24", &["web", "db"]);
     let before = host.snapshot();
 
     for point in 1.. {
@@ -220,9 +203,7 @@ fn a_failed_exit_is_also_taken_from_a_network_that_came_meanwhile() {
     change.send_signal(Signal::SIGCONT);
     wait_until_blocked_on_lock(&mut change.0, "routes", "all");
     change.send_signal(Signal::SIGINT);
-    until("the rollback has begun", || {
-        !format!("{:?}", host.dump_store()).contains("wg0")
-    });
+    until("the rollback has begun", || !format!("{:?}", host.dump_store()).contains("wg0"));
     drop(held);
     change.resume().stderr_has("nothing has changed");
 
@@ -237,9 +218,7 @@ fn a_failed_limit_leaves_a_later_one() {
     let host = create_host("network add n --tenant t", &["web"]);
 
     let held = lock::acquire(&host, "routes", "all");
-    let mut change = host
-        .command("tenant set t --max-connections 31234")
-        .spawn_piped();
+    let mut change = host.command("tenant set t --max-connections 31234").spawn_piped();
     wait_until_blocked_on_lock(&mut change, "routes", "all");
     // The test stands in for a command on another host.
     host.rewrite_store_values(|text| text.replace(":31234", ":20"));
@@ -262,9 +241,7 @@ fn a_bridges_change_of_mtu_covers_a_new_container_and_undoes_only_itself() {
 
         // The change waits for `web` without the bridge's lock.
         let held = lock::acquire(&host, "target", "netns:web");
-        let mut change = host
-            .command("bridge add br0 --mtu 1400 --exact")
-            .spawn_piped();
+        let mut change = host.command("bridge add br0 --mtu 1400 --exact").spawn_piped();
         wait_until_blocked_on_lock(&mut change, "target", "netns:web");
         host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
         // The test stands in for a topology that starts to use the bridge.

@@ -11,8 +11,7 @@ fn read_mtu(container: &Container) -> u32 {
 
 fn attach(host: &Host, name: &str, args: &str) -> Container {
     let container = host.add_container(name);
-    host.netpipe(format!("attach netns:{name} {args}"))
-        .status(0);
+    host.netpipe(format!("attach netns:{name} {args}")).status(0);
     container
 }
 
@@ -27,8 +26,7 @@ fn containers_follow(host: &Host, definition: &str) {
     let index = || web.sh("ip -o link show eth1 | cut -d: -f1");
     let first_index = index();
 
-    host.netpipe("network add shop --mtu 1300 --dry-run")
-        .stdout_has("gets the MTU 1300");
+    host.netpipe("network add shop --mtu 1300 --dry-run").stdout_has("gets the MTU 1300");
     assert_eq!(mtus(), [1400, 1500]);
     host.netpipe("network add shop --mtu 1300").status(0);
     assert_eq!((mtus(), index()), ([1300, 1500], first_index));
@@ -37,10 +35,7 @@ fn containers_follow(host: &Host, definition: &str) {
 
     let file = host.netpipe("export").status(0).out;
     assert_eq!(file.matches("mtu:").count(), 2, "{file}");
-    host.command("plan -f - --exit-code")
-        .stdin_text(&file)
-        .run()
-        .status(0);
+    host.command("plan -f - --exit-code").stdin_text(&file).run().status(0);
 
     host.netpipe("network add shop --mtu 1200")
         .status(3)
@@ -168,10 +163,7 @@ fn a_file_declares_a_network_with_a_parent_and_its_containers() {
         );
         host.command("apply -f -").stdin_text(&file).run().status(0);
         assert_eq!(read_mtu(&web), mtu);
-        host.command("plan -f - --exit-code")
-            .stdin_text(&file)
-            .run()
-            .status(0);
+        host.command("plan -f - --exit-code").stdin_text(&file).run().status(0);
     }
 }
 

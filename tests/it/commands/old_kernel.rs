@@ -13,8 +13,7 @@ fn what_would_make_links_refuses_a_kernel_that_is_too_old() {
     let old = |line: &str| {
         let strace = "-f -o /dev/null -e trace=getsockopt -e inject=getsockopt:error=ENOPROTOOPT";
         let program = checkout::netpipe_binary();
-        host.command_as("strace", format!("{strace} {program} {line}"))
-            .run()
+        host.command_as("strace", format!("{strace} {program} {line}")).run()
     };
     for line in [
         "attach netns:web br1 10.0.1.5/24 -i eth2",

@@ -14,10 +14,7 @@ fn ifname_and_host_ifname() {
         .status(0)
         .stdout("attached: netns:blue lan0 in br0 with 10.0.0.5/24\n");
     link(&blue, "lan0");
-    assert!(
-        host.sh("ip -o link show dev blue-lan0")
-            .contains("master br0")
-    );
+    assert!(host.sh("ip -o link show dev blue-lan0").contains("master br0"));
     host.netpipe("detach netns:blue lan0").status(0);
     host.try_sh("ip link show dev blue-lan0").status(1);
 }
@@ -27,8 +24,7 @@ fn a_name_of_fifteen_bytes_is_taken() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let name = "a23456789012345";
-    host.netpipe(format!("attach netns:blue br0 none -i {name}"))
-        .status(0);
+    host.netpipe(format!("attach netns:blue br0 none -i {name}")).status(0);
     link(&blue, name);
 }
 
@@ -57,10 +53,7 @@ fn mac_as_given_or_from_a_string() {
         ("eth1", "02:AB:cd:00:00:01", "02:ab:cd:00:00:01"),
         ("eth2", "U:hello", "02:b1:94:6a:c9:24"),
     ] {
-        host.netpipe(format!(
-            "attach netns:blue br0 none -i {ifname} --mac {given}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:blue br0 none -i {ifname} --mac {given}")).status(0);
         let shown = link(&blue, ifname);
         assert!(shown.contains(mac), "{shown}");
     }
@@ -71,10 +64,7 @@ fn without_one_the_mac_is_the_same_each_time() {
     let host = Host::new();
     let mac = || {
         host.add_container("blue");
-        let report = host
-            .netpipe("attach netns:blue br0 none --json")
-            .status(0)
-            .json();
+        let report = host.netpipe("attach netns:blue br0 none --json").status(0).json();
         host.netpipe("detach netns:blue").status(0);
         report["mac"].as_str().unwrap().to_owned()
     };
@@ -87,9 +77,7 @@ fn without_one_the_mac_is_the_same_each_time() {
 fn mtu_as_given_concerns_only_the_container() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1400")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --mtu 1400").status(0).stderr("");
     assert!(link(&blue, "eth1").contains("mtu 1400"));
     let port = host.sh("ip -o link show master br0");
     assert!(port.contains("mtu 1500"), "{port}");
@@ -101,16 +89,13 @@ fn mtu_follows_the_bridge() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.netpipe("bridge add lan0 --mtu 9000").status(0);
-    host.netpipe("attach netns:blue lan0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue lan0 10.0.0.5/24 -i eth1").status(0);
     assert!(link(&blue, "eth1").contains("mtu 9000"));
     assert!(host.sh("ip -o link show lan0").contains("mtu 9000"));
-    host.netpipe("attach netns:blue lan0 10.0.1.5/24 -i eth2 --mtu 1500")
-        .status(0)
-        .stderr(
-            "warning: the MTU of `eth2` is 1500, but that of its bridge `lan0` is 9000: \
+    host.netpipe("attach netns:blue lan0 10.0.1.5/24 -i eth2 --mtu 1500").status(0).stderr(
+        "warning: the MTU of `eth2` is 1500, but that of its bridge `lan0` is 9000: \
              large frames may be lost\n",
-        );
+    );
     assert!(host.sh("ip -o link show lan0").contains("mtu 9000"));
 }
 
@@ -136,8 +121,7 @@ fn a_setting_changed_since_is_not_put_back() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
-    host.netpipe("attach netns:blue br0 none --sysctl net.ipv4.ip_default_ttl=99")
-        .status(0);
+    host.netpipe("attach netns:blue br0 none --sysctl net.ipv4.ip_default_ttl=99").status(0);
     blue.sh(&format!("echo 77 > {ttl}"));
     host.netpipe("detach netns:blue").status(0);
     assert_eq!(blue.sh(&format!("cat {ttl}")), "77\n");
@@ -147,8 +131,7 @@ fn a_setting_changed_since_is_not_put_back() {
 fn network_names_the_addresses() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --network acme")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --network acme").status(0);
     let taken = host.netpipe("ip list acme --json").status(0).json();
     assert_eq!(taken[0]["address"], "10.0.0.5");
     assert_eq!(taken[0]["owner"]["target"], "netns:blue");
@@ -201,8 +184,7 @@ fn a_setting_that_was_empty_is_empty_again() {
     assert_eq!(ports(), "\n");
     let attach = "attach netns:blue br0 10.0.0.5/24 -i eth1 \
         --sysctl net.ipv4.ip_local_reserved_ports=8080,9148";
-    host.netpipe(format!("{attach} --route 10.9.0.0/16,via=192.168.1.1"))
-        .status(1);
+    host.netpipe(format!("{attach} --route 10.9.0.0/16,via=192.168.1.1")).status(1);
     assert_eq!(ports(), "\n");
     host.netpipe(attach).status(0);
     assert_eq!(ports(), "8080,9148\n");

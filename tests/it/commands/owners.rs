@@ -13,9 +13,7 @@ fn apply(host: &Host, options: &str, body: &str) -> RunOutput {
 }
 
 fn addresses(host: &Host, link: &str) -> String {
-    let shown = host.sh(&format!(
-        "ip -o -4 address show {link} | awk '{{print $4}}'"
-    ));
+    let shown = host.sh(&format!("ip -o -4 address show {link} | awk '{{print $4}}'"));
     shown.trim().to_owned()
 }
 
@@ -32,8 +30,7 @@ fn without(host: &Host, part: &str) {
 #[test]
 fn only_a_repair_or_a_rollback_repeats_the_migration() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     let entry = "/netpipe/v1/addresses/br0@/10.0.0.1/h1/br0";
     let adds_entry = |command: &str| {
         host.netpipe(command).status(0);
@@ -54,26 +51,15 @@ fn only_a_repair_or_a_rollback_repeats_the_migration() {
 fn a_bridge_gets_no_address_of_a_container_by_any_way() {
     let host = Host::new();
     let web = host.add_container("web");
-    host.netpipe("attach netns:web br0 10.0.0.1/24 fd00::1/64")
-        .status(0);
-    host.netpipe("attach netns:web br0 10.0.1.1/24 -i eth2 --no-register")
-        .status(0);
+    host.netpipe("attach netns:web br0 10.0.0.1/24 fd00::1/64").status(0);
+    host.netpipe("attach netns:web br0 10.0.1.1/24 -i eth2 --no-register").status(0);
     let before = host.snapshot();
     for (line, holder) in [
         ("bridge add br0 --address 10.0.0.1/24", "`netns:web`"),
-        (
-            "bridge add br0 --address 10.0.0.1/16 --dry-run",
-            "`netns:web`",
-        ),
-        (
-            "bridge add br0 --address 10.5.0.1/24,fd00::1/64",
-            "`netns:web`",
-        ),
+        ("bridge add br0 --address 10.0.0.1/16 --dry-run", "`netns:web`"),
+        ("bridge add br0 --address 10.5.0.1/24,fd00::1/64", "`netns:web`"),
         ("bridge add br0 --address 10.0.1.1/24", "`eth2`"),
-        (
-            "network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1",
-            "`netns:web`",
-        ),
+        ("network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1", "`netns:web`"),
     ] {
         host.netpipe(line).status(3).stderr_has(holder);
     }
@@ -83,8 +69,7 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
         refused.stderr_has("`eth1` of `netns:web` has the address 10.0.0.1");
     }
     before.assert_same(&host.snapshot());
-    host.netpipe("bridge add br1 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br1 --address 10.0.0.1/24").status(0);
 
     // The address of a container that is gone is free, and stays the bridge's if it comes back.
     host.remove_container(web);
@@ -92,18 +77,12 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
         .status(0)
         .stdout_has("changed: bridge br0\n")
         .stdout_has("address add 10.0.0.1/24");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .stdout("there already: bridge br0\n");
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").stdout("there already: bridge br0\n");
     let web = host.add_container("web");
     // The kernel deletes the old namespace in the background, and its link has no record meanwhile.
-    until("the old link stays", || {
-        !host.sh("ip -o link").contains("netns:web/eth1")
-    });
+    until("the old link stays", || !host.sh("ip -o link").contains("netns:web/eth1"));
     // Its record has gone with the address, and its other link returns.
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_lacks("eth1")
-        .stdout_has("eth2: repaired");
+    host.netpipe("check --repair").status(0).stdout_lacks("eth1").stdout_has("eth2: repaired");
     assert!(!web.sh("ip -o address").contains("10.0.0.1/"));
 }
 
@@ -111,10 +90,8 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
 fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
     let host = Host::new();
     host.add_container("web");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
     host.sh("ip address del 10.0.0.1/24 dev br0");
     let before = host.snapshot();
     for line in [
@@ -123,13 +100,10 @@ fn a_container_gets_no_address_of_the_host_while_the_kernel_lacks_it() {
         "attach netns:web br0 10.0.0.1/24 --network other",
         "ip release lab 10.0.0.1",
     ] {
-        host.netpipe(line)
-            .status(3)
-            .stderr_has("belongs to bridge `br0` of host `h1`");
+        host.netpipe(line).status(3).stderr_has("belongs to bridge `br0` of host `h1`");
     }
     before.assert_same(&host.snapshot());
-    host.netpipe("attach netns:web net:lab auto")
-        .stdout_has("with 10.0.0.2/24");
+    host.netpipe("attach netns:web net:lab auto").stdout_has("with 10.0.0.2/24");
     let listed = host.netpipe("ip list lab --json").status(0).json();
     let holder = json!({ "host": "h1", "kind": "bridge", "name": "br0", "link": "br0" });
     assert_eq!(
@@ -174,11 +148,9 @@ fn a_link_of_the_host_may_have_a_reserved_address() {
 
     // The reservation does not lend the bridge's address to a container, and each ends without the other.
     for link in ["br0", "net:lab"] {
-        host.netpipe(format!(
-            "attach netns:web {link} 10.0.0.1/24 --reserved --no-probe"
-        ))
-        .status(3)
-        .stderr_has("belongs to bridge `br0`");
+        host.netpipe(format!("attach netns:web {link} 10.0.0.1/24 --reserved --no-probe"))
+            .status(3)
+            .stderr_has("belongs to bridge `br0`");
     }
     host.netpipe("ip release lan 10.1.0.1").status(0);
     host.netpipe("ip list lan").stdout_has("h1/bridge:br1");
@@ -198,8 +170,7 @@ fn only_a_router_gets_the_gateway() {
             .stderr_has("10.0.0.1 is the gateway of network `lab`")
             .stderr_has("--reserved");
     }
-    host.netpipe("attach netns:router br0 10.0.0.1/24 --reserved")
-        .status(0);
+    host.netpipe("attach netns:router br0 10.0.0.1/24 --reserved").status(0);
     host.netpipe(add.replace("lab", "lab2")).status(0);
     host.netpipe("check").status(0);
 }
@@ -216,20 +187,16 @@ fn ports_and_tunnels_own_their_addresses() {
         .status(3)
         .stderr_has("192.168.7.9 is in use");
     before.assert_same(&host.snapshot());
-    host.netpipe("attach netns:web br0 192.168.7.3/24")
-        .status(0);
+    host.netpipe("attach netns:web br0 192.168.7.3/24").status(0);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("bridge port add br0 eth0 --take-address")
         .status(3)
         .stderr_has("`netns:web` has the address 192.168.7.3");
     host.netpipe("detach netns:web").status(0);
-    host.netpipe("bridge port add br0 eth0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br0 eth0 --take-address").status(0);
     host.netpipe("tunnel add vxlan vx0 --remote 192.168.7.9 --vni 7 --address 10.9.0.1/24")
         .status(0);
-    host.netpipe("ip list")
-        .stdout_has("h1/port:eth0")
-        .stdout_has("h1/tunnel:vx0");
+    host.netpipe("ip list").stdout_has("h1/port:eth0").stdout_has("h1/tunnel:vx0");
     host.netpipe("ip release vx0 10.9.0.1").status(3);
     host.netpipe("tunnel del vx0").status(0);
     host.netpipe("bridge port del br0 eth0").status(0);
@@ -249,10 +216,7 @@ fn a_file_moves_addresses_between_a_bridge_and_a_container() {
     for (bridge, own) in [(1, 5), (2, 5), (5, 2)] {
         apply(&host, "apply --prune", &file(bridge, own)).status(0);
         assert_eq!(addresses(&host, "br0"), format!("10.0.0.{bridge}/24"));
-        assert!(
-            web.sh("ip -o address")
-                .contains(&format!("10.0.0.{own}/24"))
-        );
+        assert!(web.sh("ip -o address").contains(&format!("10.0.0.{own}/24")));
         let listed = host.netpipe("ip list --json").json();
         assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
     }
@@ -264,31 +228,21 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
     let host = Host::new();
     let web = host.add_container("web");
     host.add_container("db");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24,10.0.1.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24,10.0.1.1/24").status(0);
     host.sh("ip address flush dev br0");
     let store = host.dump_store();
     without(&host, "/bridges/");
     // The entries of a bridge that an earlier release has removed hold nobody up.
     host.netpipe("attach netns:web br0 10.0.0.1/24").status(0);
-    host.netpipe("gc")
-        .stdout_has("address 10.0.1.1 of br0: freed");
-    let (key, value) = store
-        .iter()
-        .find(|(key, _)| key.contains("/bridges/"))
-        .unwrap();
-    host.netpipe(["kv", "put", key.as_str(), value.as_str()])
-        .status(0);
+    host.netpipe("gc").stdout_has("address 10.0.1.1 of br0: freed");
+    let (key, value) = store.iter().find(|(key, _)| key.contains("/bridges/")).unwrap();
+    host.netpipe(["kv", "put", key.as_str(), value.as_str()]).status(0);
     without(&host, "/br0@/");
 
     let twice = "10.0.0.1 is a duplicate on `br0`: `eth1` on `netns:web` of host `h1` has it, and bridge `br0`";
     host.netpipe("check").status(1).stdout_has(twice);
-    host.netpipe("attach netns:db br0 10.0.1.1/24")
-        .status(3)
-        .stderr_has("belongs to bridge `br0`");
-    host.netpipe("check --repair")
-        .status(1)
-        .stdout_has("cannot restore its address 10.0.0.1");
+    host.netpipe("attach netns:db br0 10.0.1.1/24").status(3).stderr_has("belongs to bridge `br0`");
+    host.netpipe("check --repair").status(1).stdout_has("cannot restore its address 10.0.0.1");
     assert_eq!(addresses(&host, "br0"), "10.0.1.1/24");
     assert!(web.sh("ip -o address").contains("10.0.0.1/24"));
     host.netpipe("detach netns:web").status(0);
@@ -297,9 +251,7 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
     // An address that was added by hand has no record, and is found all the same.
     host.netpipe("attach netns:db br0 10.0.0.7/24").status(0);
     host.sh("ip address add 10.0.0.7/24 dev br0");
-    host.netpipe("check netns:db")
-        .status(1)
-        .stdout_has("10.0.0.7 is a duplicate");
+    host.netpipe("check netns:db").status(1).stdout_has("10.0.0.7 is a duplicate");
 }
 
 #[test]
@@ -310,10 +262,7 @@ fn a_refused_attach_tells_of_its_repair() {
     host.netpipe("attach netns:a br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:b br0 10.0.1.6/24").status(0);
     host.sh("ip link del br0");
-    let refused = || {
-        host.netpipe("attach netns:b br0 10.0.0.5/24 -i eth1")
-            .status(3)
-    };
+    let refused = || host.netpipe("attach netns:b br0 10.0.0.5/24 -i eth1").status(3);
     refused().stderr_has("`eth1` differed from its record, and has been repaired");
     assert!(!refused().err.contains("repaired"));
 }
@@ -326,9 +275,7 @@ fn a_preview_refuses_a_taken_address_too() {
     let has =
         |name| format!("attachments: {{'netns:{name}': [{{link: br0, address: 10.0.0.9/24}}]}}");
     apply(&host, "apply", &has("db")).status(0);
-    host.netpipe("attach netns:web br0 10.0.0.9/24 --dry-run")
-        .status(3)
-        .stderr_has("`netns:db`");
+    host.netpipe("attach netns:web br0 10.0.0.9/24 --dry-run").status(3).stderr_has("`netns:db`");
     let plan = apply(&host, "plan", &has("web"));
     assert_ne!(plan.code(), Some(0));
     plan.stderr_has("`netns:db`");

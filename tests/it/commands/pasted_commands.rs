@@ -16,9 +16,7 @@ fn add_namespace_file(host: &Host, container: &str, name: &str) -> String {
     let source = host.add_container(container).netns_path();
     let path = host.directory().join(name).display().to_string();
     std::fs::write(&path, "").unwrap();
-    host.command_as("mount", ["--bind", &source, &path])
-        .run()
-        .status(0);
+    host.command_as("mount", ["--bind", &source, &path]).run().status(0);
     path
 }
 
@@ -31,22 +29,12 @@ fn a_hint_detaches_the_container_that_it_names() {
     for (index, name) in AWKWARD_NAMES.into_iter().enumerate() {
         let container = format!("c{index}");
         let path = add_namespace_file(&host, &container, name);
-        host.netpipe(["attach", &path, "br0", "10.0.0.5/24", "-i", "lan;2"])
-            .status(0);
+        host.netpipe(["attach", &path, "br0", "10.0.0.5/24", "-i", "lan;2"]).status(0);
 
-        let refusal = host
-            .netpipe("attach netns:new br0 10.0.0.5/24")
-            .status(3)
-            .err;
+        let refusal = host.netpipe("attach netns:new br0 10.0.0.5/24").status(3).err;
         let hint = &refusal[refusal.find("netpipe detach").unwrap()..];
         paste(&host, hint.split(['`', '\n']).next().unwrap());
-        assert!(
-            !host
-                .get_container(&container)
-                .sh("ip link")
-                .contains("lan;2"),
-            "{hint}"
-        );
+        assert!(!host.get_container(&container).sh("ip link").contains("lan;2"), "{hint}");
     }
 }
 
@@ -73,22 +61,14 @@ fn the_lines_of_a_dry_run_attach() {
         paste(&host, &host.netpipe(attach).status(0).out);
 
         let routes = host.get_container(&container).sh("ip route");
-        assert!(
-            routes.contains("10.9.0.0/16 via 10.0.0.1 dev a&b"),
-            "{routes}"
-        );
+        assert!(routes.contains("10.9.0.0/16 via 10.0.0.1 dev a&b"), "{routes}");
     }
 }
 
 #[test]
 fn a_hint_names_a_host_that_begins_with_a_dash() {
     let host = Host::new();
-    let run = |line| {
-        host.command(line)
-            .env("NETPIPE_HOST", "-h1")
-            .run()
-            .status(0)
-    };
+    let run = |line| host.command(line).env("NETPIPE_HOST", "-h1").run().status(0);
     run("network add lan --tenant acme --subnet 10.1.0.0/24");
 
     let drained = run("host drain -- -h1").out;
@@ -104,17 +84,11 @@ fn other_names_cannot_begin_with_a_dash() {
     host.add_container("web");
     for (line, refusal) in [
         ("netns add -- -a", "-a"),
-        (
-            "attach netns:-a br0 none",
-            "the name of a network namespace",
-        ),
+        ("attach netns:-a br0 none", "the name of a network namespace"),
         ("attach docker:-a br0 none", "a container name"),
         ("attach path:-a br0 none", "a kind of target"),
         ("attach netns:web bridge:-a none", "it starts with '-'"),
-        (
-            "attach netns:web br0 none --ifname=-a",
-            "it starts with '-'",
-        ),
+        ("attach netns:web br0 none --ifname=-a", "it starts with '-'"),
         ("attach netns:web br0 none --service=-a", "a service name"),
         ("network add --subnet 10.1.0.0/24 -- -a", "a network name"),
         ("network add lan --tenant=-a", "a tenant's name"),
@@ -128,7 +102,5 @@ fn a_hint_keeps_a_long_name_with_a_quote_whole() {
     let host = Host::new();
     let path = format!("/run/it's/{}", "x".repeat(70));
     let quoted = format!(r"netpipe attach '/run/it'\''s/{}' br0", "x".repeat(70));
-    host.netpipe(["attach", "br0", &path])
-        .status(2)
-        .stderr_has(&quoted);
+    host.netpipe(["attach", "br0", &path]).status(2).stderr_has(&quoted);
 }

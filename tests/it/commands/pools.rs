@@ -7,9 +7,7 @@ use crate::support::{Host, RunOutput};
 fn addresses(run: RunOutput) -> Vec<String> {
     let report = run.status(0).json();
     let list = report["addresses"].as_array().unwrap();
-    list.iter()
-        .map(|ip| ip.as_str().unwrap().to_owned())
-        .collect()
+    list.iter().map(|ip| ip.as_str().unwrap().to_owned()).collect()
 }
 
 fn attach(host: &Host, name: &str, what: &str) -> Vec<String> {
@@ -30,16 +28,9 @@ fn the_next_free_one_of_a_subnet_given() {
 #[test]
 fn of_both_families() {
     let host = Host::new();
-    host.netpipe("network add br0 --subnet 10.0.0.0/24 --subnet fd00::/64")
-        .status(0);
-    assert_eq!(
-        attach(&host, "a", "br0 auto"),
-        ["10.0.0.1/24", "fd00::1/64"]
-    );
-    assert_eq!(
-        attach(&host, "b", "br0 auto"),
-        ["10.0.0.2/24", "fd00::2/64"]
-    );
+    host.netpipe("network add br0 --subnet 10.0.0.0/24 --subnet fd00::/64").status(0);
+    assert_eq!(attach(&host, "a", "br0 auto"), ["10.0.0.1/24", "fd00::1/64"]);
+    assert_eq!(attach(&host, "b", "br0 auto"), ["10.0.0.2/24", "fd00::2/64"]);
 }
 
 #[test]
@@ -58,12 +49,8 @@ fn gateways_exclusions_ranges_and_reservations_are_heeded() {
 #[test]
 fn the_bridges_own_address_is_not_handed_out() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
-    assert_eq!(
-        attach(&host, "a", "br0 auto --subnet 10.0.0.0/24"),
-        ["10.0.0.2/24"]
-    );
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
+    assert_eq!(attach(&host, "a", "br0 auto --subnet 10.0.0.0/24"), ["10.0.0.2/24"]);
 }
 
 #[test]
@@ -108,8 +95,7 @@ fn the_list_is_named_that_shows_who_fills_a_subnet() {
     let host = Host::new();
     attach(&host, "a", "br3 10.3.0.1/30");
     attach(&host, "b", "br3 10.3.0.2/30");
-    host.netpipe("network add tiny --bridge br3 --subnet 10.3.0.0/30")
-        .status(0);
+    host.netpipe("network add tiny --bridge br3 --subnet 10.3.0.0/30").status(0);
     host.add_container("c");
     host.netpipe("attach netns:c net:tiny auto")
         .status(3)
@@ -165,9 +151,7 @@ fn what_does_not_go_with_the_address_chosen_is_refused() {
         ("br0 auto --subnet fd00::/64 --mtu 1000", "at least 1280"),
         ("lan0 fd00::5/64", "at least 1280"),
     ] {
-        host.netpipe(format!("attach netns:blue {request}"))
-            .status(2)
-            .stderr_has(why);
+        host.netpipe(format!("attach netns:blue {request}")).status(2).stderr_has(why);
         before.assert_same_kernel(&host.snapshot());
     }
     host.netpipe("ip list br0 --json").status(0).stdout("[]\n");
@@ -176,14 +160,9 @@ fn what_does_not_go_with_the_address_chosen_is_refused() {
 #[test]
 fn a_gateway_that_was_given_is_not_handed_out() {
     let host = Host::new();
-    host.netpipe("network add br0 --subnet 10.0.0.0/24 --subnet fd00::/64")
-        .status(0);
+    host.netpipe("network add br0 --subnet 10.0.0.0/24 --subnet fd00::/64").status(0);
     assert_eq!(
-        attach(
-            &host,
-            "a",
-            "br0 auto 10.0.0.5/24@10.0.0.1 fd00::5/64@fd00::1"
-        ),
+        attach(&host, "a", "br0 auto 10.0.0.5/24@10.0.0.1 fd00::5/64@fd00::1"),
         ["10.0.0.5/24", "fd00::5/64", "10.0.0.2/24", "fd00::2/64"]
     );
     // Nor is one that the interface has already.

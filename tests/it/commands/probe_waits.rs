@@ -25,12 +25,7 @@ fn on_lan() -> Host {
     host
 }
 
-const LOWEST_FREE: [&str; 4] = [
-    "192.168.7.100",
-    "192.168.7.102",
-    "192.168.7.105",
-    "192.168.7.106",
-];
+const LOWEST_FREE: [&str; 4] = ["192.168.7.100", "192.168.7.102", "192.168.7.105", "192.168.7.106"];
 
 fn logged<'h>(host: &'h Host, line: &str) -> TestCommand<'h> {
     host.command(line).env(PROBE_LOG.0, PROBE_LOG.1)
@@ -100,8 +95,7 @@ fn an_apply_waits_once_for_all_links() {
     let host = on_lan();
     host.sh("for n in 1 2; do ip link add br$n up type bridge && \
          ip link add up$n up master br$n type veth peer name far$n && ip link set far$n up; done");
-    host.netpipe("network add two --bridge br2 --subnet 10.2.0.0/24")
-        .status(0);
+    host.netpipe("network add two --bridge br2 --subnet 10.2.0.0/24").status(0);
     let file = "version: 1\nattachments:\n\
          \x20 netns:a: [{link: 'macvlan:eth0', network: lan, address: auto, ifname: eth1}]\n\
          \x20 netns:b: [{link: 'macvlan:eth0', network: lan, address: auto, ifname: eth1}]\n\
@@ -128,10 +122,7 @@ fn concurrent_commands_probe_different_addresses() {
     for (run, address) in runs.iter().zip(&addresses) {
         assert_eq!(list_waits(run), [[address.as_str()]], "{}", run.err);
     }
-    assert_eq!(
-        BTreeSet::from(addresses),
-        BTreeSet::from(LOWEST_FREE.map(String::from))
-    );
+    assert_eq!(BTreeSet::from(addresses), BTreeSet::from(LOWEST_FREE.map(String::from)));
 }
 
 #[test]
@@ -140,11 +131,7 @@ fn a_killed_command_leaves_its_address_to_the_next() {
         return;
     }
     let host = on_lan();
-    logged(&host, &attach_line("a", "auto"))
-        .inject_fault("kill:1")
-        .run();
+    logged(&host, &attach_line("a", "auto")).inject_fault("kill:1").run();
     host.netpipe("gc").status(0);
-    host.netpipe(attach_line("b", "auto"))
-        .status(0)
-        .stdout_has("192.168.7.100/24");
+    host.netpipe(attach_line("b", "auto")).status(0).stdout_has("192.168.7.100/24");
 }

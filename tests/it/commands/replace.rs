@@ -6,8 +6,7 @@ use crate::support::{Host, fixtures};
 fn another_attachment_takes_the_place() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     host.netpipe("attach netns:blue br1 10.1.0.5/24 -i eth1 --mtu 1400 --exact")
         .status(0)
         .stdout_has("replaced: netns:blue eth1 in br1 with 10.1.0.5/24, freed 10.0.0.5/24\n");
@@ -43,8 +42,7 @@ fn the_default_route_from_before_netpipe_comes_back_in_the_end() {
     let host = Host::new();
     fixtures::add_default_uplink(&host.add_container("blue"));
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.6/24@10.0.0.2 -i eth1 --exact --host-ifname b0")
         .status(0);
     host.netpipe("detach netns:blue").status(0);
@@ -59,8 +57,7 @@ fn a_replace_that_fails_puts_the_old_one_back() {
     fixtures::add_default_uplink(&blue);
     fixtures::add_docker_firewall(&host);
     host.netpipe("attach netns:red br1 10.1.0.5/24").status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1").status(0);
     let before = host.snapshot();
     for (failing, status) in [
         // An address that is taken: found out when it is reserved.
@@ -88,8 +85,7 @@ fn addresses(range: std::ops::Range<u32>) -> String {
 fn more_addresses_than_one_transaction_takes_are_refused_before_anything_changes() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     let index = || blue.sh("ip -o link show eth1 | cut -d: -f1");
     let before = (host.snapshot(), index());
     let many = addresses(0..125);
@@ -110,19 +106,15 @@ fn as_many_addresses_as_one_transaction_takes_are_replaced_extended_and_given_ba
         let list = host.netpipe("ip list --json").status(0).json();
         list.as_array().unwrap().len()
     };
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     let many = addresses(0..124);
-    host.netpipe(format!("attach netns:blue br1 {many} -i eth1 --exact"))
-        .status(0);
+    host.netpipe(format!("attach netns:blue br1 {many} -i eth1 --exact")).status(0);
     assert_eq!(held(), 124);
     let more = addresses(124..248);
-    host.netpipe(format!("attach netns:blue br1 {more} -i eth1"))
-        .status(0);
+    host.netpipe(format!("attach netns:blue br1 {more} -i eth1")).status(0);
     assert_eq!(held(), 248);
     assert_eq!(blue.sh("ip -o -4 address show eth1").lines().count(), 248);
-    host.netpipe("attach netns:blue br2 10.2.0.5/24 -i eth1 --exact")
-        .status(0);
+    host.netpipe("attach netns:blue br2 10.2.0.5/24 -i eth1 --exact").status(0);
     host.netpipe("gc").status(0);
     assert_eq!(held(), 1);
     host.netpipe("detach netns:blue").status(0);

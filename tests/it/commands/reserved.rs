@@ -11,8 +11,7 @@ const USE: &str = "attach --reserved netns:blue br0 10.0.0.9/24";
 fn scene() -> Host {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("ip reserve br0 10.0.0.9 --note printer")
-        .status(0);
+    host.netpipe("ip reserve br0 10.0.0.9 --note printer").status(0);
     host
 }
 
@@ -32,9 +31,7 @@ fn lent() -> serde_json::Value {
 fn an_address_is_used_and_set_aside_again() {
     let host = scene();
     let before = host.snapshot();
-    host.netpipe(USE)
-        .status(0)
-        .stdout("attached: netns:blue eth1 in br0 with 10.0.0.9/24\n");
+    host.netpipe(USE).status(0).stdout("attached: netns:blue eth1 in br0 with 10.0.0.9/24\n");
     assert_eq!(held(&host), lent());
     host.netpipe("ip list").status(0).stdout(
         "NETWORK  ADDRESS   OWNER                          NOTE\n\
@@ -75,8 +72,7 @@ fn without_the_option_it_is_refused_with_a_hint() {
 #[test]
 fn an_address_that_is_not_set_aside_is_an_ordinary_one() {
     let host = scene();
-    host.netpipe("attach --reserved netns:blue br0 10.0.0.9/24 10.0.0.5/24")
-        .status(0);
+    host.netpipe("attach --reserved netns:blue br0 10.0.0.9/24 10.0.0.5/24").status(0);
     host.netpipe("detach netns:blue").status(0);
     assert_eq!(held(&host), json!([[null, true, "printer"]]));
 }
@@ -88,9 +84,7 @@ fn a_reservation_that_ends_while_it_is_used_ends_with_the_attachment() {
     host.netpipe("ip reserve br0 10.0.0.9").status(3);
     host.netpipe("ip release br0 10.0.0.9").status(0);
     assert_eq!(held(&host)[0][1], false);
-    host.netpipe("ip release br0 10.0.0.9")
-        .status(3)
-        .stderr_has("belongs to `eth1`");
+    host.netpipe("ip release br0 10.0.0.9").status(3).stderr_has("belongs to `eth1`");
     host.netpipe("detach netns:blue").status(0);
     assert_eq!(host.dump_store(), []);
 }
@@ -101,16 +95,13 @@ fn an_attachment_is_extended_and_replaced_with_it() {
     host.netpipe("ip reserve br0 10.0.0.8").status(0);
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe(format!("{USE} -i eth1").as_str())
-        .status(0)
-        .stdout_has("extended");
+    host.netpipe(format!("{USE} -i eth1").as_str()).status(0).stdout_has("extended");
     // The option was for that address.
     host.netpipe("attach -i eth1 netns:blue br0 10.0.0.8/24")
         .status(3)
         .stderr_has("pass --reserved");
     // One attachment takes it over from the other, whatever becomes of the rest.
-    host.netpipe("attach --exact --host-ifname b0 -i eth1 netns:blue br0 10.0.0.9/24")
-        .status(0);
+    host.netpipe("attach --exact --host-ifname b0 -i eth1 netns:blue br0 10.0.0.9/24").status(0);
     assert_eq!(held(&host)[1], lent()[0]);
     // Replaced by one with another address it is free of its owner again.
     host.netpipe("attach --exact --reserved --host-ifname b1 -i eth1 netns:blue br0 10.0.0.8/24")
@@ -127,8 +118,7 @@ fn an_attachment_is_extended_and_replaced_with_it() {
 fn a_failed_attach_and_a_dead_target_leave_it_set_aside() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("ip reserve br0 10.0.0.9 --note printer")
-        .status(0);
+    host.netpipe("ip reserve br0 10.0.0.9 --note printer").status(0);
     let before = host.snapshot();
     for nth in [2, 5] {
         let failed = host.command(USE).inject_fault(&format!("fail:{nth}")).run();
@@ -191,8 +181,7 @@ fn a_wire_has_them_at_both_ends() {
     host.netpipe("ip reserve w 10.9.0.2 --note far").status(0);
     let before = host.snapshot();
     host.netpipe(wire).status(3).stderr_has("pass --reserved");
-    host.netpipe(format!("{wire} --reserved").as_str())
-        .status(0);
+    host.netpipe(format!("{wire} --reserved").as_str()).status(0);
     host.netpipe("detach netns:red").status(0);
     before.assert_same(&host.snapshot());
 }

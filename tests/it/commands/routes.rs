@@ -14,8 +14,7 @@ fn a_gateway_replaces_the_default_route_and_detach_restores_it() {
         fixtures::add_default_uplink(&blue);
         let before = host.snapshot();
         let v6 = defaults(&blue, "-6");
-        host.netpipe(format!("attach netns:blue br0 {gateway}"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue br0 {gateway}")).status(0);
         assert!(defaults(&blue, "").starts_with("default via 10.0.0.1 dev eth1"));
         // The other family's is left alone.
         assert_eq!(defaults(&blue, "-6"), v6);
@@ -31,8 +30,7 @@ fn ipv6_alike_and_ipv4_is_left_alone() {
     fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
     let v4 = defaults(&blue, "");
-    host.netpipe("attach netns:blue br0 fd00::5/64@fd00::1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 fd00::5/64@fd00::1").status(0);
     assert!(defaults(&blue, "-6").starts_with("default via fd00::1 dev eth1"));
     assert_eq!(defaults(&blue, ""), v4);
     host.netpipe("detach netns:blue").status(0);
@@ -43,8 +41,7 @@ fn ipv6_alike_and_ipv4_is_left_alone() {
 fn a_router_by_its_link_local_address() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 fd00::5/64@fe80::1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 fd00::5/64@fe80::1").status(0);
     assert!(defaults(&blue, "-6").starts_with("default via fe80::1 dev eth1"));
 }
 
@@ -52,10 +49,8 @@ fn a_router_by_its_link_local_address() {
 fn the_networks_gateway_may_be_link_local() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("network add lan6 --bridge br0 --subnet fd00:5::/64 --gateway fe80::1")
-        .status(0);
-    host.netpipe("attach netns:blue net:lan6 auto --default-route")
-        .status(0);
+    host.netpipe("network add lan6 --bridge br0 --subnet fd00:5::/64 --gateway fe80::1").status(0);
+    host.netpipe("attach netns:blue net:lan6 auto --default-route").status(0);
     assert!(defaults(&blue, "-6").starts_with("default via fe80::1 dev eth1"));
     host.netpipe("check").status(0);
 }
@@ -76,9 +71,7 @@ fn a_gateway_in_no_subnet_of_the_address() {
         let through = format!("default via {gateway} dev eth1");
         assert!(defaults(&blue, family).starts_with(&through));
         let attached = host.snapshot();
-        host.netpipe(line.as_str())
-            .status(0)
-            .stdout_has("unchanged");
+        host.netpipe(line.as_str()).status(0).stdout_has("unchanged");
         host.netpipe("check").status(0);
         // The route to the gateway has to come first again.
         blue.sh(&format!("ip {family} route flush dev eth1 proto static"));
@@ -106,20 +99,16 @@ fn a_default_route_on_a_bridge_needs_a_router() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
-    host.netpipe("bridge add br0 --address 10.1.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.1.0.1/24").status(0);
     let before = host.snapshot();
     for link in ["br0", "br9"] {
-        host.netpipe(format!(
-            "attach netns:blue {link} 10.0.0.5/24 --default-route"
-        ))
-        .status(2)
-        .stderr_has("--default-route requires a gateway")
-        .stderr_has("hint: specify it with --gateway IP");
+        host.netpipe(format!("attach netns:blue {link} 10.0.0.5/24 --default-route"))
+            .status(2)
+            .stderr_has("--default-route requires a gateway")
+            .stderr_has("hint: specify it with --gateway IP");
     }
     before.assert_same(&host.snapshot());
-    host.netpipe("attach netns:blue br0 10.1.0.5/24 --default-route")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.1.0.5/24 --default-route").status(0);
     assert!(defaults(&blue, "").starts_with("default via 10.1.0.1 dev eth1"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0);
@@ -130,9 +119,7 @@ fn a_default_route_on_a_bridge_needs_a_router() {
 fn two_default_routes_of_one_metric_are_warned_of() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50").status(0).stderr("");
     host.netpipe("attach netns:blue br1 10.1.0.5/24@10.1.0.1 --metric 50")
         .status(0)
         .stderr_has("its default route replaces `default via 10.0.0.1 metric 50 dev eth1`");
@@ -142,10 +129,8 @@ fn two_default_routes_of_one_metric_are_warned_of() {
 fn default_route_by_the_networks_gateway() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    host.netpipe("network add br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254")
-        .status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --default-route")
-        .status(0);
+    host.netpipe("network add br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254").status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --default-route").status(0);
     assert!(defaults(&blue, "").starts_with("default via 10.0.0.254 dev eth1"));
 }
 
@@ -155,8 +140,7 @@ fn a_metric_puts_the_default_route_beside_others() {
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 --metric 50").status(0);
     let both = defaults(&blue, "");
     assert!(both.contains("default via 192.168.7.1 dev up0"), "{both}");
     assert!(both.contains("default via 10.0.0.1 dev eth1"), "{both}");
@@ -202,8 +186,7 @@ fn a_replaced_route_whose_link_went_down_stays_away() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1").status(0);
     blue.sh("ip link set up0 down");
     host.netpipe("detach netns:blue").status(0).stderr("");
     assert_eq!(defaults(&blue, ""), "");
@@ -214,8 +197,7 @@ fn a_default_route_put_there_since_stays() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1").status(0);
     blue.sh("ip route replace default via 192.168.7.7");
     host.netpipe("detach netns:blue").status(0);
     assert!(defaults(&blue, "").starts_with("default via 192.168.7.7 dev up0"));
@@ -230,26 +212,15 @@ fn a_replaced_route_comes_back_with_all_it_had() {
              advmss lock 1300 realms 5",
             "10.0.0.5/24@10.0.0.1",
         ),
-        (
-            "-4",
-            "default via 192.168.7.1 dev up0 tos 0x10",
-            "10.0.0.5/24@10.0.0.1",
-        ),
-        (
-            "-6",
-            "default via fd07::1 dev up0 pref high mtu 1400 hoplimit 9",
-            "fd00::5/64@fd00::1",
-        ),
+        ("-4", "default via 192.168.7.1 dev up0 tos 0x10", "10.0.0.5/24@10.0.0.1"),
+        ("-6", "default via fd07::1 dev up0 pref high mtu 1400 hoplimit 9", "fd00::5/64@fd00::1"),
     ] {
         let host = Host::new();
         let blue = host.add_container("blue");
         fixtures::add_default_uplink(&blue);
-        blue.sh(&format!(
-            "ip {family} route del default && ip {family} route add {line}"
-        ));
+        blue.sh(&format!("ip {family} route del default && ip {family} route add {line}"));
         let before = defaults(&blue, family);
-        host.netpipe(format!("attach netns:blue br0 {address}"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue br0 {address}")).status(0);
         assert!(!defaults(&blue, family).contains("up0"), "{line}");
         host.netpipe("detach netns:blue").status(0);
         assert_eq!(defaults(&blue, family), before);
@@ -261,10 +232,8 @@ fn a_route_by_a_next_hop_object_is_not_replaced() {
     let host = Host::new();
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
-    blue.sh(
-        "ip route del default && ip nexthop add id 7 via 192.168.7.1 dev up0 && \
-             ip route add default nhid 7",
-    );
+    blue.sh("ip route del default && ip nexthop add id 7 via 192.168.7.1 dev up0 && \
+             ip route add default nhid 7");
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1")
         .status(3)

@@ -38,16 +38,12 @@ fn a_link_by_another_name_is_the_same_link() {
         .status(3)
         .stderr_has("address 10.0.0.5 of network `br0` belongs to `eth1` on `netns:blue`");
     host.netpipe("ip reserve brlan 10.0.0.5").status(3);
-    host.netpipe("bridge del brlan")
-        .status(3)
-        .stderr_has("attachments use it");
+    host.netpipe("bridge del brlan").status(3).stderr_has("attachments use it");
     before.assert_same(&host.snapshot());
     host.netpipe("attach netns:red brlan 10.0.0.6/24")
         .status(0)
         .stdout("attached: netns:red eth1 in br0 with 10.0.0.6/24\n");
-    host.netpipe("attach netns:red brlan 10.0.0.6/24")
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe("attach netns:red brlan 10.0.0.6/24").status(0).stdout_has("unchanged");
     host.netpipe("check").status(0);
 }
 
@@ -66,30 +62,21 @@ fn what_was_recorded_under_another_name_stays_valid() {
     host.netpipe("attach netns:red br0 10.0.0.5/24")
         .status(3)
         .stderr_has("address 10.0.0.5 of network `brlan` belongs to `eth1` on `netns:blue`");
-    host.netpipe("attach netns:blue brlan 10.0.0.5/24")
-        .status(0)
-        .stdout_has("unchanged");
-    host.netpipe("bridge del br0")
-        .status(3)
-        .stderr_has("attachments use it");
+    host.netpipe("attach netns:blue brlan 10.0.0.5/24").status(0).stdout_has("unchanged");
+    host.netpipe("bridge del br0").status(3).stderr_has("attachments use it");
     host.netpipe("check").status(0);
     before.assert_same(&host.snapshot());
     host.netpipe("detach netns:blue").status(0);
-    host.netpipe("attach netns:red brlan 10.0.0.5/24")
-        .status(0)
-        .stdout_has("in br0 with");
+    host.netpipe("attach netns:red brlan 10.0.0.5/24").status(0).stdout_has("in br0 with");
 }
 
 #[test]
 fn a_network_takes_over_what_its_bridge_has() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.1/24").status(0);
-    host.netpipe("ip reserve br0 10.0.0.2 --note printer")
-        .status(0);
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
-    host.netpipe("network add lab2 --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("ip reserve br0 10.0.0.2 --note printer").status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
+    host.netpipe("network add lab2 --bridge br0 --subnet 10.0.0.0/24").status(0);
     let before = host.snapshot();
     host.netpipe("attach netns:red net:lab 10.0.0.1/24")
         .status(3)
@@ -99,13 +86,9 @@ fn a_network_takes_over_what_its_bridge_has() {
         .stderr_has("netpipe ip release br0 10.0.0.2");
     host.netpipe("ip reserve lab 10.0.0.1").status(3);
     before.assert_same(&host.snapshot());
-    host.netpipe("attach netns:red net:lab auto")
-        .status(0)
-        .stdout_has("with 10.0.0.3/24");
+    host.netpipe("attach netns:red net:lab auto").status(0).stdout_has("with 10.0.0.3/24");
     host.add_container("green");
-    host.netpipe("attach netns:green net:lab2 auto")
-        .status(0)
-        .stdout_has("with 10.0.0.4/24");
+    host.netpipe("attach netns:green net:lab2 auto").status(0).stdout_has("with 10.0.0.4/24");
     host.add_container("white");
     host.netpipe("attach netns:white net:lab2 10.0.0.3/24")
         .status(3)
@@ -115,8 +98,7 @@ fn a_network_takes_over_what_its_bridge_has() {
 #[test]
 fn a_network_of_no_bridge_gives_no_address_out_twice() {
     let host = host();
-    host.netpipe("network add lab --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --subnet 10.0.0.0/24").status(0);
     host.netpipe("attach netns:blue br0 auto --network lab")
         .status(0)
         .stdout_has("with 10.0.0.1/24");
@@ -126,8 +108,7 @@ fn a_network_of_no_bridge_gives_no_address_out_twice() {
     host.netpipe("attach netns:red br0 auto --subnet 10.0.0.0/24")
         .status(0)
         .stdout_has("with 10.0.0.2/24");
-    host.netpipe("attach netns:blue br0 10.0.0.2/24 --network lab -i eth1")
-        .status(3);
+    host.netpipe("attach netns:blue br0 10.0.0.2/24 --network lab -i eth1").status(3);
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("detach netns:red").status(0);
     host.netpipe("ip list").status(0).stdout_lacks("10.0.0.");
@@ -137,8 +118,7 @@ fn a_network_of_no_bridge_gives_no_address_out_twice() {
 fn an_attachment_keeps_its_address_in_another_network() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
     for (network, mtu) in [("lab", 1400), ("far", 1300), ("near", 1200), ("br0", 1100)] {
         host.netpipe(format!(
             "attach netns:blue br0 10.0.0.5/24 --network {network} --mtu {mtu} -i eth1 --exact"
@@ -163,10 +143,8 @@ fn an_attachment_keeps_its_address_in_another_network() {
 #[test]
 fn an_address_of_another_network_holds_up_no_change_of_its_own() {
     let host = host();
-    host.netpipe("network add br0 --subnet 10.0.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:blue br0 192.168.5.5/24 --network other")
-        .status(0);
+    host.netpipe("network add br0 --subnet 10.0.0.0/24").status(0);
+    host.netpipe("attach netns:blue br0 192.168.5.5/24 --network other").status(0);
     host.netpipe("network del br0").status(0);
 }
 
@@ -174,10 +152,8 @@ fn an_address_of_another_network_holds_up_no_change_of_its_own() {
 fn a_reserved_address_is_lent_across_the_names_of_a_segment() {
     let host = host();
     host.netpipe("ip reserve br0 10.0.0.9").status(0);
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:blue net:lab 10.0.0.9/24 --reserved")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
+    host.netpipe("attach netns:blue net:lab 10.0.0.9/24 --reserved").status(0);
     host.netpipe("attach netns:red br0 10.0.0.9/24 --network br0 --reserved")
         .status(3)
         .stderr_has("belongs to `eth1` on `netns:blue`");
@@ -211,15 +187,12 @@ fn many_addresses_beside_a_full_register() {
         let all = (from..from + 120).map(|n| format!("10.0.{}.{}/16", n / 200, n % 200 + 1));
         all.collect::<Vec<_>>().join(" ")
     };
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/16")
-        .status(0);
-    host.netpipe(format!("attach netns:blue br0 --network br0 {}", many(0)))
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/16").status(0);
+    host.netpipe(format!("attach netns:blue br0 --network br0 {}", many(0))).status(0);
     host.netpipe(format!("attach netns:red net:lab {}", many(119)))
         .status(3)
         .stderr_has("belongs to `eth1` on `netns:blue`");
-    host.netpipe(format!("attach netns:red net:lab {}", many(120)))
-        .status(0);
+    host.netpipe(format!("attach netns:red net:lab {}", many(120))).status(0);
 }
 
 #[test]
@@ -235,9 +208,7 @@ fn the_host_and_its_router_keep_their_addresses() {
         ("fd07::2/64", "this host itself"),
         ("fd07::1/64", "router on `eth0`"),
     ] {
-        host.netpipe(format!("attach netns:blue eth0 {ip}"))
-            .status(3)
-            .stderr_has(whose);
+        host.netpipe(format!("attach netns:blue eth0 {ip}")).status(3).stderr_has(whose);
     }
     before.assert_same(&host.snapshot());
     host.netpipe("attach netns:blue eth0 auto --subnet 192.168.7.0/24")
@@ -273,10 +244,8 @@ fn the_lan_is_asked_before_an_address_is_used() {
     host.netpipe("attach netns:blue eth0 auto --subnet 192.168.7.0/24")
         .status(0)
         .stdout_has("with 192.168.7.6/24");
-    host.netpipe("attach netns:blue eth0 192.168.7.5/24 -i eth1")
-        .status(3);
-    host.netpipe("attach netns:blue eth0 192.168.7.5/24 -i eth1 --no-probe")
-        .status(0);
+    host.netpipe("attach netns:blue eth0 192.168.7.5/24 -i eth1").status(3);
+    host.netpipe("attach netns:blue eth0 192.168.7.5/24 -i eth1 --no-probe").status(0);
 }
 
 #[test]
@@ -303,10 +272,7 @@ fn an_address_that_somebody_took_meanwhile_is_not_given_again() {
     let attach = "attach netns:blue br0 192.168.7.20/24";
     host.netpipe(attach).status(0);
     let whole = host.snapshot();
-    for damage in [
-        "ip address del 192.168.7.20/24 dev eth1",
-        "ip link del eth1",
-    ] {
+    for damage in ["ip address del 192.168.7.20/24 dev eth1", "ip link del eth1"] {
         blue.sh(damage);
         other.sh("ip address add 192.168.7.20/24 dev eth0");
         host.netpipe("check --repair")
@@ -320,27 +286,22 @@ fn an_address_that_somebody_took_meanwhile_is_not_given_again() {
     }
     blue.sh("ip link del eth1");
     other.sh("ip address add 192.168.7.20/24 dev eth0");
-    host.netpipe(format!("{attach} --no-probe"))
-        .status(0)
-        .stdout_has("repaired");
+    host.netpipe(format!("{attach} --no-probe")).status(0).stdout_has("repaired");
 }
 
 #[test]
 fn one_mac_has_one_holder() {
     let host = host();
     let mac = "02:00:00:00:00:05";
-    host.netpipe(format!("attach netns:blue br0 10.0.0.5/24 --mac {mac}"))
-        .status(0);
+    host.netpipe(format!("attach netns:blue br0 10.0.0.5/24 --mac {mac}")).status(0);
     let before = host.snapshot();
     host.netpipe(format!("attach netns:red br0 10.0.0.6/24 --mac {mac}"))
         .status(3)
         .stderr_has("the MAC 02:00:00:00:00:05 is already in use on this segment")
         .stderr_has("`eth1` of `netns:blue` has it");
     before.assert_same(&host.snapshot());
-    host.sh(
-        "ip link add up0 type veth peer name up1 && ip link set up0 master br0 up && \
-         bridge fdb add 02:00:00:00:00:07 dev up0 master static",
-    );
+    host.sh("ip link add up0 type veth peer name up1 && ip link set up0 master br0 up && \
+         bridge fdb add 02:00:00:00:00:07 dev up0 master static");
     host.netpipe("attach netns:red br0 10.0.0.6/24 --mac 02:00:00:00:00:07")
         .status(3)
         .stderr_has("behind `up0`");
@@ -349,13 +310,10 @@ fn one_mac_has_one_holder() {
         .status(3)
         .stderr_has("behind `up0`")
         .stderr_has("if it has just moved here, try again in 5 seconds");
-    host.netpipe(format!(
-        "attach netns:blue br0 10.0.0.5/24 --mac {mac} -i eth1 --host-ifname b0"
-    ))
-    .status(0);
-    host.remove_container(host.get_container("blue"));
-    host.netpipe(format!("attach netns:red br0 10.0.0.6/24 --mac {mac}"))
+    host.netpipe(format!("attach netns:blue br0 10.0.0.5/24 --mac {mac} -i eth1 --host-ifname b0"))
         .status(0);
+    host.remove_container(host.get_container("blue"));
+    host.netpipe(format!("attach netns:red br0 10.0.0.6/24 --mac {mac}")).status(0);
 }
 
 #[test]
@@ -380,9 +338,7 @@ fn a_container_that_is_gone_holds_nothing() {
 fn a_second_network_does_not_get_the_vlan_of_the_first() {
     let host = Host::new();
     let add = |name: &str, options: &str| {
-        host.netpipe(format!(
-            "network add {name} --bridge br0 --subnet 10.0.0.0/24 {options}"
-        ))
+        host.netpipe(format!("network add {name} --bridge br0 --subnet 10.0.0.0/24 {options}"))
     };
     add("acme", "--vlan 10").status(0);
     add("emca", "--vlan 20").status(0);
@@ -409,17 +365,10 @@ fn a_topology_can_rename_the_network_of_a_vlan() {
     let file = host.directory().join("topology.yaml");
     for name in ["acme", "emca"] {
         let network = format!("{name}: {{bridge: br0, vlan: 10, subnet: 10.0.0.0/24}}");
-        std::fs::write(
-            &file,
-            format!("version: 1\nname: site\nnetworks: {{{network}}}"),
-        )
-        .unwrap();
-        host.netpipe(format!("apply --prune -f {}", file.display()))
-            .status(0);
+        std::fs::write(&file, format!("version: 1\nname: site\nnetworks: {{{network}}}")).unwrap();
+        host.netpipe(format!("apply --prune -f {}", file.display())).status(0);
     }
-    host.netpipe("network list")
-        .stdout_has("emca")
-        .stdout_lacks("acme");
+    host.netpipe("network list").stdout_has("emca").stdout_lacks("acme");
 }
 
 #[test]
@@ -434,10 +383,6 @@ fn an_address_that_cannot_be_probed_is_not_taken() {
         host.command_as("setpriv", line).run()
     };
     attach("").status(1).stderr_has("--no-probe");
-    assert_eq!(
-        host.get_container("blue")
-            .sh("ip -o link show type macvlan"),
-        ""
-    );
+    assert_eq!(host.get_container("blue").sh("ip -o link show type macvlan"), "");
     attach("--no-probe --no-announce").status(0);
 }

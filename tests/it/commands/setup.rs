@@ -57,11 +57,7 @@ impl Site {
             fs::copy(built, &program).unwrap();
         }
         symlink("netpipe", host.directory().join("netpipe-runc")).unwrap();
-        Self {
-            host,
-            root,
-            program,
-        }
+        Self { host, root, program }
     }
 
     fn setup(&self, options: &str) -> RunOutput {
@@ -92,9 +88,7 @@ impl Site {
     fn devices(&self) -> Vec<String> {
         let all = self.json(FILES[0])["devices"].clone();
         let names = all.as_array().unwrap().iter();
-        names
-            .map(|device| device["name"].as_str().unwrap().to_owned())
-            .collect()
+        names.map(|device| device["name"].as_str().unwrap().to_owned()).collect()
     }
 }
 
@@ -124,13 +118,8 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     shared("attach netns:web net:shop");
     shared("bridge add br0");
     let agent = LoggingProcess::start(host.command(format!("agent --kv {} {engine}", etcd.url)));
-    until("the agent runs", || {
-        host.netpipe("agent status").into_result()
-    });
-    undo("--dry-run")
-        .status(0)
-        .stdout_has("to remove: bridge br0\n")
-        .stdout_lacks("network shop");
+    until("the agent runs", || host.netpipe("agent status").into_result());
+    undo("--dry-run").status(0).stdout_has("to remove: bridge br0\n").stdout_lacks("network shop");
     undo("--json").status(2).stderr_has("--yes");
     let at_terminal = |answer: &str| {
         let (program, root) = (site.program.display(), site.root.display());
@@ -138,9 +127,7 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
         let call = host.command_as("script", ["-qec", &line, "/dev/null"]);
         call.stdin_text(answer).run()
     };
-    at_terminal("n\n")
-        .status(1)
-        .stdout_has("nothing was removed");
+    at_terminal("n\n").status(1).stdout_has("nothing was removed");
     web.sh("ip link show eth1");
 
     at_terminal("y\n").status(0).stdout_has("netpipe host del");
@@ -160,25 +147,17 @@ fn undo_all_leaves_a_bridge_that_has_come_to_carry_the_host() {
     crate::support::fixtures::create_lan(host);
     site.setup("").status(0);
     host.netpipe("bridge add br0").status(0);
-    host.netpipe("bridge add br1 --address 10.1.0.1/24")
-        .status(0);
-    host.sh(
-        "ip address flush dev eth0 && ip link set eth0 master br0 && \
-         ip address add 192.168.7.2/24 dev br0 && ip route add default via 192.168.7.1",
-    );
+    host.netpipe("bridge add br1 --address 10.1.0.1/24").status(0);
+    host.sh("ip address flush dev eth0 && ip link set eth0 master br0 && \
+         ip address add 192.168.7.2/24 dev br0 && ip route add default via 192.168.7.1");
 
     let root = site.root.display();
-    site.setup(&format!(
-        "--undo --all --yes --engine unix://{root}/none.sock"
-    ))
-    .status(0)
-    .stderr_has("bridge `br0` stays");
+    site.setup(&format!("--undo --all --yes --engine unix://{root}/none.sock"))
+        .status(0)
+        .stderr_has("bridge `br0` stays");
     host.sh("ping -c 1 -w 10 192.168.7.1");
     let links = host.sh("ip link");
-    assert!(
-        !links.contains("netpipe") && !links.contains("br1"),
-        "{links}"
-    );
+    assert!(!links.contains("netpipe") && !links.contains("br1"), "{links}");
 }
 
 /// What `setup` prints about its files, but for the settings.
@@ -200,10 +179,7 @@ fn what_is_written_stays_unchanged_the_second_time() {
         format!("{word}: {}\n{files}{manual}", settings.display())
     };
     site.setup("").status(0).stdout(&all("written"));
-    for name in FILES
-        .iter()
-        .filter(|name| name.ends_with(".json") || name.ends_with(".service"))
-    {
+    for name in FILES.iter().filter(|name| name.ends_with(".json") || name.ends_with(".service")) {
         let text = fs::read_to_string(site.root.join(name)).unwrap();
         assert!(text.contains(site.program.to_str().unwrap()), "{text}");
     }
@@ -233,9 +209,7 @@ fn the_manual_comes_along_and_goes_without_the_files_of_others() {
     let others = [&page("own"), MANUAL[2]].map(|name| site.write(name, "mine\n"));
     site.setup("").status(0).stderr("");
     let attach = site.root.join(page("attach"));
-    site.host
-        .netpipe("man attach")
-        .stdout(&fs::read_to_string(&attach).unwrap());
+    site.host.netpipe("man attach").stdout(&fs::read_to_string(&attach).unwrap());
     assert!(!stale.exists() && site.root.join(MANUAL[1]).exists());
     site.setup("--undo").status(0);
     assert!(!attach.exists() && !site.root.join(MANUAL[1]).exists());
@@ -259,11 +233,7 @@ fn subcommands_and_the_names_in_units_lead_to_manual_pages() {
         let text = fs::read_to_string(pages.join(format!("{name}.1"))).expect(name);
         if let Some(page) = text.lines().next().unwrap().strip_prefix(".so man1/") {
             assert!(name.starts_with(page.trim_end_matches(".1")), "{text}");
-            assert!(
-                fs::read_to_string(pages.join(page))
-                    .unwrap()
-                    .contains("\n.TH ")
-            );
+            assert!(fs::read_to_string(pages.join(page)).unwrap().contains("\n.TH "));
         }
     }
     site.setup("--undo").status(0);
@@ -277,10 +247,7 @@ fn the_engine_is_a_setting_that_stays() {
         site.setup(&format!("--engine {url}")).status(0);
         site.setup("").status(0);
         let settings = fs::read_to_string(site.root.join(SETTINGS)).unwrap();
-        assert!(
-            settings.contains(&format!("engine = \"{url}\"\n")),
-            "{settings}"
-        );
+        assert!(settings.contains(&format!("engine = \"{url}\"\n")), "{settings}");
     }
 }
 
@@ -289,15 +256,10 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
     let site = Site::new();
     let (program, root) = (site.program.display(), site.root.display());
     let state = site.host.state_dir();
-    let setup = format!(
-        "{program} setup --root {root} --state-dir {}",
-        state.display()
-    );
+    let setup = format!("{program} setup --root {root} --state-dir {}", state.display());
     let modes = format!("find {root} -mindepth 1 -printf '%y%m\\n' | sort -u");
     for umask in ["0", "077"] {
-        site.host.sh(&format!(
-            "rm -rf {root}/*; umask {umask}; {setup} --docker-runtime"
-        ));
+        site.host.sh(&format!("rm -rf {root}/*; umask {umask}; {setup} --docker-runtime"));
         assert_eq!(site.host.sh(&modes).trim(), "d755\nf644", "umask {umask}");
     }
     // As an earlier release has left them.
@@ -306,9 +268,7 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
     ));
     assert_eq!(site.host.sh(&modes).trim(), "d755\nf644");
     site.host.sh(&format!("chmod 777 {root}/etc/cdi"));
-    site.setup("")
-        .status(0)
-        .stderr_has(&format!("chmod go-w {root}/etc/cdi"));
+    site.setup("").status(0).stderr_has(&format!("chmod go-w {root}/etc/cdi"));
 }
 
 #[test]
@@ -318,13 +278,9 @@ fn units_that_are_masked_or_edited_stay_the_administrators() {
     let (boot, agent) = (site.root.join(FILES[3]), site.root.join(FILES[5]));
     fs::remove_file(&boot).unwrap();
     symlink("/dev/null", &boot).unwrap();
-    let edited = fs::read_to_string(&agent)
-        .unwrap()
-        .replace("RestartSec=250ms", "RestartSec=7");
+    let edited = fs::read_to_string(&agent).unwrap().replace("RestartSec=250ms", "RestartSec=7");
     fs::write(&agent, &edited).unwrap();
-    site.setup("")
-        .status(0)
-        .stderr_has("netpipe-agent.service` was edited");
+    site.setup("").status(0).stderr_has("netpipe-agent.service` was edited");
     site.setup("--undo").status(0);
     assert_eq!(fs::read_link(&boot).unwrap(), Path::new("/dev/null"));
     assert_eq!(fs::read_to_string(&agent).unwrap(), edited);
@@ -334,20 +290,14 @@ fn units_that_are_masked_or_edited_stay_the_administrators() {
 fn a_dry_run_changes_nothing() {
     let site = Site::new();
     let before = site.tree();
-    site.setup("--dry-run --docker-runtime")
-        .status(0)
-        .stdout_has(&told("to write", &site.root));
+    site.setup("--dry-run --docker-runtime").status(0).stdout_has(&told("to write", &site.root));
     assert_eq!(site.tree(), before);
     assert!(!site.host.state_dir().exists());
     site.setup("").status(0);
     let before = site.tree();
-    site.setup("--dry-run --undo")
-        .status(0)
-        .stdout_has(&told("to remove", &site.root));
+    site.setup("--dry-run --undo").status(0).stdout_has(&told("to remove", &site.root));
     assert_eq!(site.tree(), before);
-    site.host
-        .netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24")
-        .status(0);
+    site.host.netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24").status(0);
     assert_eq!(site.devices(), ["label", "lan"]);
 }
 
@@ -357,23 +307,15 @@ fn undo_removes_all_and_leaves_the_other_settings_of_docker() {
     let settings = json!({"debug": true, "runtimes": {"other": {"path": "/x"}}});
     let daemon = site.write(DAEMON, &settings.to_string());
     fs::set_permissions(&daemon, fs::Permissions::from_mode(0o600)).unwrap();
-    site.setup("--docker-runtime")
-        .status(0)
-        .stdout_has("next: systemctl reload docker");
+    site.setup("--docker-runtime").status(0).stdout_has("next: systemctl reload docker");
     let mut with = site.json(DAEMON);
     let runtime = site.program.with_file_name("netpipe-runc");
     let own = &with["runtimes"]["netpipe"];
     assert_eq!(own["path"], json!(runtime));
     // Its hook works with the same records as this command.
     assert_eq!(own["runtimeArgs"][0], "--netpipe-hook=--state-dir");
-    assert_eq!(
-        (&with["debug"], &with["runtimes"]["other"]["path"]),
-        (&json!(true), &json!("/x"))
-    );
-    site.setup("--docker-runtime")
-        .status(0)
-        .stdout_has("unchanged: ")
-        .stdout_lacks("written");
+    assert_eq!((&with["debug"], &with["runtimes"]["other"]["path"]), (&json!(true), &json!("/x")));
+    site.setup("--docker-runtime").status(0).stdout_has("unchanged: ").stdout_lacks("written");
     // Docker does not start with a default runtime that it does not know.
     with["default-runtime"] = json!("netpipe");
     fs::write(&daemon, with.to_string()).unwrap();
@@ -387,14 +329,9 @@ fn undo_removes_all_and_leaves_the_other_settings_of_docker() {
     assert_eq!(mode & 0o777, 0o600);
     assert!(FILES.iter().all(|name| !site.root.join(name).exists()));
     // There are no devices any more that would follow the networks.
-    site.host
-        .netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24")
-        .status(0)
-        .stderr("");
+    site.host.netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24").status(0).stderr("");
     assert!(!site.root.join(FILES[0]).exists());
-    site.setup("--undo")
-        .status(0)
-        .stdout_has(&told("unchanged", &site.root));
+    site.setup("--undo").status(0).stdout_has(&told("unchanged", &site.root));
 }
 
 #[test]
@@ -417,10 +354,7 @@ fn settings_of_docker_that_cannot_be_read_are_refused() {
     for (text, error) in [
         ("{ debug: true }", "Docker's settings are not JSON"),
         ("[]", "Docker's settings are not a JSON object"),
-        (
-            r#"{"runtimes": []}"#,
-            "`runtimes` in Docker's settings is not",
-        ),
+        (r#"{"runtimes": []}"#, "`runtimes` in Docker's settings is not"),
     ] {
         let daemon = site.write(DAEMON, text);
         let before = site.tree();
@@ -442,13 +376,9 @@ fn a_directory_that_cannot_be_written_leaves_everything_as_before() {
     let units = site.root.join("etc/systemd/system");
     fs::create_dir_all(&units).unwrap();
     let units = units.display();
-    site.host.sh(&format!(
-        "mount --bind {units} {units} && mount -o remount,bind,ro {units}"
-    ));
+    site.host.sh(&format!("mount --bind {units} {units} && mount -o remount,bind,ro {units}"));
     let before = site.tree();
-    site.setup("")
-        .status(1)
-        .stderr_has(&format!("cannot write `{units}/netpipe-member.service`"));
+    site.setup("").status(1).stderr_has(&format!("cannot write `{units}/netpipe-member.service`"));
     assert_eq!(site.tree(), before);
     // So does a state directory that cannot be made.
     site.host.sh(&format!("umount {units}"));
@@ -460,14 +390,10 @@ fn a_directory_that_cannot_be_written_leaves_everything_as_before() {
 #[test]
 fn the_devices_are_those_of_the_networks() {
     let site = Site::new();
-    site.host
-        .netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24")
-        .status(0);
+    site.host.netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24").status(0);
     site.setup("").status(0);
     assert_eq!(site.devices(), ["label", "lan"]);
-    site.host
-        .netpipe("network add dmz --bridge br1 --subnet 10.8.0.0/24")
-        .status(0);
+    site.host.netpipe("network add dmz --bridge br1 --subnet 10.8.0.0/24").status(0);
     assert_eq!(site.devices(), ["label", "dmz", "lan"]);
     // What is made for another system changes nothing here.
     let image = site.host.directory().join("image");
@@ -486,13 +412,9 @@ fn podmans_hook_is_below_etc_where_usr_cannot_be_written() {
     let usr = site.root.join("usr");
     fs::create_dir(&usr).unwrap();
     let usr = usr.display();
-    site.host.sh(&format!(
-        "mount --bind {usr} {usr} && mount -o remount,bind,ro {usr}"
-    ));
+    site.host.sh(&format!("mount --bind {usr} {usr} && mount -o remount,bind,ro {usr}"));
     let path = site.root.join("etc/containers/oci/hooks.d/netpipe.json");
-    site.setup("")
-        .status(0)
-        .stdout_has(&format!("written: {}", path.display()));
+    site.setup("").status(0).stdout_has(&format!("written: {}", path.display()));
     site.setup("--undo").status(0);
     assert!(!path.exists());
 }
@@ -508,47 +430,25 @@ fn doctor_tells_what_is_not_set_up_or_cannot_work() {
             let found = all.find(|check| check["check"] == name);
             found.unwrap_or_else(|| panic!("no check `{name}`")).clone()
         };
-        let names = [
-            "devices",
-            "Podman hook",
-            "netpipe-boot.service",
-            "netpipe-agent.service",
-        ];
+        let names = ["devices", "Podman hook", "netpipe-boot.service", "netpipe-agent.service"];
         (names.map(find), find("agent"))
     };
     let (files, agent) = checks();
     for check in &files {
-        assert_eq!(
-            (&check["status"], &check["fix"]),
-            (&json!("info"), &json!("netpipe setup"))
-        );
+        assert_eq!((&check["status"], &check["fix"]), (&json!("info"), &json!("netpipe setup")));
     }
     assert_eq!(agent["status"], "info");
     site.setup("").status(0);
     let (files, agent) = checks();
-    assert!(
-        files.iter().all(|check| check["status"] == "ok"),
-        "{files:?}"
-    );
+    assert!(files.iter().all(|check| check["status"] == "ok"), "{files:?}");
     // The agent is set up and does not run. This host has no systemd that could start it.
     assert_eq!(agent["status"], "warn");
-    assert!(
-        agent["fix"]
-            .as_str()
-            .unwrap()
-            .contains("netpipe agent --docker-plugin")
-    );
+    assert!(agent["fix"].as_str().unwrap().contains("netpipe agent --docker-plugin"));
     fs::remove_file(&site.program).unwrap();
     let (files, _) = checks();
     for check in &files {
-        assert_eq!(
-            (&check["status"], &check["fix"]),
-            (&json!("warn"), &json!("netpipe setup"))
-        );
+        assert_eq!((&check["status"], &check["fix"]), (&json!("warn"), &json!("netpipe setup")));
         let detail = check["detail"].as_str().unwrap();
-        assert!(
-            detail.ends_with("/netpipe, which does not exist"),
-            "{detail}"
-        );
+        assert!(detail.ends_with("/netpipe, which does not exist"), "{detail}");
     }
 }

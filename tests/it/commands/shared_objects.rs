@@ -21,10 +21,7 @@ use EntryPoint::{Command, Driver, Exact, Provider, Topology};
 
 fn apply_file(host: &Host, name: &str, sections: &str) -> RunOutput {
     let file = format!("{{version: 1, name: {name}, {sections}}}");
-    host.command("apply --prune -f -")
-        .stdin_text(&file)
-        .run()
-        .status(0)
+    host.command("apply --prune -f -").stdin_text(&file).run().status(0)
 }
 
 /// A host on which everybody wants the bridge `br7`, with the tunnel `vx7` and the network `lan`.
@@ -107,11 +104,8 @@ fn check_each_pair(leaver: EntryPoint) {
         return;
     }
     let wan = Wan::new(2, 1500);
-    let [near, far] = &wan.hosts[..] else {
-        panic!()
-    };
-    far.netpipe("bridge add br7 --address 10.7.0.2/24")
-        .status(0);
+    let [near, far] = &wan.hosts[..] else { panic!() };
+    far.netpipe("bridge add br7 --address 10.7.0.2/24").status(0);
     far.netpipe(format!(
         "tunnel add vxlan vx7 --vni 7 {} --bridge br7",
         far.tunnel_endpoint_args(near, false)
@@ -121,11 +115,7 @@ fn check_each_pair(leaver: EntryPoint) {
     let host = &near.host;
     let web = host.add_container("web");
     let (_agent, socket) = start_plugin_agent(host);
-    let segment = SharedSegment {
-        host,
-        socket: &socket,
-        remote: far.underlay_ip(false),
-    };
+    let segment = SharedSegment { host, socket: &socket, remote: far.underlay_ip(false) };
 
     for other in [Command, Exact, Topology, Provider, Driver] {
         for order in [[(leaver, "a"), (other, "b")], [(other, "b"), (leaver, "a")]] {
@@ -134,8 +124,7 @@ fn check_each_pair(leaver: EntryPoint) {
                 segment.join(entry, name);
                 needs_network |= name == "b" && segment.has_network();
             }
-            host.netpipe("attach netns:web br7 10.7.0.1/24 --network other")
-                .status(0);
+            host.netpipe("attach netns:web br7 10.7.0.1/24 --network other").status(0);
 
             segment.leave(leaver, "a");
             assert!(web.eventually_reaches("10.7.0.2"), "{order:?}");
@@ -146,10 +135,7 @@ fn check_each_pair(leaver: EntryPoint) {
 
             segment.leave(other, "b");
             let links = host.sh("ip link");
-            assert!(
-                !links.contains("br7") && !links.contains("vx7"),
-                "{order:?}: {links}"
-            );
+            assert!(!links.contains("br7") && !links.contains("vx7"), "{order:?}: {links}");
             let mut records = host.dump_store();
             records.retain(|(_, value)| value.contains("br7"));
             assert_eq!(records, [], "{order:?}");
@@ -176,18 +162,15 @@ fn a_docker_network_leaves_what_others_use() {
 fn previews_say_what_stays_and_the_last_topology_may_change_it() {
     let host = Host::new();
     let network = |subnet: &str| format!("networks: {{lan: {{subnets: [{subnet}]}}}}");
-    host.netpipe("compose --project-name=a up --network=lan --subnet=10.7.0.0/24 net")
-        .status(0);
+    host.netpipe("compose --project-name=a up --network=lan --subnet=10.7.0.0/24 net").status(0);
     apply_file(&host, "site", &network("10.7.0.0/24"));
 
     host.netpipe("compose --project-name=a down --dry-run net")
         .status(0)
         .stdout_lacks("network del");
-    let plan = host
-        .command("plan --prune -f -")
-        .stdin_text("{version: 1, name: site, tunnels: {}}");
-    plan.run()
-        .stdout_has("stays for the Compose service `h1/a/net`");
+    let plan =
+        host.command("plan --prune -f -").stdin_text("{version: 1, name: site, tunnels: {}}");
+    plan.run().stdout_has("stays for the Compose service `h1/a/net`");
 
     host.netpipe("compose --project-name=a down net").status(0);
     apply_file(&host, "site", &network("10.8.0.0/24"));

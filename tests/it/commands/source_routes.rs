@@ -30,8 +30,7 @@ fn answers_leave_by_the_interface_that_they_came_by() {
     assert!(blue.sh("ip route get 203.0.113.9").contains("dev up0"));
     assert!(red.eventually_reaches("10.0.0.5"));
     host.netpipe(ATTACH).status(0).stdout_has("unchanged");
-    host.netpipe("attach netns:blue br0 10.0.0.7/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.7/24 -i eth1").status(0);
     assert_eq!(rules(&blue).len(), 2);
     host.netpipe("detach netns:red").status(0);
     host.netpipe("detach netns:blue").status(0);
@@ -53,10 +52,7 @@ fn a_repair_puts_the_routes_and_the_rule_back() {
         .stdout_has("not applied: ip route add default via 10.0.0.1 dev eth1 table 100")
         .stdout_has("not applied: ip rule add from 10.0.0.5 table 100");
     host.netpipe("check --repair").status(0);
-    assert_eq!(
-        (routes(), rules(&blue)),
-        (before, vec!["0.5 lookup 100".into()])
-    );
+    assert_eq!((routes(), rules(&blue)), (before, vec!["0.5 lookup 100".into()]));
     host.netpipe("check").status(0);
 }
 

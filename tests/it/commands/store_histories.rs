@@ -35,8 +35,7 @@ impl History {
         for name in CONTAINERS {
             host.add_container(name);
         }
-        host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24")
-            .status(0);
+        host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24").status(0);
         Self {
             random: Rng::with_seed(seed),
             etcds: [(); 2].map(|()| TestEtcd::start(host.namespaces())),
@@ -70,23 +69,15 @@ impl History {
             self.networks.insert(number);
             // A former store may have this name with another subnet.
             let subnet = format!("10.{}.{}.0/24", number + 1, self.random.u8(..2));
-            self.run(&format!(
-                "network add extra{number} --bridge brx{number} --subnet {subnet}"
-            ));
+            self.run(&format!("network add extra{number} --bridge brx{number} --subnet {subnet}"));
         }
     }
 
     fn reserve_or_release(&mut self) {
-        let held = self
-            .reservations
-            .iter()
-            .find(|(_, has)| **has == Some(true));
+        let held = self.reservations.iter().find(|(_, has)| **has == Some(true));
         let (verb, last) = match held {
             Some((last, _)) if self.random.bool() => ("release", *last),
-            _ => (
-                "reserve",
-                100 + u8::try_from(self.reservations.len()).unwrap(),
-            ),
+            _ => ("reserve", 100 + u8::try_from(self.reservations.len()).unwrap()),
         };
         self.run(&format!("ip {verb} lan 10.0.0.{last}"));
         self.reservations.insert(last, Some(verb == "reserve"));
@@ -123,8 +114,7 @@ impl History {
             eprintln!("etcd {index} stops");
             self.etcds[index].stop();
             let held = self.reservations.values_mut();
-            held.filter(|has| **has == Some(true))
-                .for_each(|has| *has = None);
+            held.filter(|has| **has == Some(true)).for_each(|has| *has = None);
         }
 
         let (store, line) = self.choose_other_store();
@@ -145,11 +135,7 @@ impl History {
         }
         for number in 0..NETWORK_COUNT {
             let is_listed = text.contains(&format!("extra{number}"));
-            assert_eq!(
-                is_listed,
-                self.networks.contains(&number),
-                "{number}: {text}"
-            );
+            assert_eq!(is_listed, self.networks.contains(&number), "{number}: {text}");
         }
         for (last, has) in &mut self.reservations {
             let is_listed = text.contains(&format!("10.0.0.{last}"));
@@ -259,13 +245,9 @@ impl SharedHistory {
     }
 
     fn list_records(&self) -> BTreeSet<Record> {
-        let text = ["ip list", "network list"]
-            .map(|line| self.base.run(line))
-            .concat();
+        let text = ["ip list", "network list"].map(|line| self.base.run(line)).concat();
         let created = self.created.iter().copied();
-        created
-            .filter(|record| record.is_listed_in(&text))
-            .collect()
+        created.filter(|record| record.is_listed_in(&text)).collect()
     }
 
     fn list_live_records(&self) -> BTreeSet<Record> {

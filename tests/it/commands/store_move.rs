@@ -34,12 +34,8 @@ fn list_records(host: &Host) -> [String; 3] {
 
 pub(super) fn run_on_other_host(host: &Host, etcd: &TestEtcd, line: &str) -> RunOutput {
     let state = host.directory().join("other/state");
-    host.netpipe(format!(
-        "{line} --kv {} --host-name h2 --state-dir {}",
-        etcd.url,
-        state.display()
-    ))
-    .status(0)
+    host.netpipe(format!("{line} --kv {} --host-name h2 --state-dir {}", etcd.url, state.display()))
+        .status(0)
 }
 
 /// Stops `command` at its `nth` fault point, and lets it succeed after `work`.
@@ -61,19 +57,13 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
     for (store, next_change) in [
         (one.url.as_str(), "ip reserve lan 10.0.0.10"),
         (&two.url, "network del idle"),
-        (
-            &format!("{} --kv-prefix /lab", two.url),
-            "ip release lan 10.0.0.9",
-        ),
+        (&format!("{} --kv-prefix /lab", two.url), "ip release lan 10.0.0.9"),
         ("embedded", "detach netns:web"),
     ] {
         let records = list_records(&host);
         let kernel = host.kernel_snapshot();
         let moved = move_to(&host, store).status(0).stdout_has("moved: ");
-        assert!(
-            moved.err.lines().all(|line| line.ends_with("kv-prefix")),
-            "{moved:?}"
-        );
+        assert!(moved.err.lines().all(|line| line.ends_with("kv-prefix")), "{moved:?}");
 
         assert_eq!(list_records(&host), records, "{store}");
         host.netpipe("check").status(0);
@@ -104,10 +94,7 @@ fn a_container_that_was_detached_after_leaving_a_dead_store_stays_detached() {
     host.netpipe("check --repair").status(0);
     host.netpipe("network list").status(0).stdout_lacks("idle");
     // The reservation could not come along, and nobody has released it.
-    host.netpipe("ip list")
-        .status(0)
-        .stdout_lacks("web")
-        .stdout_has("10.0.0.9");
+    host.netpipe("ip list").status(0).stdout_lacks("web").stdout_has("10.0.0.9");
 }
 
 /// Returns a host that has left an etcd in which `h2` stays.
@@ -121,11 +108,7 @@ fn leave_other_host() -> (Host, TestEtcd) {
 }
 
 fn delete_lan(host: &Host) {
-    for line in [
-        "detach netns:web",
-        "ip release lan 10.0.0.9",
-        "network del lan",
-    ] {
+    for line in ["detach netns:web", "ip release lan 10.0.0.9", "network del lan"] {
         host.netpipe(line).status(0);
     }
 }
@@ -134,11 +117,7 @@ fn delete_lan(host: &Host) {
 fn a_returning_host_leaves_other_hosts_their_networks() {
     let (host, etcd) = leave_other_host();
     host.add_container("db");
-    run_on_other_host(
-        &host,
-        &etcd,
-        "attach netns:db br9 auto --network lan --no-announce",
-    );
+    run_on_other_host(&host, &etcd, "attach netns:db br9 auto --network lan --no-announce");
     delete_lan(&host);
 
     move_to(&host, &etcd.url)
@@ -161,9 +140,7 @@ fn what_a_host_has_deleted_goes_if_no_other_host_uses_it() {
     run_on_other_host(&host, &etcd, "ip list").stdout_has("10.0.0.9");
     move_to(&host, &etcd.url).status(0).stderr("");
     host.netpipe("list").stdout_lacks("web");
-    run_on_other_host(&host, &etcd, "network list")
-        .stdout_has("idle")
-        .stdout_lacks("lan");
+    run_on_other_host(&host, &etcd, "network list").stdout_has("idle").stdout_lacks("lan");
 }
 
 mod absence {
@@ -272,15 +249,12 @@ mod absence {
         for _ in 0..20 {
             etcd.etcdctl("put other 2").run().status(0);
         }
-        host.netpipe(format!("ip reserve lan 10.0.0.11 --kv {}", etcd.url))
-            .status(0);
+        host.netpipe(format!("ip reserve lan 10.0.0.11 --kv {}", etcd.url)).status(0);
 
         let killed = host.command(setup_line(&host, &etcd.url));
         killed.inject_fault("kill:1").run().assert_killed();
         move_to(&host, &etcd.url).status(0);
-        host.netpipe("ip list lan")
-            .stdout_has("10.0.0.10")
-            .stdout_has("10.0.0.11");
+        host.netpipe("ip list lan").stdout_has("10.0.0.10").stdout_has("10.0.0.11");
     }
 
     #[test]
@@ -294,8 +268,7 @@ mod absence {
             "network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254 --default-route",
             "ip reserve lan 10.0.0.9",
         ] {
-            host.netpipe(format!("{line} --kv {} {third}", etcd.url))
-                .status(0);
+            host.netpipe(format!("{line} --kv {} {third}", etcd.url)).status(0);
         }
 
         let failed = host.command(setup_line(&host, &etcd.url));
@@ -312,8 +285,7 @@ mod absence {
         move_to(&host, &second.url).status(0);
         let third_state = host.directory().join("third/state");
         let third = format!("--host-name h3 --state-dir {}", third_state.display());
-        host.netpipe(format!("bridge add br8 --kv {} {third}", second.url))
-            .status(0);
+        host.netpipe(format!("bridge add br8 --kv {} {third}", second.url)).status(0);
 
         move_to(&host, "embedded").status(0);
         host.netpipe("network list").status(0).stdout_lacks("lan");
@@ -327,10 +299,8 @@ mod absence {
         let etcd = TestEtcd::start(host.namespaces());
         host.add_container("db");
         move_to(&host, &etcd.url).status(0);
-        host.netpipe("network add shop --tenant acme --subnet 10.5.0.0/24")
-            .status(0);
-        host.netpipe("attach netns:db net:shop --service sql")
-            .status(0);
+        host.netpipe("network add shop --tenant acme --subnet 10.5.0.0/24").status(0);
+        host.netpipe("attach netns:db net:shop --service sql").status(0);
         run_on_other_host(&host, &etcd, "bridge add br9");
         move_to(&host, "embedded").status(0);
         host.netpipe("detach netns:db").status(0);
@@ -338,10 +308,7 @@ mod absence {
 
         move_to(&host, &etcd.url).status(0).stderr("");
         let stored = dump_store(&etcd);
-        assert!(
-            !stored.contains("shop") && !stored.contains("sql"),
-            "{stored}"
-        );
+        assert!(!stored.contains("shop") && !stored.contains("sql"), "{stored}");
     }
 
     #[test]
@@ -358,9 +325,7 @@ mod absence {
         run_during(host.command(setup_line(&host, "embedded")), 1, || {
             runtime.run("DEL", "pod", &pod.netns_path()).status(0);
         });
-        host.netpipe("ip list lan")
-            .status(0)
-            .stdout_lacks("10.0.0.2 ");
+        host.netpipe("ip list lan").status(0).stdout_lacks("10.0.0.2 ");
         host.netpipe("check").status(0);
     }
 }
@@ -394,12 +359,8 @@ fn a_conflict_or_a_dry_run_changes_nothing() {
     let host = host_in_use();
     let etcd = TestEtcd::start(host.namespaces());
     let before = host.snapshot();
-    move_to(&host, &format!("{} --dry-run", etcd.url))
-        .status(0)
-        .stdout_has("to move: ");
-    move_to(&host, &format!("{} --host-name h9", etcd.url))
-        .status(3)
-        .stderr_has("--host-name h1");
+    move_to(&host, &format!("{} --dry-run", etcd.url)).status(0).stdout_has("to move: ");
+    move_to(&host, &format!("{} --host-name h9", etcd.url)).status(3).stderr_has("--host-name h1");
     assert_eq!(dump_store(&etcd), "");
 
     run_on_other_host(&host, &etcd, "network add lan --subnet 10.7.0.0/24");
@@ -413,13 +374,10 @@ fn a_conflict_or_a_dry_run_changes_nothing() {
     // Such a member does not take the embedded store over.
     let mut stopped = etcd;
     stopped.stop();
-    move_to(
-        &host,
-        &format!("{} --member -- --data-dir data", stopped.url),
-    )
-    .status(1)
-    .stderr_has("start that store first")
-    .stderr_has("without the --kv options");
+    move_to(&host, &format!("{} --member -- --data-dir data", stopped.url))
+        .status(1)
+        .stderr_has("start that store first")
+        .stderr_has("without the --kv options");
     assert!(!host.directory().join("etc").exists());
     before.assert_same(&host.snapshot());
 
@@ -436,15 +394,9 @@ fn a_failed_move_is_undone_and_a_killed_one_can_be_repeated() {
     let records = list_records(&host);
     let line = setup_line(&host, &etcd.url);
 
-    host.command(line.as_str())
-        .inject_fault("fail:1")
-        .run()
-        .status(1);
+    host.command(line.as_str()).inject_fault("fail:1").run().status(1);
     assert!(!dump_store(&etcd).contains("10.0.0."));
-    host.command(line.as_str())
-        .inject_fault("kill:1")
-        .run()
-        .assert_killed();
+    host.command(line.as_str()).inject_fault("kill:1").run().assert_killed();
     assert_eq!(list_records(&host), records);
 
     move_to(&host, &etcd.url).status(0);
@@ -459,13 +411,8 @@ fn a_host_leaves_a_dead_store_with_its_local_copy() {
     etcd.stop();
 
     let next = TestEtcd::start(host.namespaces());
-    host.command(setup_line(&host, &next.url))
-        .inject_fault("fail:1")
-        .run()
-        .status(1);
-    move_to(&host, &next.url)
-        .status(0)
-        .stderr_has("reserve them again");
+    host.command(setup_line(&host, &next.url)).inject_fault("fail:1").run().status(1);
+    move_to(&host, &next.url).status(0).stderr_has("reserve them again");
     host.netpipe("ip list lan").status(0).stdout_has("web");
     host.netpipe("check").status(0);
 }
@@ -487,17 +434,13 @@ fn a_host_does_not_leave_a_store_that_refuses_it() {
     // The boot still restores the host's links, without a user and with a wrong password.
     for options in ["", "--kv-user root:wrong"] {
         host.sh("ip link del br0");
-        host.netpipe(format!("check --host --repair {options}"))
-            .status(0);
+        host.netpipe(format!("check --host --repair {options}")).status(0);
         assert!(host.sh("ip address show br0").contains("10.0.0.254"));
         host.netpipe(format!("check --repair {options}")).status(0);
     }
-    host.netpipe("check --repair")
-        .stderr_has("requires a user; using the local copy");
+    host.netpipe("check --repair").stderr_has("requires a user; using the local copy");
 
-    etcd.etcdctl("--user root:secret auth disable")
-        .run()
-        .status(0);
+    etcd.etcdctl("--user root:secret auth disable").run().status(0);
     assert_eq!(list_records(&host), records);
 }
 
@@ -506,10 +449,7 @@ fn a_tenant_whose_number_is_taken_keeps_its_traffic_and_services() {
     let host = Host::new();
     let etcd = TestEtcd::start(host.namespaces());
     let stranger = r#"{"version":1,"tenant":"emca","router":1,"subnets":["10.8.0.0/24"],"gateways":["10.8.0.1"]}"#;
-    etcd.etcdctl("put /netpipe/v1/networks/blog")
-        .stdin_text(stranger)
-        .run()
-        .status(0);
+    etcd.etcdctl("put /netpipe/v1/networks/blog").stdin_text(stranger).run().status(0);
     let web = host.add_container("web");
     host.add_container("db");
     for line in [
@@ -532,8 +472,7 @@ fn a_host_that_began_in_etcd_gets_an_embedded_store() {
     let host = Host::new();
     let etcd = TestEtcd::start(host.namespaces());
     move_to(&host, &etcd.url).status(0).stdout_lacks("moved: ");
-    host.netpipe("network add lan --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lan --subnet 10.0.0.0/24").status(0);
 
     let renamed = etcd.url.replace("127.0.0.1", "localhost");
     move_to(&host, &renamed).status(0).stdout_lacks("moved: ");

@@ -35,9 +35,7 @@ fn a_link_in_the_same_place_is_not_taken_for_the_own_one() {
     blue.sh("ip link del eth1");
     // The same owner has the same names and MACs in each store.
     other(&host, line).status(0);
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("is missing on the host");
+    host.netpipe("check").status(1).stdout_has("is missing on the host");
     host.netpipe("detach netns:blue").status(0);
     other(&host, "check").status(0);
     blue.sh("ip link show eth1");

@@ -15,9 +15,7 @@ fn what_is_printed_is_taken_again() {
     let host = Host::new();
     host.add_container("blue");
     let addresses = "10.0.0.5/24,fd00::5/64";
-    host.netpipe(format!("attach netns:blue br0 {addresses}"))
-        .status(0)
-        .stdout_has(addresses);
+    host.netpipe(format!("attach netns:blue br0 {addresses}")).status(0).stdout_has(addresses);
     let line = format!("attach netns:blue br0 {addresses}");
     host.netpipe(line).status(0).stdout_has("unchanged");
     let line = "network add lab --subnet 10.1.0.0/24,fd01::/64 --gateway 10.1.0.1,fd01::1 \
@@ -57,8 +55,7 @@ fn files_take_the_same_forms() {
                 address: 10.0.0.5/255.255.255.0, fd00::5/64\r\n    mac: 02-A1-00-00-00-07\r\n    \
                 no-probe: TRUE\r\n    same-subnet: False\r\n    wait: false\r\n";
     std::fs::write(&file, text).unwrap();
-    host.netpipe(["apply", "-f", file.to_str().unwrap()])
-        .status(0);
+    host.netpipe(["apply", "-f", file.to_str().unwrap()]).status(0);
     let made = fields(&host, &["addresses", "mac"]);
     assert_eq!(made[0], json!(["10.0.0.5/24", "fd00::5/64"]));
     host.netpipe("detach netns:blue").status(0);
@@ -93,36 +90,23 @@ fn a_near_miss_is_answered_with_the_line_that_works() {
     host.add_container("blue");
     host.add_container("green");
     host.sh("ip link add nic0 type veth peer name nic1");
-    host.netpipe("network add red --bridge br1 --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("network add red --bridge br1 --subnet 10.1.0.0/24").status(0);
     let before = host.snapshot();
     for (line, status, works) in [
-        (
-            "br0 netns:blue 10.0.0.5/24",
-            2,
-            "netpipe attach netns:blue br0 10.0.0.5/24",
-        ),
+        ("br0 netns:blue 10.0.0.5/24", 2, "netpipe attach netns:blue br0 10.0.0.5/24"),
         (
             "br0 -i eth2 netns:blue 10.0.0.5/24",
             2,
             "netpipe pipework br0 -i eth2 netns:blue 10.0.0.5/24",
         ),
-        (
-            "attach br0 netns:blue 10.0.0.5/24",
-            2,
-            "netpipe attach netns:blue br0",
-        ),
+        ("attach br0 netns:blue 10.0.0.5/24", 2, "netpipe attach netns:blue br0"),
         (
             "attach netns:blue nic0.10 10.0.0.5/24",
             4,
             "netpipe attach netns:blue nic0 10.0.0.5/24 --vlan 10",
         ),
         ("attach blue br0 10.0.0.5/24", 1, "netns:blue"),
-        (
-            "attach br0 web 10.0.0.5/24",
-            1,
-            "netpipe attach web br0 10.0.0.5/24",
-        ),
+        ("attach br0 web 10.0.0.5/24", 1, "netpipe attach web br0 10.0.0.5/24"),
         (
             "attach --mtu 1400 br0 web 10.0.0.5/24 --default-route --gateway 10.0.0.1",
             1,
@@ -148,16 +132,8 @@ fn a_near_miss_is_answered_with_the_line_that_works() {
             2,
             "netpipe attach web br0 10.0.0.5/24, and the same for `db`; `netpipe batch`",
         ),
-        (
-            "attach --hold background netns:blue br0 dhcp",
-            2,
-            "write `--hold=background`",
-        ),
-        (
-            "attach --wait 5 netns:blue br0 10.0.0.5/24",
-            2,
-            "write `--wait=5`",
-        ),
+        ("attach --hold background netns:blue br0 dhcp", 2, "write `--hold=background`"),
+        ("attach --wait 5 netns:blue br0 10.0.0.5/24", 2, "write `--wait=5`"),
         ("attach netns:blue br0 dhpc", 2, "did you mean `dhcp`?"),
     ] {
         host.netpipe(line).status(status).stderr_has(works);
@@ -180,10 +156,7 @@ fn a_misspelt_target_is_not_taken_for_one_that_is_done() {
         "detach netns:bleu --dry-run",
         "exec netns:bleu -- true",
     ] {
-        host.netpipe(line)
-            .status(4)
-            .stdout("")
-            .stderr_has("hint: did you mean `netns:blue`?");
+        host.netpipe(line).status(4).stdout("").stderr_has("hint: did you mean `netns:blue`?");
     }
     host.netpipe("check netns:other").status(4);
     before.assert_same(&host.snapshot());

@@ -23,9 +23,8 @@ fn wait<'a>(container: &'a Container, args: &str) -> TestCommand<'a> {
 /// The subscriptions to link events in the container, as the kernel lists them: the
 /// number of messages that each has lost.
 fn subscriptions(container: &Container) -> Vec<u32> {
-    let table = container
-        .namespaces()
-        .run(|| fs::read_to_string("/proc/thread-self/net/netlink").unwrap());
+    let table =
+        container.namespaces().run(|| fs::read_to_string("/proc/thread-self/net/netlink").unwrap());
     let rows = table.lines().map(|line| line.split_whitespace().collect());
     // sk Eth Pid Groups Rmem Wmem Dump Locks Drops Inode
     rows.filter(|row: &Vec<&str>| row[1] == "0")
@@ -55,10 +54,7 @@ fn it_returns_once_the_container_is_attached() {
     let blue = host.add_container("blue");
     let child = started(&blue, "");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    RunOutput::wait(child, "wait", SOON)
-        .status(0)
-        .stdout("")
-        .stderr("");
+    RunOutput::wait(child, "wait", SOON).status(0).stdout("").stderr("");
     for args in ["-i eth1 --json", "--json"] {
         let told = wait(&blue, args).run().status(0).json();
         assert_eq!(told["ifname"], "eth1");
@@ -75,10 +71,7 @@ fn it_waits_for_the_carrier_of_the_interface_named() {
         .status(1)
         .stderr("error: `lan0` is not ready: it is down\nhint: bring it up: ip link set lan0 up\n");
     blue.sh("ip link set lan0 up");
-    wait(&blue, "--ifname lan0 --timeout 0")
-        .run()
-        .status(1)
-        .stderr_has("it has no carrier");
+    wait(&blue, "--ifname lan0 --timeout 0").run().status(1).stderr_has("it has no carrier");
     let child = started(&blue, "--ifname lan0");
     blue.sh("ip link set far0 up");
     RunOutput::wait(child, "wait", SOON).status(0);

@@ -77,7 +77,9 @@ struct DrawnLink {
 #[derive(Clone, Copy, PartialEq)]
 enum DrawnAddress {
     /// Both networks have the same subnet.
-    Assigned { network: &'static str },
+    Assigned {
+        network: &'static str,
+    },
     Static {
         bridge: u8,
         host: u8,
@@ -108,16 +110,9 @@ impl DrawnAddress {
     fn to_arguments(self) -> String {
         match self {
             Self::Assigned { network } => format!("net:{network}"),
-            Self::Static {
-                bridge,
-                host,
-                has_gateway,
-            } => {
+            Self::Static { bridge, host, has_gateway } => {
                 let gateway = has_gateway.then(|| format!("@10.{bridge}.0.1"));
-                format!(
-                    "br{bridge} 10.{bridge}.0.{host}/24{}",
-                    gateway.unwrap_or_default()
-                )
+                format!("br{bridge} 10.{bridge}.0.{host}/24{}", gateway.unwrap_or_default())
             }
         }
     }
@@ -127,18 +122,11 @@ impl DrawnLink {
     /// What no other link of the file may have too.
     fn list_claims(&self) -> Vec<String> {
         let service = self.service;
-        let mut claims = Vec::from_iter(
-            self.options
-                .iter()
-                .map(|option| format!("{service} {option}")),
-        );
+        let mut claims =
+            Vec::from_iter(self.options.iter().map(|option| format!("{service} {option}")));
         match self.address {
             DrawnAddress::Assigned { .. } => claims.push(format!("{service} network")),
-            DrawnAddress::Static {
-                bridge,
-                host,
-                has_gateway,
-            } => {
+            DrawnAddress::Static { bridge, host, has_gateway } => {
                 claims.push(format!("{service} br{bridge}"));
                 claims.push(format!("br{bridge} {host}"));
                 claims.extend(has_gateway.then(|| format!("{service} gateway")));
@@ -219,18 +207,12 @@ impl RandomComposeFile {
             && tunnels <= 1
             && self.has_one_mtu_for_each_bridge()
             && self.links().all(fits_service)
-            && self
-                .links()
-                .flat_map(DrawnLink::list_claims)
-                .all(|claim| seen.insert(claim))
+            && self.links().flat_map(DrawnLink::list_claims).all(|claim| seen.insert(claim))
     }
 
     fn add_hook(&mut self, rng: &mut Rng) {
         let hook = if rng.u8(..4) == 0 {
-            DrawnHook::Tunnel {
-                bridge: rng.u8(1..=2),
-                peers: draw_peers(rng),
-            }
+            DrawnHook::Tunnel { bridge: rng.u8(1..=2), peers: draw_peers(rng) }
         } else {
             let service = rng.choice(SERVICES).unwrap();
             self.replicas.entry(service).or_insert(1);
@@ -287,10 +269,7 @@ impl RandomComposeFile {
 
     /// The step of tests/hooks/random.sh that writes the file.
     pub fn to_step(&self, targets: HookTargets) -> String {
-        let services = self
-            .replicas
-            .iter()
-            .map(|(name, count)| format!("{name}={count}"));
+        let services = self.replicas.iter().map(|(name, count)| format!("{name}={count}"));
         let mut arguments = vec![Vec::from_iter(services).join(" ")];
         arguments.extend(self.hooks.iter().map(|hook| hook.to_command(targets)));
         format!("edit '{}'", arguments.join("' '"))
@@ -303,10 +282,7 @@ pub fn generate_random_steps(seed: u64, comparisons: usize) -> Vec<ProjectStep> 
     for _ in 0..4 {
         file.edit(rng, RandomComposeFile::add_hook);
     }
-    let mut steps = vec![
-        ProjectStep::Edit(file.clone()),
-        ProjectStep::Command("try up -d".into()),
-    ];
+    let mut steps = vec![ProjectStep::Edit(file.clone()), ProjectStep::Command("try up -d".into())];
 
     for _ in 0..comparisons {
         for _ in 0..rng.u8(2..=4) {

@@ -44,19 +44,12 @@ impl ScenarioPrograms {
         let host = Host::new();
         let call = TestCommand::new(host.namespaces(), "unshare", words.as_slice())
             .current_dir(repo_root())
-            .env(
-                "PATH",
-                format!("{directory}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
-            )
+            .env("PATH", format!("{directory}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"))
             .env("HOME", host.directory())
             .env("DISPOSABLE_HOST", "yes")
             .env("NETPIPE_TEST_COMPOSE", require_env_var(self.compose))
             .envs(optional.into_iter().flatten())
-            .envs(
-                self.downloads
-                    .iter()
-                    .map(|&name| (name, require_env_var(name))),
-            );
+            .envs(self.downloads.iter().map(|&name| (name, require_env_var(name))));
         RunOutput::wait(call.spawn_piped(), script, LONGEST_SCENE)
     }
 }

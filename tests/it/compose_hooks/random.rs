@@ -25,42 +25,22 @@ const SHRINKING: u64 = 300;
 
 #[test]
 fn a_short_run_leaves_the_host_like_a_fresh_one() {
-    check_seeds(
-        COMPOSE_5_ENV_VAR,
-        HookTargets::Services,
-        SHORT_SEED,
-        SHORT_COMPARISONS,
-    );
+    check_seeds(COMPOSE_5_ENV_VAR, HookTargets::Services, SHORT_SEED, SHORT_COMPARISONS);
 }
 
 #[test]
 fn a_long_run_with_compose_2() {
-    check_seeds(
-        COMPOSE_2_ENV_VAR,
-        HookTargets::Services,
-        2,
-        LONG_COMPARISONS,
-    );
+    check_seeds(COMPOSE_2_ENV_VAR, HookTargets::Services, 2, LONG_COMPARISONS);
 }
 
 #[test]
 fn a_long_run_with_compose_5() {
-    check_seeds(
-        COMPOSE_5_ENV_VAR,
-        HookTargets::Services,
-        3,
-        LONG_COMPARISONS,
-    );
+    check_seeds(COMPOSE_5_ENV_VAR, HookTargets::Services, 3, LONG_COMPARISONS);
 }
 
 #[test]
 fn a_long_run_with_container_names() {
-    check_seeds(
-        COMPOSE_2_ENV_VAR,
-        HookTargets::Containers,
-        4,
-        LONG_COMPARISONS,
-    );
+    check_seeds(COMPOSE_2_ENV_VAR, HookTargets::Containers, 4, LONG_COMPARISONS);
 }
 
 fn check_seeds(compose: &'static str, targets: HookTargets, default_seed: u64, comparisons: usize) {
@@ -69,20 +49,13 @@ fn check_seeds(compose: &'static str, targets: HookTargets, default_seed: u64, c
     }
     let netpipe =
         env::var("NETPIPE_TEST_PROGRAM").unwrap_or_else(|_| checkout::netpipe_binary().into());
-    let programs = ScenarioPrograms {
-        netpipe,
-        compose,
-        downloads: &[],
-    };
+    let programs = ScenarioPrograms { netpipe, compose, downloads: &[] };
     let play = |steps: &[ProjectStep]| programs.run_scene("random", &write_script(steps, targets));
 
     let first = env_number("NETPIPE_TEST_SEED").unwrap_or(default_seed);
     for seed in first..first + env_number("NETPIPE_TEST_ROUNDS").unwrap_or(1) {
         let steps = generate_random_steps(seed, comparisons);
-        eprintln!(
-            "NETPIPE_TEST_SEED={seed}\n{}",
-            write_script(&steps, targets).join("\n")
-        );
+        eprintln!("NETPIPE_TEST_SEED={seed}\n{}", write_script(&steps, targets).join("\n"));
         let run = play(&steps);
         if run.code() != Some(0) {
             let shortest = shrink_failure(steps, run, play);
@@ -113,17 +86,13 @@ fn shrink_failure(
 }
 
 fn find_broken_rule(run: &RunOutput) -> Option<&str> {
-    run.out
-        .lines()
-        .find_map(|line| line.strip_prefix("broken rule: "))
+    run.out.lines().find_map(|line| line.strip_prefix("broken rule: "))
 }
 
 /// Leaves out the steps before the first file, which shrinking may have removed.
 fn write_script(steps: &[ProjectStep], targets: HookTargets) -> Vec<String> {
     let mut links = 0;
-    let steps = steps
-        .iter()
-        .skip_while(|step| !matches!(step, ProjectStep::Edit(_)));
+    let steps = steps.iter().skip_while(|step| !matches!(step, ProjectStep::Edit(_)));
     let lines = steps.map(|step| match step {
         ProjectStep::Edit(file) => {
             links = file.count_links(targets);

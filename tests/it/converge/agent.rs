@@ -35,14 +35,8 @@ impl<'a> Agent<'a> {
         let lines = Arc::default();
         collect(process.stdout.take().unwrap(), Arc::clone(&lines));
         collect(process.stderr.take().unwrap(), Arc::clone(&lines));
-        let agent = Self {
-            host,
-            process,
-            lines,
-        };
-        until("the agent does not respond", || {
-            host.netpipe("agent status").into_result()
-        });
+        let agent = Self { host, process, lines };
+        until("the agent does not respond", || host.netpipe("agent status").into_result());
         agent
     }
 
@@ -121,8 +115,7 @@ impl<'a> Agent<'a> {
     pub fn status_list(&self, field: &str) -> Vec<Value> {
         let status = self.host.netpipe("agent status --json").status(0).json();
         let list = status[field].as_array();
-        list.unwrap_or_else(|| panic!("no `{field}` in {status}"))
-            .clone()
+        list.unwrap_or_else(|| panic!("no `{field}` in {status}")).clone()
     }
 
     /// Waits until a thing is among the problems.

@@ -111,9 +111,7 @@ fn prune_moves_a_bridges_address_within_its_subnet() {
     }
     agent.settle();
     assert!(agent.events_about("repaired", "br0").is_empty());
-    host.sh(&format!(
-        "ip route | grep ^10.9.0.0/24 && grep 0 {promotes}"
-    ));
+    host.sh(&format!("ip route | grep ^10.9.0.0/24 && grep 0 {promotes}"));
     host.netpipe("check").status(0);
 }
 
@@ -137,9 +135,7 @@ fn a_port_that_got_another_name_in_host_and_file_is_forgotten() {
     host.sh("ip link add nic0 type veth peer name far0");
     run(&host, "apply", &file("nic0")).status(0);
     host.sh("ip link del nic0 && ip link add nic1 type veth peer name far0");
-    run(&host, "plan", &file("nic1"))
-        .status(0)
-        .stdout_has("netpipe bridge port del br0 nic0");
+    run(&host, "plan", &file("nic1")).status(0).stdout_has("netpipe bridge port del br0 nic0");
     run(&host, "apply", &file("nic1")).status(0);
     host.sh("ip link show master br0 | grep nic1");
     host.netpipe("check").status(0);

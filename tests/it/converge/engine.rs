@@ -95,10 +95,7 @@ fn others_are_repaired_while_an_engine_hangs() {
 fn restarted_containers_do_not_queue_behind_a_silent_store() {
     let (engine, host) = (Engine::docker(), Host::new());
     let etcd = TestEtcd::start(host.namespaces());
-    let variables = [
-        ("NETPIPE_ENGINE", engine.url.as_str()),
-        ("NETPIPE_KV", etcd.url.as_str()),
-    ];
+    let variables = [("NETPIPE_ENGINE", engine.url.as_str()), ("NETPIPE_KV", etcd.url.as_str())];
     let all = [1, 2, 3].map(|nth| {
         let one = engine.run("--network none");
         let attach = host.command(format!("attach {} br0 10.0.0.{nth}/24", one.name));
@@ -120,9 +117,7 @@ fn restarted_containers_do_not_queue_behind_a_silent_store() {
             engine.run_cli(&line).status(0);
         });
         [1, 2, 3].map(|wanted| {
-            until("links are missing", || {
-                (count() >= wanted).then(Instant::now).ok_or(count())
-            })
+            until("links are missing", || (count() >= wanted).then(Instant::now).ok_or(count()))
         })
     });
     // Repairs that each wait for the store are a whole timeout apart.
@@ -184,10 +179,7 @@ fn a_pair_stays_while_its_far_namespace_lives_on_without_a_name() {
     let (engine, host) = (Engine::docker(), Host::new());
     let (web, far) = (engine.run("--network none"), host.add_container("far"));
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
-    let line = format!(
-        "attach {} veth:netns:far 10.0.0.1/30 --peer-address 10.0.0.2/30",
-        web.name
-    );
+    let line = format!("attach {} veth:netns:far 10.0.0.1/30 --peer-address 10.0.0.2/30", web.name);
     host.command(line).envs(of_engine).run().status(0);
     let mut process = TestCommand::new(far.namespaces(), "sleep", "600").spawn();
     host.remove_container(far);
@@ -207,11 +199,7 @@ fn a_stopped_container_has_no_port_in_open_vswitch() {
     let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
     let netpipe = |line: &str| host.command(line).envs(of_engine).run();
     let ports = || host.vsctl("list-ports sw0").lines().count();
-    netpipe(&format!(
-        "attach {} ovs:sw0 10.0.0.5/24 --vlan 10",
-        web.name
-    ))
-    .status(0);
+    netpipe(&format!("attach {} ovs:sw0 10.0.0.5/24 --vlan 10", web.name)).status(0);
     netpipe("gc").status(0);
     assert_eq!(ports(), 1);
     web.run_cli("stop -t 0");

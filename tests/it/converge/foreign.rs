@@ -39,10 +39,7 @@ fn the_agent_waits_for_a_bridge_and_plugs_in_again() {
     let agent = Agent::start_settled(&host);
 
     host.sh("ip link del br0");
-    until_sh(
-        &host,
-        &format!("! ip link show up | grep -E ' ({end}@|vx0)'"),
-    );
+    until_sh(&host, &format!("! ip link show up | grep -E ' ({end}@|vx0)'"));
     assert_no_link(&host, "br0");
     host.netpipe("status").status(1).stdout_has(WAITS);
     agent.wait_for_no_problems();
@@ -73,9 +70,7 @@ fn nothing_creates_an_awaited_bridge() {
         let host = wired();
         host.add_container("web");
         host.add_container("db");
-        host.sh(&format!(
-            "{ADD_BRIDGE} && ip link add eth7 type veth peer name switch7"
-        ));
+        host.sh(&format!("{ADD_BRIDGE} && ip link add eth7 type veth peer name switch7"));
         host.netpipe(user).status(0);
 
         host.sh("ip link del br0");
@@ -90,9 +85,7 @@ fn nothing_creates_an_awaited_bridge() {
             "tunnel add vxlan vx1 --vni 8 --remote 192.168.7.9 --bridge br0",
         ] {
             let refused = host.netpipe(command).status(3);
-            refused
-                .stderr_has(WAITS)
-                .stderr_has("netpipe bridge add br0");
+            refused.stderr_has(WAITS).stderr_has("netpipe bridge add br0");
         }
         assert_no_link(&host, "br0");
 
@@ -107,10 +100,7 @@ fn a_bridge_from_attach_comes_back_after_a_boot() {
     host.add_container("web");
     // The name was the administrator's once.
     host.sh(ADD_BRIDGE);
-    make(
-        &host,
-        &["attach netns:web br0 10.0.0.5/24", "detach netns:web --all"],
-    );
+    make(&host, &["attach netns:web br0 10.0.0.5/24", "detach netns:web --all"]);
     host.sh("ip link del br0");
     make(&host, &["attach netns:web br0 10.0.0.5/24"]);
 
@@ -128,14 +118,10 @@ fn bridge_add_takes_the_place_of_an_awaited_bridge() {
     make(&host, &["attach netns:web br0 10.0.0.5/24"]);
     host.sh("ip link del br0");
     let before = host.snapshot();
-    host.netpipe("attach netns:web br0 10.0.0.6/24 --exact")
-        .status(3);
+    host.netpipe("attach netns:web br0 10.0.0.6/24 --exact").status(3);
     assert!(before.difference(&host.snapshot()).is_empty());
 
-    make(
-        &host,
-        &["bridge add br0 --address 10.0.0.1/24", "check --repair"],
-    );
+    make(&host, &["bridge add br0 --address 10.0.0.1/24", "check --repair"]);
     assert!(web.eventually_reaches("10.0.0.1"));
 }
 
@@ -197,10 +183,7 @@ fn an_administrators_vlans_of_an_ovs_port_outlast_repairs() {
     host.start_ovs();
     host.add_container("web");
     host.vsctl(ADD_SWITCH);
-    make(
-        &host,
-        &["attach netns:web ovs0 10.0.0.5/24 --host-ifname web0"],
-    );
+    make(&host, &["attach netns:web ovs0 10.0.0.5/24 --host-ifname web0"]);
 
     for settings in ["tag=10", "tag=20 vlan_mode=native-tagged trunks=30,40"] {
         host.vsctl(&format!("set port web0 {settings}"));
@@ -222,9 +205,7 @@ fn an_administrators_vlans_on_a_linux_bridge_outlast_repairs() {
     }
     let host = wired();
     host.add_container("web");
-    host.sh(&format!(
-        "{ADD_BRIDGE} && ip link set br0 type bridge vlan_filtering 1"
-    ));
+    host.sh(&format!("{ADD_BRIDGE} && ip link set br0 type bridge vlan_filtering 1"));
     make(
         &host,
         &[
@@ -312,9 +293,7 @@ fn gc_frees_a_vlan_that_an_engine_has_used() {
     lan.run("DEL", "web", &web.netns_path()).status(0);
 
     host.sh("ip link del vlan10");
-    lan.run("ADD", "web", &web.netns_path())
-        .status(1)
-        .stdout_has("waits for `vlan10`");
+    lan.run("ADD", "web", &web.netns_path()).status(1).stdout_has("waits for `vlan10`");
     assert_no_link(&host, "eth0.10");
 
     make(&host, &["gc"]);
@@ -355,9 +334,7 @@ fn a_bridge_that_a_network_manager_has_taken_over_is_awaited_until_bridge_add() 
     let agent = Agent::start_settled(&host);
     host.sh("ip link set br0 down");
     agent.settle();
-    host.netpipe("check --repair")
-        .status(1)
-        .stdout_has("waits for `br0`, which is down");
+    host.netpipe("check --repair").status(1).stdout_has("waits for `br0`, which is down");
     assert_eq!(host.sh("ip link show up dev br0"), "");
 
     host.sh("ip link del br0");
@@ -366,9 +343,7 @@ fn a_bridge_that_a_network_manager_has_taken_over_is_awaited_until_bridge_add() 
     make(&host, &["detach netns:mark --all", "gc"]);
     let report = host.netpipe("check --repair").status(1).out;
     assert_eq!(report.matches(WAITS).count(), 3, "{report}");
-    host.netpipe("attach netns:db br0 192.168.7.6/24")
-        .status(3)
-        .stderr_has(WAITS);
+    host.netpipe("attach netns:db br0 192.168.7.6/24").status(3).stderr_has(WAITS);
     let file = "version: 1\nbridges: {br0: {}}\n";
     let applied = host.command("apply -f -").stdin_text(file).run();
     applied.status(1).stderr_has(WAITS);
@@ -395,12 +370,8 @@ fn cni_is_refused_while_its_bridge_is_awaited_also_after_gc() {
     make(&host, &["gc"]);
 
     let before = host.snapshot();
-    lan.run("ADD", "web", &web.netns_path())
-        .status(1)
-        .stdout_has(WAITS);
-    host.netpipe("attach netns:web br0 10.0.0.6/24")
-        .status(3)
-        .stderr_has(WAITS);
+    lan.run("ADD", "web", &web.netns_path()).status(1).stdout_has(WAITS);
+    host.netpipe("attach netns:web br0 10.0.0.6/24").status(3).stderr_has(WAITS);
     before.assert_same(&host.snapshot());
 
     make(&host, &["bridge add br0"]);
@@ -421,10 +392,7 @@ fn the_outer_vlan_link_of_an_attachment_is_awaited() {
         host.add_container("web");
         host.add_container("db");
         host.sh(&add_outer);
-        make(
-            &host,
-            &["attach netns:web eth0 10.0.0.5/24 --svlan 100 --vlan 10"],
-        );
+        make(&host, &["attach netns:web eth0 10.0.0.5/24 --svlan 100 --vlan 10"]);
         // Release 0.6.0 wrote no notes.
         std::fs::remove_dir_all(host.state_dir().join("foreign-links")).unwrap();
         make(&host, &["check --repair"]);

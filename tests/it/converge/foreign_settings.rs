@@ -10,17 +10,14 @@ const LOW_MAC: &str = "02:00:00:00:00:01";
 
 #[track_caller]
 fn assert_bridge_has_mac(host: &Host, mac: &str) {
-    host.try_sh("ip link show br0")
-        .stdout_has(&format!("ether {mac}"));
+    host.try_sh("ip link show br0").stdout_has(&format!("ether {mac}"));
 }
 
 /// Claims that nothing has fixed the bridge's MAC.
 #[track_caller]
 fn assert_bridge_follows_its_ports(host: &Host) {
     let lowest = "00:00:00:00:00:02";
-    host.sh(&format!(
-        "ip link add lowest address {lowest} master br0 type veth peer name other"
-    ));
+    host.sh(&format!("ip link add lowest address {lowest} master br0 type veth peer name other"));
     assert_bridge_has_mac(host, lowest);
 }
 
@@ -37,10 +34,7 @@ fn netpipes_ports_neither_change_nor_fix_the_mac() {
          ip link set switch1 up"
     ));
     // Release 0.6.0 gave a tunnel without a bridge a low MAC.
-    make(
-        &host,
-        &["tunnel add vxlan vx8 --vni 8 --remote 192.168.7.9"],
-    );
+    make(&host, &["tunnel add vxlan vx8 --vni 8 --remote 192.168.7.9"]);
     host.rewrite_store_values(|value| value.replace("fe:ff:", "02:00:"));
     make(&host, &["check --repair"]);
     host.sh("ip link show vx8 | grep 'ether 02:00:'");
@@ -79,16 +73,12 @@ fn neighbours_learn_the_mac_that_a_nic_brings_or_takes_away() {
     );
     assert!(web.eventually_reaches("10.0.0.1"));
 
-    for (command, mac) in [
-        ("bridge port add br0 eth1", LOW_MAC),
-        ("bridge port del br0 eth1", "fe:ff:"),
-    ] {
+    for (command, mac) in
+        [("bridge port add br0 eth1", LOW_MAC), ("bridge port del br0 eth1", "fe:ff:")]
+    {
         make(&host, &[command]);
         assert_bridge_has_mac(&host, mac);
-        super::until_sh(
-            &host,
-            &format!("ip -n web neighbour show 10.0.0.1 | grep 'lladdr {mac}'"),
-        );
+        super::until_sh(&host, &format!("ip -n web neighbour show 10.0.0.1 | grep 'lladdr {mac}'"));
     }
     assert_bridge_follows_its_ports(&host);
 }
@@ -102,18 +92,13 @@ fn nat_sets_the_link_of_open_vswitch_up_only_once() {
     let host = Host::new();
     host.start_ovs();
     host.vsctl(ADD_SWITCH);
-    make(
-        &host,
-        &["network add lan --bridge ovs0 --subnet 10.7.0.0/24 --subnet fd07::/64 --nat"],
-    );
+    make(&host, &["network add lan --bridge ovs0 --subnet 10.7.0.0/24 --subnet fd07::/64 --nat"]);
     assert!(is_switch_up(&host));
 
     let agent = Agent::start_settled(&host);
     host.sh("ip link set ovs0 down && ip address flush dev ovs0");
     agent.settle();
-    host.netpipe("check --repair")
-        .status(1)
-        .stdout_has("waits for `ovs0`, which is down");
+    host.netpipe("check --repair").status(1).stdout_has("waits for `ovs0`, which is down");
     assert!(!is_switch_up(&host));
     agent.wait_for_no_problems();
 
@@ -134,18 +119,14 @@ fn nat_sets_the_link_of_open_vswitch_up_only_once() {
 
 #[test]
 fn a_link_of_open_vswitch_that_the_host_uses_stays_up_after_nat() {
-    for (before, meanwhile) in [
-        ("ip link set ovs0 up", "true"),
-        ("true", "ip address add 10.8.0.2/24 dev ovs0"),
-    ] {
+    for (before, meanwhile) in
+        [("ip link set ovs0 up", "true"), ("true", "ip address add 10.8.0.2/24 dev ovs0")]
+    {
         let host = Host::new();
         host.start_ovs();
         host.vsctl(ADD_SWITCH);
         host.sh(before);
-        make(
-            &host,
-            &["network add lan --bridge ovs0 --subnet 10.7.0.0/24 --nat"],
-        );
+        make(&host, &["network add lan --bridge ovs0 --subnet 10.7.0.0/24 --nat"]);
         host.sh(meanwhile);
         make(&host, &["network del lan"]);
         assert!(is_switch_up(&host), "{before}, {meanwhile}");

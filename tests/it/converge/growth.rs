@@ -54,22 +54,14 @@ fn more_objects_take_no_more_requests_and_no_more_dumps_of_links() {
     host.add_container("web");
     let etcd = TestEtcd::start(host.namespaces());
     // Too many to be read along with this host's records.
-    let reservation = |nth| {
-        (
-            format!("/netpipe/v1/addresses/lab/10.9.0.{nth}"),
-            r#"{"version":1}"#.into(),
-        )
-    };
+    let reservation =
+        |nth| (format!("/netpipe/v1/addresses/lab/10.9.0.{nth}"), r#"{"version":1}"#.into());
     etcd.put(&Vec::from_iter((1..=250).map(reservation)));
 
     let count_requests = || -> usize {
         let metrics = host.sh(&format!("curl -sf {}/metrics", etcd.url));
-        let lines = metrics
-            .lines()
-            .filter(|line| line.starts_with("grpc_server_started_total"));
-        lines
-            .map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap())
-            .sum()
+        let lines = metrics.lines().filter(|line| line.starts_with("grpc_server_started_total"));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
     };
     let log = host.directory().join("calls");
     let measure = |line: &str| {
@@ -115,12 +107,8 @@ fn check_takes_a_concurrent_command_for_no_drift() {
         let mut check = trace_check(&stop).spawn();
         let pid = until("the check does not stop", || {
             let calls = fs::read_to_string(&log).unwrap();
-            let line = calls
-                .lines()
-                .find(|line| line.contains("stopped by SIGSTOP"));
-            line.and_then(|line| line.split(' ').next())
-                .map(str::to_owned)
-                .ok_or(())
+            let line = calls.lines().find(|line| line.contains("stopped by SIGSTOP"));
+            line.and_then(|line| line.split(' ').next()).map(str::to_owned).ok_or(())
         });
 
         host.netpipe(command).status(0);

@@ -17,8 +17,7 @@ const RELOAD: &str = "iptables-save | grep -v netpipe | iptables-restore -w 10";
 fn a_bridge_comes_back() {
     let host = Host::new();
     let web = host.add_container("web");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24 --address fd00::1/64")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24 --address fd00::1/64").status(0);
     host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
     let agent = Agent::start_settled(&host);
     undoes(
@@ -137,8 +136,7 @@ fn a_tunnel_that_has_lost_the_local_address_it_was_given_is_reported() {
         return;
     }
     let host = wired();
-    host.netpipe(format!("{TUNNEL} --local 192.168.7.2"))
-        .status(0);
+    host.netpipe(format!("{TUNNEL} --local 192.168.7.2")).status(0);
     let agent = Agent::start_settled(&host);
     host.sh(RENUMBER);
     host.netpipe("check").status(1).stdout_has("192.168.7.2");
@@ -156,8 +154,7 @@ fn a_macvlan_returns_with_its_nic() {
     }
     let host = wired();
     let web = host.add_container("web");
-    host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim")
-        .status(0);
+    host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim").status(0);
     let agent = Agent::start_settled(&host);
     let whole = host.kernel_snapshot();
     host.sh("ip link del eth0");
@@ -176,8 +173,7 @@ fn the_route_to_a_macvlan_gets_the_hosts_late_address_as_its_source() {
     let host = wired();
     host.add_container("web");
     host.sh("ip -4 address flush dev eth0");
-    host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim")
-        .status(0);
+    host.netpipe("attach netns:web eth0 192.168.7.50/24 --host-shim").status(0);
     let _agent = Agent::start_settled(&host);
     host.sh("ip address add 192.168.7.2/24 dev eth0");
     until_sh(&host, "ip route | grep '^192.168.7.50 .*src 192.168.7.2'");
@@ -231,8 +227,7 @@ fn a_port_with_the_hosts_address_comes_back() {
 fn two_on_a_bridge(host: &Host) {
     for (name, address) in [("web", "10.0.0.5/24"), ("db", "10.0.0.6/24")] {
         host.add_container(name);
-        host.netpipe(format!("attach netns:{name} br0 {address}"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} br0 {address}")).status(0);
     }
 }
 
@@ -354,13 +349,7 @@ fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
     let host = Host::new();
     host.add_container("web");
     host.sh("ip link add nic0 type veth peer name nic1");
-    make(
-        &host,
-        &[
-            "attach netns:web br0 10.0.0.5/24",
-            "bridge port add br0 nic0",
-        ],
-    );
+    make(&host, &["attach netns:web br0 10.0.0.5/24", "bridge port add br0 nic0"]);
     host.sh("ip link del br0");
     make(&host, &["check --repair", "check"]);
     host.sh("ip link show master br0 | grep nic0");
@@ -370,18 +359,13 @@ fn one_repair_restores_a_port_of_a_bridge_that_an_attachment_made() {
 fn a_bridge_gets_its_mac_back() {
     let host = Host::new();
     host.add_container("web");
-    make(
-        &host,
-        &["bridge add br0", "bridge add br1 --mac 02:00:00:00:00:01"],
-    );
+    make(&host, &["bridge add br0", "bridge add br1 --mac 02:00:00:00:00:01"]);
     make(&host, &["attach netns:web br2 10.0.0.5/24"]);
     let macs = || host.sh("for b in br0 br1; do ip -br link show $b | awk '{print $3}'; done");
     let before = macs();
     // As if the repair of an attachment had made br0, right after somebody deleted it.
     let plain = host.sh("ip -o link show br2 | grep -o 'netpipe:bridge:auto:[0-9a-z]*'");
-    host.sh(&format!(
-        "ip link set br0 address 02:00:00:00:00:77 alias {plain}"
-    ));
+    host.sh(&format!("ip link set br0 address 02:00:00:00:00:77 alias {plain}"));
     host.sh("ip link set br1 address 02:00:00:00:00:78");
     make(&host, &["check --repair", "check"]);
     assert_eq!(macs(), before);
@@ -443,10 +427,7 @@ fn routes_to_subnets_and_a_tunnels_own_peer_come_back() {
 fn the_shim_moves_to_the_nic_that_has_the_name_now() {
     let host = wired();
     host.add_container("web");
-    make(
-        &host,
-        &["attach netns:web eth0 192.168.7.50/24 --host-shim"],
-    );
+    make(&host, &["attach netns:web eth0 192.168.7.50/24 --host-shim"]);
     host.sh("ip link set eth0 down && ip link set eth0 name old0 && ip address flush dev old0");
     host.sh("ip link add eth0 type veth peer name far0 && ip link set far0 up");
     host.sh("ip address add 192.168.7.2/24 dev eth0 && ip link set eth0 up");

@@ -96,8 +96,7 @@ fn a_link_that_was_attached_after_the_agents_start_is_looked_after() {
     let _agent = Agent::start_settled(&host);
     host.add_container("web");
     host.add_container("db");
-    host.netpipe("attach netns:web veth:netns:db 10.0.0.1/30 --peer-address 10.0.0.2/30")
-        .status(0);
+    host.netpipe("attach netns:web veth:netns:db 10.0.0.1/30 --peer-address 10.0.0.2/30").status(0);
     undoes(
         &host,
         &[

@@ -49,10 +49,7 @@ fn edits_outlast_repairs_and_a_new_link() {
         let edited = read_routing(&host);
         make(&host, &["check"]);
 
-        for damage in [
-            "ip -n web link set eth1 mtu 1400",
-            "ip -n web link del eth1",
-        ] {
+        for damage in ["ip -n web link set eth1 mtu 1400", "ip -n web link del eth1"] {
             host.sh(damage);
             make(&host, &["check --repair", "check"]);
             assert_eq!(read_routing(&host), edited, "{edit}; {damage}");
@@ -116,9 +113,8 @@ fn assert_routing_lasts(host: &Host, expected: &str, context: &str) {
 fn an_exact_attach_ends_edits() {
     let host = Host::new();
     host.add_container("web");
-    let other_gateways = ATTACH
-        .replace("@10.0.0.1", "@10.0.0.4")
-        .replace("via=10.0.0.", "via=10.0.0.2");
+    let other_gateways =
+        ATTACH.replace("@10.0.0.1", "@10.0.0.4").replace("via=10.0.0.", "via=10.0.0.2");
     for attach in [ATTACH, &other_gateways, "attach netns:web br0 10.0.0.5/24"] {
         let exact = format!("{attach} --exact");
         make(&host, &[&exact]);
@@ -138,10 +134,7 @@ fn apply_ends_an_edit_only_if_the_file_changes_that_route() {
         let file = format!(
             "version: 1\nattachments: {{netns:web: {{link: br0, ifname: eth1, address: 10.0.0.5/24, {settings}}}}}\n"
         );
-        host.command("apply --replace -f -")
-            .stdin_text(&file)
-            .run()
-            .status(0);
+        host.command("apply --replace -f -").stdin_text(&file).run().status(0);
     };
 
     for edit in &EDITS[..2] {

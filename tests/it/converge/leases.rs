@@ -69,9 +69,7 @@ fn a_released_lease_stays_released() {
     let agent = Agent::start_settled(&host);
     host.netpipe("dhcp release netns:blue").status(0);
     agent.settle();
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("it has no lease");
+    host.netpipe("check").status(1).stdout_has("it has no lease");
     assert!(agent.events_about("repaired", "netns:blue").is_empty());
     agent.wait_for_no_problems();
 }

@@ -56,9 +56,7 @@ fn undoes(host: &Host, damages: &[&str]) {
 /// Waits until `check` passes. A repair ends with its record, a moment after the kernel is whole.
 #[track_caller]
 fn until_checked(host: &Host) {
-    until("a repair does not end", || {
-        host.netpipe("check").into_result()
-    });
+    until("a repair does not end", || host.netpipe("check").into_result());
 }
 
 /// Runs lines of netpipe that must succeed.

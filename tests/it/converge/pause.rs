@@ -28,10 +28,7 @@ fn is_left_alone(host: &Host, thing: &str, damage: &str) {
     let whole = host.kernel_snapshot();
     host.netpipe(["agent", "pause", thing]).status(0);
     let paused = agent.status_list("paused");
-    assert!(
-        paused.len() == 1 && paused[0]["name"] == thing,
-        "{paused:?}"
-    );
+    assert!(paused.len() == 1 && paused[0]["name"] == thing, "{paused:?}");
     host.sh(damage);
     let damaged = host.kernel_snapshot();
     assert_ne!(damaged, whole);
@@ -50,8 +47,7 @@ fn of_a_target() {
 #[test]
 fn of_a_bridge() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     is_left_alone(&host, "br0", "ip address del 10.0.0.1/24 dev br0");
 }
 
@@ -79,16 +75,14 @@ fn of_a_tunnel() {
         return;
     }
     let host = wired();
-    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9")
-        .status(0);
+    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9").status(0);
     is_left_alone(&host, "vx0", "ip link del vx0");
 }
 
 #[test]
 fn of_a_direct_route() {
     let host = wired();
-    host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9")
-        .status(0);
+    host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9").status(0);
     is_left_alone(&host, "10.2.0.0/24", "ip route del 10.2.0.0/24");
 }
 
@@ -110,9 +104,7 @@ fn of_the_host_outlives_the_agent_and_allows_a_repair_by_hand() {
     let agent = Agent::start(&host);
     assert_eq!(agent.status_list("paused"), paused);
     host.netpipe("check").status(1);
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("netns:web eth1: repaired");
+    host.netpipe("check --repair").status(0).stdout_has("netns:web eth1: repaired");
     host.sh(damage);
     host.netpipe("check").status(1);
     assert!(agent.events_about("repaired", "netns:web").is_empty());
@@ -138,8 +130,7 @@ fn ends_by_itself_and_no_sooner() {
     let agent = Agent::start_settled(&host);
     for thing in ["", "netns:web"] {
         let (begin, before) = (now(), agent.events_about("repaired", "netns:web").len());
-        host.netpipe(format!("agent pause {thing} --for 3s"))
-            .status(0);
+        host.netpipe(format!("agent pause {thing} --for 3s")).status(0);
         undoes(&host, &["ip -n web link del eth1"]);
         agent.wait_for_more_events(before, "repaired", "netns:web");
         let repaired = agent.events_about("repaired", "netns:web").pop().unwrap();
@@ -155,11 +146,7 @@ fn ends_by_itself_and_no_sooner() {
 fn bad_input_pauses_nothing() {
     let host = with_web();
     let agent = Agent::start(&host);
-    host.netpipe("agent pause --for soon")
-        .status(2)
-        .stderr_has("soon");
-    host.netpipe("agent pause nosuch")
-        .status(4)
-        .stderr_has("nosuch");
+    host.netpipe("agent pause --for soon").status(2).stderr_has("soon");
+    host.netpipe("agent pause nosuch").status(4).stderr_has("nosuch");
     assert!(agent.status_list("paused").is_empty());
 }

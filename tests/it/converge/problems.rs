@@ -10,9 +10,7 @@ use crate::support::{Host, needs};
 /// The sum of the metric's samples.
 fn counted(host: &Host) -> u64 {
     let text = host.netpipe("metrics").status(0).out;
-    let samples = text
-        .lines()
-        .filter(|line| line.starts_with("netpipe_agent_problems"));
+    let samples = text.lines().filter(|line| line.starts_with("netpipe_agent_problems"));
     let values = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap());
     let sum = values.reduce(|sum, value| sum + value);
     sum.unwrap_or_else(|| panic!("no netpipe_agent_problems in {text}"))
@@ -38,8 +36,7 @@ fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
     }
     let host = wired();
     host.add_container("web");
-    host.netpipe("attach netns:web eth0 192.168.7.50/24")
-        .status(0);
+    host.netpipe("attach netns:web eth0 192.168.7.50/24").status(0);
     let agent = Agent::start_settled(&host);
     host.sh("ip link del eth0");
     let problem = agent.wait_for_problem("netns:web");
@@ -47,9 +44,7 @@ fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
     assert!(problem["since"].is_u64(), "{problem}");
     let detail = problem["detail"].as_str().unwrap();
     assert!(detail.contains("eth0"), "{problem}");
-    host.netpipe("agent status")
-        .status(0)
-        .stdout_has("netns:web");
+    host.netpipe("agent status").status(0).stdout_has("netns:web");
     agent.settle();
     assert_eq!(counted(&host), 1);
     assert_eq!(agent.status_list("problems"), [problem]);
@@ -64,8 +59,7 @@ fn what_cannot_be_repaired_is_listed_and_counted_until_it_can() {
 #[test]
 fn a_problem_goes_with_its_record() {
     let host = wired();
-    host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9")
-        .status(0);
+    host.netpipe("direct-route add 10.2.0.0/24 via 192.168.7.9").status(0);
     let agent = Agent::start_settled(&host);
     host.sh("ip link del eth0");
     agent.wait_for_problem("10.2.0.0/24");
@@ -81,8 +75,7 @@ fn a_failed_repair_is_tried_again_and_told_once() {
     }
     let host = wired();
     let (_web, far) = (host.add_container("web"), host.get_container("far"));
-    host.netpipe("attach netns:web eth0 192.168.7.50/24")
-        .status(0);
+    host.netpipe("attach netns:web eth0 192.168.7.50/24").status(0);
     let agent = Agent::start_settled(&host);
     far.sh("echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6 && \
             ip address add 192.168.7.50/24 dev eth0");

@@ -92,10 +92,7 @@ impl<'a> Shared<'a> {
                 "attach {path} {bridge} 10.64.200.{nth}/16 -i e{nth} --same-subnet --no-announce\n"
             )
         });
-        let batch = self
-            .host
-            .command("batch -")
-            .env("NETPIPE_KV", &self.meter.url);
+        let batch = self.host.command("batch -").env("NETPIPE_KV", &self.meter.url);
         batch.stdin_text(&own.collect::<String>()).run().status(0);
     }
 
@@ -121,12 +118,7 @@ fn on_a_host(test: impl FnOnce(&Shared<'_>)) {
     let host = Host::new();
     host.add_container("web");
     let etcd = TestEtcd::start(host.namespaces());
-    test(&Shared::new(
-        &host,
-        &etcd,
-        &etcd.start_counting_proxy(),
-        "br0",
-    ));
+    test(&Shared::new(&host, &etcd, &etcd.start_counting_proxy(), "br0"));
 }
 
 fn attach_stays_cheap(address: &str) {
@@ -201,9 +193,7 @@ fn of_a_start_with_the_hook() {
     shared.stays_cheap(|nth| {
         meter.bytes_read_during(|| {
             let name = format!("web{nth}");
-            ready
-                .run_container(&name, "lan", &["--network", "none"])
-                .status(0);
+            ready.run_container(&name, "lan", &["--network", "none"]).status(0);
         })
     });
     ready.host.sh(&format!("ip link del {bridge}"));

@@ -33,9 +33,7 @@ fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
     let server =
         ScriptedDhcpServer::start(&srv, fixed_lease_responder(FIRST, valid_lease_options(8)));
     let agent = Agent::start(&host);
-    host.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:blue br0 dhcp").status(0).stderr("");
     assert_eq!(holder(&host), Some(agent.pid()));
     host.netpipe("agent pause").status(0);
     renews(&server, FIRST);
@@ -47,10 +45,8 @@ fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
     until_lease(&host, "10.9.0.70/24", 9);
 
     // Only the second request for another address is answered.
-    let (mut other, mut is_late) = (
-        fixed_lease_responder([10, 9, 0, 80], valid_lease_options(600)),
-        false,
-    );
+    let (mut other, mut is_late) =
+        (fixed_lease_responder([10, 9, 0, 80], valid_lease_options(600)), false);
     server.set_responder(move |asked| match asked.kind {
         REQUEST if asked.ciaddr.octets() == FIRST => {
             vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
@@ -68,12 +64,9 @@ fn a_lease_outlasts_agents_a_pause_and_a_refusal() {
 fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
     let lan = DhcpLan::new();
     let host = &lan.host;
-    let server = ScriptedDhcpServer::start(
-        &lan.srv,
-        fixed_lease_responder(FIRST, valid_lease_options(600)),
-    );
-    lan.netpipe("attach netns:blue br0 dhcp --hold=background")
-        .status(0);
+    let server =
+        ScriptedDhcpServer::start(&lan.srv, fixed_lease_responder(FIRST, valid_lease_options(600)));
+    lan.netpipe("attach netns:blue br0 dhcp --hold=background").status(0);
     let _leased = Leased(host, "netns:blue");
     let agent = Agent::start_settled(host);
     let process = holder(host).unwrap();
@@ -103,10 +96,7 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
     // Its thread gives a held lease back when the target ends.
     agent.settle();
     // Only a holder that was there before the namespace's end releases its lease.
-    until_sh(
-        host,
-        "ip netns exec blue grep -q '^[0-9a-f]' /proc/net/packet",
-    );
+    until_sh(host, "ip netns exec blue grep -q '^[0-9a-f]' /proc/net/packet");
     host.sh("rm /run/netns/blue");
     server.wait_for_message(RELEASE);
 }
@@ -114,17 +104,13 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
 #[test]
 fn without_an_agent_the_attach_warns_and_the_list_shows_the_end() {
     let lan = DhcpLan::new();
-    let _server = ScriptedDhcpServer::start(
-        &lan.srv,
-        fixed_lease_responder(FIRST, valid_lease_options(6)),
-    );
+    let _server =
+        ScriptedDhcpServer::start(&lan.srv, fixed_lease_responder(FIRST, valid_lease_options(6)));
     let file = lan.host.directory().join("lan.yaml");
     let topology =
         "{version: 1, name: lan, attachments: {'netns:blue': [{link: br0, address: dhcp}]}}";
     std::fs::write(&file, topology).unwrap();
-    lan.netpipe(&format!("apply -f {}", file.display()))
-        .status(0)
-        .stderr(NO_RENEWAL_WARNING);
+    lan.netpipe(&format!("apply -f {}", file.display())).status(0).stderr(NO_RENEWAL_WARNING);
     until("it has not expired", || {
         let list = lan.netpipe("list").status(0).out;
         let has_expired = list.contains("10.9.0.70/24(expired)");

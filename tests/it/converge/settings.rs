@@ -18,10 +18,7 @@ fn file(host: &Host) -> PathBuf {
 }
 
 fn setup(host: &Host, options: &str) -> RunOutput {
-    host.netpipe(format!(
-        "setup --root {} {options}",
-        host.directory().display()
-    ))
+    host.netpipe(format!("setup --root {} {options}", host.directory().display()))
 }
 
 fn store_of_agent(host: &Host, wanted: &str) {
@@ -45,18 +42,12 @@ fn a_shell_without_variables_uses_the_shared_store() {
     keys.stdout_has("/lan").stdout_has("/other");
     assert!(!host.state_dir().join("kv.redb").exists());
     let devices = fs::read_to_string(host.directory().join("etc/cdi/netpipe.json")).unwrap();
-    assert!(
-        devices.contains("\"lan\"") && !devices.contains("--kv"),
-        "{devices}"
-    );
+    assert!(devices.contains("\"lan\"") && !devices.contains("--kv"), "{devices}");
     // Settings that are not given stay, and `kv` has whole keys.
     setup(&host, "").status(0).stdout_lacks("written");
-    host.netpipe("kv get /lab --prefix --keys-only")
-        .stdout_has("/other");
+    host.netpipe("kv get /lab --prefix --keys-only").stdout_has("/other");
     let renamed = format!("--kv {}", etcd.url.replace("127.0.0.1", "localhost"));
-    setup(&host, &renamed)
-        .status(2)
-        .stderr_has("has the prefix `/lab`");
+    setup(&host, &renamed).status(2).stderr_has("has the prefix `/lab`");
     // Options and variables go before the file.
     let elsewhere = host.command("network list").env("NETPIPE_KV_PREFIX", "/b");
     elsewhere.run().status(0).stdout_lacks("other");
@@ -79,13 +70,7 @@ fn a_host_that_has_used_a_shared_store_begins_no_second_registry() {
         let attach = format!("attach netns:web br0 10.0.0.5/24 --kv {}", etcd.url);
         make(&host, &[&attach]);
         let hint = format!("netpipe setup --kv {}", etcd.url);
-        for line in [
-            "gc",
-            "list",
-            "agent",
-            "check --repair",
-            "attach netns:web br1 10.1.0.5/24",
-        ] {
+        for line in ["gc", "list", "agent", "check --repair", "attach netns:web br1 10.1.0.5/24"] {
             host.netpipe(line).status(2).stderr_has(&hint);
         }
         setup(&host, "").status(2).stderr_has(&hint);
@@ -94,9 +79,7 @@ fn a_host_that_has_used_a_shared_store_begins_no_second_registry() {
         web.sh("ip link show eth1");
         // Commands that need no store go on.
         host.netpipe("exec netns:web -- true").status(0);
-        host.netpipe("list --kv embedded")
-            .status(0)
-            .stdout_lacks("web");
+        host.netpipe("list --kv embedded").status(0).stdout_lacks("web");
         setup(&host, "--kv embedded").status(0);
         make(&host, &["network add new --subnet 10.9.0.0/24"]);
     }
@@ -112,10 +95,7 @@ fn a_store_that_does_not_answer_is_not_saved() {
 #[test]
 fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
     let host = Host::new();
-    let (one, two) = (
-        TestEtcd::start(host.namespaces()),
-        TestEtcd::start(host.namespaces()),
-    );
+    let (one, two) = (TestEtcd::start(host.namespaces()), TestEtcd::start(host.namespaces()));
     setup(&host, "").status(0);
     let agent = Agent::start(&host);
     let pid = || host.netpipe("agent status --json").json()["pid"].clone();
@@ -124,20 +104,14 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
     store_of_agent(&host, &one.url);
     let text = fs::read_to_string(file(&host)).unwrap();
     fs::write(file(&host), format!("{text}kv-timeuot = 3\n")).unwrap();
-    let line = format!(
-        "line {}: unknown setting `kv-timeuot`",
-        text.lines().count() + 1
-    );
+    let line = format!("line {}: unknown setting `kv-timeuot`", text.lines().count() + 1);
     let whole = host.kernel_snapshot();
     host.netpipe("bridge add br0").status(2).stderr_has(&line);
     setup(&host, "").status(2).stderr_has(&line);
     assert!(whole.difference(&host.kernel_snapshot()).is_empty());
     let directory = host.state_dir();
     until("the mistake is no problem", || {
-        let told = agent
-            .events()
-            .iter()
-            .any(|it| it.to_string().contains(&line));
+        let told = agent.events().iter().any(|it| it.to_string().contains(&line));
         told.ok_or(&directory)
     });
     // As an editor of Windows saves it.
@@ -210,10 +184,7 @@ fn doctor_shows_where_each_setting_comes_from() {
         all.find(|check| check["check"] == name).unwrap()["detail"].clone()
     };
     let path = file(&host);
-    assert_eq!(
-        detail("setting kv"),
-        format!("{} ({}:{line})", etcd.url, path.display())
-    );
+    assert_eq!(detail("setting kv"), format!("{} ({}:{line})", etcd.url, path.display()));
     assert_eq!(detail("setting kv-timeout"), "9 (option --kv-timeout)");
     assert_eq!(detail("setting host-name"), "h1 (variable NETPIPE_HOST)");
 }
@@ -225,16 +196,13 @@ fn paths_are_saved_whole_and_secrets_are_roots_alone() {
     fs::write(&secret, "word\n").unwrap();
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o644)).unwrap();
     let store = "--kv http://127.0.0.1:9 --kv-user";
-    setup(&host, &format!("{store} root:word"))
-        .status(2)
-        .stderr_has("--kv-password-file");
+    setup(&host, &format!("{store} root:word")).status(2).stderr_has("--kv-password-file");
     // A member's store cannot answer before it is set up.
     let line = format!(
         "setup --root . {store} root --kv-password-file secret --member -- --key-file key --insecure"
     );
     let call = host.command(line).current_dir(host.directory()).run();
-    call.status(0)
-        .stderr_has(&format!("chmod go-rwx {}", secret.display()));
+    call.status(0).stderr_has(&format!("chmod go-rwx {}", secret.display()));
     let text = fs::read_to_string(file(&host)).unwrap();
     let directory = host.directory().display();
     for line in [
@@ -246,8 +214,6 @@ fn paths_are_saved_whole_and_secrets_are_roots_alone() {
         assert!(text.contains(&line), "{text}");
     }
     fs::set_permissions(file(&host), fs::Permissions::from_mode(0o666)).unwrap();
-    host.netpipe("list")
-        .status(2)
-        .stderr_has("it is world-writable");
+    host.netpipe("list").status(2).stderr_has("it is world-writable");
     setup(&host, "--undo").status(0).stdout_has("kept: ");
 }

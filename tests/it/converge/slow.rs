@@ -50,10 +50,7 @@ fn others_are_repaired_while_a_dhcp_server_is_waited_for() {
             assert!(told.is_empty(), "{name} has waited for {told:?}");
         }
     }
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 70],
-        valid_lease_options(3600),
-    ));
+    server.set_responder(fixed_lease_responder([10, 9, 0, 70], valid_lease_options(3600)));
     until_sh(&host, "ip -n blue address show eth1 | grep 10.9.0.70");
 }
 

@@ -41,16 +41,10 @@ fn an_attach_asks_udhcpd_and_applies_what_it_gives() {
     assert!(shown.contains("default via 10.9.0.1 dev eth1"), "{shown}");
     assert!(lan.blue.eventually_reaches("10.9.0.1"));
     let after = lan.host.snapshot();
-    lan.netpipe("detach netns:blue --dry-run")
-        .status(0)
-        .stdout_has("dhclient -4 -r eth1");
-    lan.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stdout_has("unchanged");
+    lan.netpipe("detach netns:blue --dry-run").status(0).stdout_has("dhclient -4 -r eth1");
+    lan.netpipe("attach netns:blue br0 dhcp").status(0).stdout_has("unchanged");
     lan.netpipe("check").status(0);
-    lan.netpipe("show netns:blue")
-        .status(0)
-        .stdout_has("lan.test");
+    lan.netpipe("show netns:blue").status(0).stdout_has("lan.test");
     after.assert_same(&lan.host.snapshot());
     lan.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same_kernel(&lan.host.snapshot());
@@ -60,8 +54,7 @@ fn an_attach_asks_udhcpd_and_applies_what_it_gives() {
 fn the_address_is_in_the_registry_and_detach_gives_it_back() {
     let lan = DhcpLan::new();
     let server = lan.start_dnsmasq(RANGE);
-    lan.netpipe("attach netns:blue br0 dhcp 10.8.0.5/24")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp 10.8.0.5/24").status(0);
     let address = lan.leases()[0]["address"].as_str().unwrap().to_owned();
     let line = server.wait_for_line("DHCPACK");
     assert!(line.ends_with(" blue"), "{line}");
@@ -74,8 +67,7 @@ fn the_address_is_in_the_registry_and_detach_gives_it_back() {
         .stderr_has("belongs to `eth1` on `netns:blue`");
     lan.netpipe("detach netns:blue").status(0).stderr("");
     server.wait_for_line(&format!("DHCPRELEASE(eth0) {ip}"));
-    lan.netpipe(&format!("attach netns:red br0 {address}"))
-        .status(0);
+    lan.netpipe(&format!("attach netns:red br0 {address}")).status(0);
 }
 
 #[test]
@@ -120,15 +112,10 @@ fn classless_routes_come_before_the_router() {
     let lan = DhcpLan::new();
     let routes = "--dhcp-option=121,10.77.0.0/16,10.9.0.9,0.0.0.0/0,10.9.0.2";
     let _server = lan.start_dnsmasq(&format!("{RANGE} {routes} --dhcp-option=3,10.9.0.1"));
-    lan.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stderr(NO_RENEWAL_WARNING);
+    lan.netpipe("attach netns:blue br0 dhcp").status(0).stderr(NO_RENEWAL_WARNING);
     let shown = lan.blue.sh("ip route");
     assert!(shown.contains("default via 10.9.0.2 dev eth1"), "{shown}");
-    assert!(
-        shown.contains("10.77.0.0/16 via 10.9.0.9 dev eth1"),
-        "{shown}"
-    );
+    assert!(shown.contains("10.77.0.0/16 via 10.9.0.9 dev eth1"), "{shown}");
     assert!(!shown.contains("default via 10.9.0.1"), "{shown}");
     lan.netpipe("check").status(0);
 }
@@ -142,13 +129,11 @@ fn a_default_route_that_is_there_stays_unless_it_is_asked_for() {
     let before = default();
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     assert_eq!(default(), before);
-    lan.netpipe("attach netns:blue br0 dhcp --default-route -i eth1")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp --default-route -i eth1").status(0);
     assert!(default().contains("via 10.9.0.1 dev eth1"), "{}", default());
     lan.netpipe("detach netns:blue").status(0).stderr("");
     assert_eq!(default(), before);
-    lan.netpipe("attach netns:blue br0 dhcp --metric 50")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp --metric 50").status(0);
     assert!(default().contains("via 10.9.0.1 dev eth1 proto static metric 50"));
     assert!(default().contains(before.trim()), "{}", default());
 }
@@ -161,13 +146,8 @@ fn the_client_is_the_same_each_time_or_as_told() {
         fixed_lease_responder([10, 9, 0, 70], valid_lease_options(60)),
     );
     let mut seen = Vec::new();
-    for args in [
-        "",
-        "",
-        "--dhcp-client-id 01:02:00:00:00:00:07 --dhcp-hostname web.lan",
-    ] {
-        lan.netpipe(&format!("attach netns:blue br0 dhcp {args}"))
-            .status(0);
+    for args in ["", "", "--dhcp-client-id 01:02:00:00:00:00:07 --dhcp-hostname web.lan"] {
+        lan.netpipe(&format!("attach netns:blue br0 dhcp {args}")).status(0);
         let asked = server.wait_for_message(REQUEST);
         let name = String::from_utf8(asked.option(12).unwrap().to_vec()).unwrap();
         seen.push((asked.option(61).unwrap().to_vec(), name));
@@ -198,9 +178,7 @@ fn lost_messages_are_repeated_and_a_second_server_is_ignored() {
         }
     });
 
-    lan.netpipe("attach netns:blue br0 dhcp --no-probe")
-        .status(0)
-        .stdout_has("10.9.0.70/24");
+    lan.netpipe("attach netns:blue br0 dhcp --no-probe").status(0).stdout_has("10.9.0.70/24");
     let mut kinds: Vec<u8> = heard.try_iter().collect();
     // A busy machine may add repetitions.
     assert!(kinds.len() >= 4, "{kinds:?}");
@@ -229,9 +207,7 @@ fn of_two_servers_one_that_does_not_confirm_is_left() {
         }
         _ => Vec::new(),
     });
-    lan.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stdout_has("10.9.0.71/24");
+    lan.netpipe("attach netns:blue br0 dhcp").status(0).stdout_has("10.9.0.71/24");
     drop(server);
 }
 
@@ -245,12 +221,8 @@ fn a_repair_asks_for_the_same_address_and_takes_what_comes() {
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     server.wait_for_message(REQUEST);
     lan.blue.sh("ip address flush dev eth1");
-    lan.netpipe("check")
-        .status(1)
-        .stdout_has("address 10.9.0.70/24 is missing");
-    lan.netpipe("check --repair")
-        .status(0)
-        .stdout_has("repaired");
+    lan.netpipe("check").status(1).stdout_has("address 10.9.0.70/24 is missing");
+    lan.netpipe("check --repair").status(0).stdout_has("repaired");
     let asked = server.wait_for_message(REQUEST);
     // As one who was restarted: no server named (RFC 2131 section 4.3.2).
     assert_eq!(asked.option(50), Some(&[10, 9, 0, 70][..]));
@@ -287,11 +259,8 @@ fn a_lease_that_is_over_is_told_and_renewed() {
         fixed_lease_responder([10, 9, 0, 70], valid_lease_options(60)),
     );
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
-    lan.host
-        .rewrite_store_values(|value| value.replace("\"seconds\":60", "\"seconds\":0"));
-    lan.netpipe("check")
-        .status(1)
-        .stdout_has("the lease of 10.9.0.70/24 expired");
+    lan.host.rewrite_store_values(|value| value.replace("\"seconds\":60", "\"seconds\":0"));
+    lan.netpipe("check").status(1).stdout_has("the lease of 10.9.0.70/24 expired");
     lan.netpipe("dhcp list").status(0).stdout_has("over");
     lan.netpipe("dhcp renew netns:blue")
         .status(0)
@@ -304,9 +273,7 @@ fn a_lease_that_is_over_is_told_and_renewed() {
     lan.netpipe("dhcp release netns:blue eth1").status(0);
     assert_eq!(lan.leases(), serde_json::json!([]));
     assert_eq!(lan.blue.sh("ip -4 address show eth1"), "");
-    lan.netpipe("check")
-        .status(1)
-        .stdout_has("dhcp: it has no lease");
+    lan.netpipe("check").status(1).stdout_has("dhcp: it has no lease");
 }
 
 #[test]
@@ -316,16 +283,13 @@ fn an_attachment_is_extended_by_a_lease() {
         lan.netpipe("attach netns:blue br0 10.8.0.5/24").status(0);
         lan.host.snapshot()
     };
-    lan.netpipe("attach netns:blue br0 dhcp -i eth1 --dhcp-timeout 1")
-        .status(1);
+    lan.netpipe("attach netns:blue br0 dhcp -i eth1 --dhcp-timeout 1").status(1);
     before.assert_same(&lan.host.snapshot());
     let _server = lan.start_dnsmasq(RANGE);
     lan.netpipe("attach netns:blue br0 dhcp -i eth1")
         .status(0)
         .stdout_has("extended: netns:blue eth1 in br0 with 10.8.0.5/24,10.9.0.5");
-    lan.netpipe("attach netns:blue br0 dhcp 10.8.0.5/24")
-        .status(0)
-        .stdout_has("unchanged");
+    lan.netpipe("attach netns:blue br0 dhcp 10.8.0.5/24").status(0).stdout_has("unchanged");
     lan.netpipe("check").status(0);
 }
 
@@ -341,30 +305,21 @@ fn a_replacement_gives_back_what_it_does_not_ask_for() {
     let kept = lan.netpipe(dry).status(0);
     assert!(!kept.out.contains("dhclient -4 -r"), "{}", kept.out);
     let fixed = "attach netns:blue br0 10.9.0.5/24 -i eth1 --mtu 1400 --exact";
-    lan.netpipe(&format!("{fixed} --dry-run"))
-        .status(0)
-        .stdout_has("dhclient -4 -r eth1");
+    lan.netpipe(&format!("{fixed} --dry-run")).status(0).stdout_has("dhclient -4 -r eth1");
     // What fails puts the lease back that was given up.
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.6/24").status(0);
     lan.netpipe("attach netns:blue br0 10.9.0.6/24 -i eth1 --mtu 1400 --exact")
         .status(3)
         .stderr_has("the previous attachment has been restored");
-    assert_eq!(
-        server.wait_for_message(RELEASE).ciaddr.octets(),
-        [10, 9, 0, 70]
-    );
+    assert_eq!(server.wait_for_message(RELEASE).ciaddr.octets(), [10, 9, 0, 70]);
     server.wait_for_message(REQUEST);
     lan.netpipe("check").status(0);
     assert_eq!(lan.leases()[0]["address"], "10.9.0.70/24");
     lan.netpipe(fixed).status(0);
-    assert_eq!(
-        server.wait_for_message(RELEASE).ciaddr.octets(),
-        [10, 9, 0, 70]
-    );
+    assert_eq!(server.wait_for_message(RELEASE).ciaddr.octets(), [10, 9, 0, 70]);
     assert_eq!(lan.leases(), serde_json::json!([]));
-    lan.netpipe("attach netns:red br0 10.9.0.70/24 -i eth1")
-        .status(0);
+    lan.netpipe("attach netns:red br0 10.9.0.70/24 -i eth1").status(0);
     lan.netpipe("check").status(0);
 }
 

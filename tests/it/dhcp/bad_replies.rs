@@ -10,12 +10,7 @@ use super::server::{
 };
 
 /// What a server does, the exit status, and a piece of what is said.
-type Row = (
-    &'static str,
-    fn(&DhcpClientMessage) -> Vec<Vec<u8>>,
-    i32,
-    &'static str,
-);
+type Row = (&'static str, fn(&DhcpClientMessage) -> Vec<Vec<u8>>, i32, &'static str);
 
 fn with(asked: &DhcpClientMessage, ip: [u8; 4], options: &[u8]) -> Vec<Vec<u8>> {
     fixed_lease_responder(ip, options.to_vec())(asked)
@@ -24,11 +19,7 @@ fn with(asked: &DhcpClientMessage, ip: [u8; 4], options: &[u8]) -> Vec<Vec<u8>> 
 const IP: [u8; 4] = [10, 9, 0, 70];
 
 fn server_and_time() -> Vec<u8> {
-    [
-        encode_option(54, &[10, 9, 0, 1]),
-        encode_option(51, &60u32.to_be_bytes()),
-    ]
-    .concat()
+    [encode_option(54, &[10, 9, 0, 1]), encode_option(51, &60u32.to_be_bytes())].concat()
 }
 
 fn mask(mask: [u8; 4]) -> Vec<u8> {
@@ -62,12 +53,7 @@ const ROWS: &[Row] = &[
         1,
         "it is a multicast address",
     ),
-    (
-        "broadcast",
-        |a| with(a, [255; 4], &valid_lease_options(60)),
-        1,
-        "an unusable lease",
-    ),
+    ("broadcast", |a| with(a, [255; 4], &valid_lease_options(60)), 1, "an unusable lease"),
     (
         "loopback",
         |a| with(a, [127, 0, 0, 2], &valid_lease_options(60)),
@@ -86,57 +72,23 @@ const ROWS: &[Row] = &[
         1,
         "broadcast address",
     ),
-    (
-        "no mask",
-        |a| with(a, IP, &server_and_time()),
-        1,
-        "without a subnet mask",
-    ),
-    (
-        "mask /0",
-        |a| with(a, IP, &mask([0; 4])),
-        1,
-        "without a subnet mask",
-    ),
-    (
-        "mask with a hole",
-        |a| with(a, IP, &mask([255, 0, 255, 0])),
-        1,
-        "mask 255.0.255.0",
-    ),
+    ("no mask", |a| with(a, IP, &server_and_time()), 1, "without a subnet mask"),
+    ("mask /0", |a| with(a, IP, &mask([0; 4])), 1, "without a subnet mask"),
+    ("mask with a hole", |a| with(a, IP, &mask([255, 0, 255, 0])), 1, "mask 255.0.255.0"),
     (
         "no lease time",
-        |a| {
-            with(
-                a,
-                IP,
-                &[
-                    encode_option(54, &[10, 9, 0, 1]),
-                    encode_option(1, &[255; 4]),
-                ]
-                .concat(),
-            )
-        },
+        |a| with(a, IP, &[encode_option(54, &[10, 9, 0, 1]), encode_option(1, &[255; 4])].concat()),
         1,
         "10.9.0.70 without a lease time",
     ),
-    (
-        "a second",
-        |a| with(a, IP, &valid_lease_options(1)),
-        1,
-        "too short to renew",
-    ),
+    ("a second", |a| with(a, IP, &valid_lease_options(1)), 1, "too short to renew"),
     (
         "a lease time of three octets",
         |a| {
             with(
                 a,
                 IP,
-                &[
-                    encode_option(54, &[10, 9, 0, 1]),
-                    encode_option(51, &[0, 0, 60]),
-                ]
-                .concat(),
+                &[encode_option(54, &[10, 9, 0, 1]), encode_option(51, &[0, 0, 60])].concat(),
             )
         },
         1,
@@ -197,12 +149,7 @@ const ROWS: &[Row] = &[
         1,
         "no DHCP server answered",
     ),
-    (
-        "garbage",
-        |_| vec![vec![0xff; 300], vec![1], vec![0; 1400]],
-        1,
-        "no DHCP server answered",
-    ),
+    ("garbage", |_| vec![vec![0xff; 300], vec![1], vec![0; 1400]], 1, "no DHCP server answered"),
     (
         "cut off",
         |a| {
@@ -227,36 +174,19 @@ const ROWS: &[Row] = &[
         0,
         "192.0.2.1",
     ),
-    (
-        "MTU 0",
-        |a| with(a, IP, &more(&encode_option(26, &[0, 0]))),
-        0,
-        "too small for IPv4",
-    ),
-    (
-        "MTU 60",
-        |a| with(a, IP, &more(&encode_option(26, &[0, 60]))),
-        0,
-        "too small for IPv4",
-    ),
+    ("MTU 0", |a| with(a, IP, &more(&encode_option(26, &[0, 0]))), 0, "too small for IPv4"),
+    ("MTU 60", |a| with(a, IP, &more(&encode_option(26, &[0, 60]))), 0, "too small for IPv4"),
     (
         "MTU 65535",
         |a| with(a, IP, &more(&encode_option(26, &[255; 2]))),
         0,
         "larger than the link's",
     ),
-    (
-        "140 routes",
-        |a| with(a, IP, &thousands_of_routes()),
-        0,
-        "are ignored",
-    ),
+    ("140 routes", |a| with(a, IP, &thousands_of_routes()), 0, "are ignored"),
     (
         "routes to nowhere",
         |a| {
-            let routes = [
-                8, 127, 10, 9, 0, 1, 4, 224, 10, 9, 0, 1, 24, 10, 66, 0, 192, 0, 2, 1,
-            ];
+            let routes = [8, 127, 10, 9, 0, 1, 4, 224, 10, 9, 0, 1, 24, 10, 66, 0, 192, 0, 2, 1];
             with(a, IP, &more(&encode_option(121, &routes)))
         },
         0,
@@ -294,10 +224,7 @@ fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
         match status {
             0 => {
                 let shown = lan.blue.sh("ip route | wc -l");
-                assert!(
-                    shown.trim().parse::<usize>().unwrap() < 100,
-                    "{name}: {shown}"
-                );
+                assert!(shown.trim().parse::<usize>().unwrap() < 100, "{name}: {shown}");
                 lan.netpipe("detach netns:blue").status(0);
             }
             _ => changed = before.difference(&lan.host.snapshot()),

@@ -21,10 +21,8 @@ fn stranger(lan: &DhcpLan) {
     let other = lan.host.add_container("other");
     lan.host
         .sh("ip link add o0 type veth peer name eth0 netns other && ip link set o0 master br0 up");
-    other.sh(
-        "ip link set eth0 address 02:00:00:00:00:70 && ip link set eth0 up && \
-         ip address add 10.9.0.70/24 dev eth0",
-    );
+    other.sh("ip link set eth0 address 02:00:00:00:00:70 && ip link set eth0 up && \
+         ip address add 10.9.0.70/24 dev eth0");
 }
 
 #[test]
@@ -32,9 +30,7 @@ fn what_a_neighbour_has_is_declined_and_another_taken() {
     let lan = DhcpLan::new();
     stranger(&lan);
     let server = ScriptedDhcpServer::start(&lan.srv, learns());
-    lan.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stdout_has("with 10.9.0.71/24");
+    lan.netpipe("attach netns:blue br0 dhcp").status(0).stdout_has("with 10.9.0.71/24");
     let declined = server.wait_for_message(DECLINE);
     // RFC 2131, table 5.
     assert!(declined.ciaddr.is_unspecified());
@@ -43,9 +39,7 @@ fn what_a_neighbour_has_is_declined_and_another_taken() {
     lan.netpipe("check").status(0);
     // A repair asks for the same address first, and it may be somebody's by then.
     lan.blue.sh("ip address flush dev eth1");
-    lan.host
-        .get_container("other")
-        .sh("ip address add 10.9.0.71/24 dev eth0");
+    lan.host.get_container("other").sh("ip address add 10.9.0.71/24 dev eth0");
     server.set_responder({
         let mut declined = false;
         move |asked| {
@@ -77,9 +71,7 @@ fn a_server_that_insists_is_given_up_and_the_holder_named() {
         .stderr_has("--no-probe");
     server.wait_for_message(DECLINE);
     before.assert_same(&lan.host.snapshot());
-    lan.netpipe("attach netns:blue br0 dhcp --no-probe")
-        .status(0)
-        .stdout_has("with 10.9.0.70/24");
+    lan.netpipe("attach netns:blue br0 dhcp --no-probe").status(0).stdout_has("with 10.9.0.70/24");
 }
 
 #[test]
@@ -89,9 +81,7 @@ fn what_the_registry_has_for_another_is_declined_though_nobody_answers() {
     lan.netpipe("attach netns:red br0 10.9.0.70/24").status(0);
     lan.host.get_container("red").sh("ip link set eth1 down");
     let server = ScriptedDhcpServer::start(&lan.srv, learns());
-    lan.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stdout_has("with 10.9.0.71/24");
+    lan.netpipe("attach netns:blue br0 dhcp").status(0).stdout_has("with 10.9.0.71/24");
     server.wait_for_message(DECLINE);
 }
 
@@ -109,10 +99,9 @@ fn a_holder_declines_too_and_keeps_what_it_gets_then() {
     server.set_responder(move |asked| match asked.kind {
         // Renewals of .60 are not answered.
         REQUEST if asked.ciaddr.octets() == [10, 9, 0, 60] => Vec::new(),
-        DISCOVER | REQUEST => learned(asked)
-            .into_iter()
-            .map(|reply| short(asked, &reply))
-            .collect(),
+        DISCOVER | REQUEST => {
+            learned(asked).into_iter().map(|reply| short(asked, &reply)).collect()
+        }
         _ => learned(asked),
     });
     held.wait_for_line("changed: eth1: 10.9.0.71 for 6 s");

@@ -30,11 +30,7 @@ fn a_hold_renews_with_udhcpd_and_follows_it_to_another_range() {
     let _server = lan.start_udhcpd((120, 130), "opt lease 6");
     held.wait_for_line("changed: eth1: 10.9.0.12");
     assert!(addresses(&lan).contains("10.9.0.12"), "{}", addresses(&lan));
-    assert!(
-        !addresses(&lan).contains("inet 10.9.0.2"),
-        "{}",
-        addresses(&lan)
-    );
+    assert!(!addresses(&lan).contains("inet 10.9.0.2"), "{}", addresses(&lan));
     lan.netpipe("check").status(0);
     held.send_signal(Signal::SIGTERM);
     held.wait_for_line("ended: netns:blue eth1: stopped");
@@ -82,10 +78,8 @@ fn another_server_renews_what_its_own_does_not() {
     let server = lan.start_dnsmasq(range);
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     drop(server);
-    lan.srv.sh(
-        "ip address add 10.9.0.2/24 dev eth0 && ip address del 10.9.0.1/24 dev eth0 && \
-             ip address replace 10.9.0.2/24 dev eth0",
-    );
+    lan.srv.sh("ip address add 10.9.0.2/24 dev eth0 && ip address del 10.9.0.1/24 dev eth0 && \
+             ip address replace 10.9.0.2/24 dev eth0");
     let server = lan.start_dnsmasq(range);
     // To be renewed at once, and at any server soon after.
     lan.host.rewrite_store_values(|value| {
@@ -111,8 +105,7 @@ fn a_background_holder_comes_back_with_its_target() {
         &lan.srv,
         fixed_lease_responder([10, 9, 0, 70], valid_lease_options(8)),
     );
-    lan.netpipe("attach netns:blue br0 dhcp --hold=background")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp --hold=background").status(0);
     let holder = |lan: &DhcpLan| lan.leases()[0]["holder"].as_u64();
     let first = holder(&lan).unwrap();
     let DhcpLan { host, blue, srv } = lan;
@@ -120,13 +113,8 @@ fn a_background_holder_comes_back_with_its_target() {
     ends(first);
     let blue = host.add_container("blue");
     let lan = DhcpLan { host, blue, srv };
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 80],
-        valid_lease_options(8),
-    ));
-    lan.netpipe("check --repair")
-        .status(0)
-        .stdout_has("repaired");
+    server.set_responder(fixed_lease_responder([10, 9, 0, 80], valid_lease_options(8)));
+    lan.netpipe("check --repair").status(0).stdout_has("repaired");
     // Somebody renews again.
     while server.wait_for_message(REQUEST).ciaddr.octets() != [10, 9, 0, 80] {}
     // One that was killed is missed, and comes back as well.
@@ -137,17 +125,14 @@ fn a_background_holder_comes_back_with_its_target() {
         while holder(&lan).is_some() {
             assert!(Instant::now() < end, "{pid} goes on");
         }
-        lan.netpipe("check")
-            .status(1)
-            .stdout_has("no process renews its leases");
+        lan.netpipe("check").status(1).stdout_has("no process renews its leases");
         lan.netpipe(again).status(0);
         lan.netpipe("check").status(0);
     }
     // What fails leaves somebody who renews.
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.6/24").status(0);
-    lan.netpipe("attach netns:blue br0 10.9.0.6/24 -i eth1 --exact")
-        .status(3);
+    lan.netpipe("attach netns:blue br0 10.9.0.6/24 -i eth1 --exact").status(3);
     lan.netpipe("check netns:blue").status(0);
     let last = holder(&lan).unwrap();
     lan.netpipe("detach netns:blue").status(0);
@@ -175,16 +160,8 @@ fn a_refused_renewal_starts_over() {
     });
     held.wait_for_line("the lease ended, requesting another one");
     held.wait_for_line("changed: eth1: 10.9.0.80 for 600 s");
-    assert!(
-        addresses(&lan).contains("10.9.0.80/24"),
-        "{}",
-        addresses(&lan)
-    );
-    assert!(
-        !addresses(&lan).contains("10.9.0.70"),
-        "{}",
-        addresses(&lan)
-    );
+    assert!(addresses(&lan).contains("10.9.0.80/24"), "{}", addresses(&lan));
+    assert!(!addresses(&lan).contains("10.9.0.70"), "{}", addresses(&lan));
     assert_eq!(lan.leases()[0]["address"], "10.9.0.80/24");
 }
 
@@ -202,10 +179,7 @@ fn a_server_that_is_gone_is_waited_for() {
     // What nobody renewed is used no more.
     assert_eq!(addresses(&lan), "");
     lan.netpipe("check").status(1);
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 70],
-        valid_lease_options(600),
-    ));
+    server.set_responder(fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)));
     held.wait_for_line("changed: eth1: 10.9.0.70 for 600 s");
     lan.netpipe("check").status(0);
 }
@@ -258,19 +232,14 @@ fn a_hold_ends_with_its_target_and_gives_back() {
         .status(3)
         .stderr_has("another netpipe process renews the leases");
     // It would ask again.
-    lan.netpipe("dhcp release netns:blue")
-        .status(3)
-        .stderr_has("renews them\nhint: `kill ");
+    lan.netpipe("dhcp release netns:blue").status(3).stderr_has("renews them\nhint: `kill ");
     let DhcpLan { host, blue, srv } = lan;
     host.remove_container(blue);
     held.wait_for_line("ended: netns:blue eth1: its target no longer exists");
     held.assert_exits_with(0);
     server.wait_for_line("DHCPRELEASE(eth0) 10.9.0.5");
     host.netpipe("gc").status(0);
-    assert_eq!(
-        host.netpipe("list --json").status(0).json(),
-        serde_json::json!([])
-    );
+    assert_eq!(host.netpipe("list --json").status(0).json(), serde_json::json!([]));
     drop(srv);
 }
 
@@ -363,10 +332,7 @@ fn a_link_that_was_down_and_an_address_that_was_taken_off_are_no_end() {
     lan.blue.sh("ip link set eth1 down");
     held.wait_for_line("the lease ended, requesting another one");
     lan.blue.sh("ip link set eth1 up");
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 70],
-        valid_lease_options(600),
-    ));
+    server.set_responder(fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)));
     held.wait_for_line("eth1: 10.9.0.70 for 600 s");
     lan.netpipe("check").status(0);
 }
@@ -389,10 +355,7 @@ fn a_server_that_refuses_everything_is_not_asked_without_end() {
     let times: Vec<_> = times.iter().take(4).collect();
     // Refused twice at once, and then with pauses.
     assert!(times[3] - times[0] > Duration::from_secs(4));
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 70],
-        valid_lease_options(600),
-    ));
+    server.set_responder(fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)));
     held.wait_for_line("changed: eth1: 10.9.0.70 for 600 s");
 }
 
@@ -400,9 +363,7 @@ fn a_server_that_refuses_everything_is_not_asked_without_end() {
 #[test]
 fn a_holder_needs_no_more_than_the_agent_may() {
     let unit = include_str!("../../../crates/host/src/setup/netpipe-agent.service");
-    let may = unit
-        .lines()
-        .find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
+    let may = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
     let may = may.unwrap().to_lowercase().replace("cap_", "+");
     let set = format!("-all,{}", may.replace(' ', ","));
     let lan = DhcpLan::new();

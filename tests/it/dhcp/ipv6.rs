@@ -25,9 +25,7 @@ fn a_dhcpv6_server_gives_an_address_and_gets_it_back() {
     assert!(shown.contains(&address), "{shown}");
     assert!(lan.blue.eventually_reaches("fd09::1"));
     lan.netpipe("check").status(0);
-    lan.netpipe("dhcp renew netns:blue")
-        .status(0)
-        .stdout_has(ip);
+    lan.netpipe("dhcp renew netns:blue").status(0).stdout_has(ip);
     let client = leases[0]["client"].clone();
     assert_eq!(lan.leases()[0]["client"], client);
     lan.netpipe("detach netns:blue").status(0).stderr("");
@@ -47,30 +45,18 @@ fn routers_advertise_a_prefix_for_an_address() {
     lan.netpipe("attach netns:blue br0 slaac --dry-run")
         .status(0)
         .stdout_has("sysctl -w net.ipv6.conf.eth1.accept_ra=2");
-    lan.netpipe("attach netns:blue br0 slaac 10.8.0.5/24")
-        .status(0)
-        .stderr("");
+    lan.netpipe("attach netns:blue br0 slaac 10.8.0.5/24").status(0).stderr("");
     let leases = lan.leases();
     assert_eq!(leases[0]["kind"], "slaac");
     let address = leases[0]["address"].as_str().unwrap().to_owned();
-    assert!(
-        address.starts_with("fd09::") && address.ends_with("/64"),
-        "{address}"
-    );
+    assert!(address.starts_with("fd09::") && address.ends_with("/64"), "{address}");
     assert!(lan.blue.eventually_reaches("fd09::1"));
-    assert!(
-        lan.blue
-            .sh("ip -6 route show default")
-            .contains("dev eth1 proto ra")
-    );
+    assert!(lan.blue.sh("ip -6 route show default").contains("dev eth1 proto ra"));
     lan.netpipe("check").status(0);
     // The address is reserved as any other.
     lan.host.add_container("red");
-    lan.netpipe(&format!("attach netns:red br0 {address}"))
-        .status(3);
-    lan.netpipe("attach netns:blue br0 slaac")
-        .status(0)
-        .stdout_has("unchanged");
+    lan.netpipe(&format!("attach netns:red br0 {address}")).status(3);
+    lan.netpipe("attach netns:blue br0 slaac").status(0).stdout_has("unchanged");
     lan.netpipe("detach netns:blue").status(0).stderr("");
 }
 
@@ -96,8 +82,7 @@ fn a_hold_renews_a_dhcpv6_lease() {
     let server = lan.start_dnsmasq(STATEFUL);
     lan.netpipe("attach netns:blue br0 dhcp6").status(0);
     // A lease that is to be renewed in two seconds: the least that this server gives is 120.
-    lan.host
-        .rewrite_store_values(|value| value.replace("\"renew\":60", "\"renew\":2"));
+    lan.host.rewrite_store_values(|value| value.replace("\"renew\":60", "\"renew\":2"));
     let held = lan.spawn_netpipe("dhcp hold netns:blue");
     held.wait_for_line("holding");
     server.wait_for_line("DHCPRENEW(eth0)");

@@ -7,10 +7,8 @@ use super::server::{
 /// A bridge whose ports take twice that many seconds to forward.
 fn learning(seconds: u32) -> DhcpLan {
     let lan = DhcpLan::new();
-    lan.host.sh(&format!(
-        "ip link set br0 type bridge forward_delay {} stp_state 1",
-        seconds * 100
-    ));
+    lan.host
+        .sh(&format!("ip link set br0 type bridge forward_delay {} stp_state 1", seconds * 100));
     lan
 }
 
@@ -22,9 +20,7 @@ fn a_question_waits_until_the_port_forwards() {
         &lan.srv,
         fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)),
     );
-    lan.netpipe("attach netns:blue br0 dhcp")
-        .status(0)
-        .stdout_has("with 10.9.0.70/24");
+    lan.netpipe("attach netns:blue br0 dhcp").status(0).stdout_has("with 10.9.0.70/24");
     server.wait_for_message(DISCOVER);
 }
 

@@ -11,10 +11,8 @@ fn behind_relay(lan: &DhcpLan) -> (LoggingProcess, LoggingProcess) {
          ip address add 10.8.0.2/24 dev up0 && echo 1 > /proc/sys/net/ipv4/ip_forward",
         far.netns_path()
     ));
-    far.sh(
-        "ip link set lo up && ip link set eth0 up && ip address add 10.8.0.1/24 dev eth0 && \
-         ip route add 10.9.0.0/24 via 10.8.0.2",
-    );
+    far.sh("ip link set lo up && ip link set eth0 up && ip address add 10.8.0.1/24 dev eth0 && \
+         ip route add 10.9.0.0/24 via 10.8.0.2");
     let range = "--dhcp-range=10.9.0.50,10.9.0.60,255.255.255.0,120 --dhcp-option=3,10.9.0.1";
     let server = start_dnsmasq(&lan.host, &far, range);
     let words = "-d -C /dev/null -p 0 -u root --pid-file= --dhcp-relay=10.9.0.1,10.8.0.1";

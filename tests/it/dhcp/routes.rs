@@ -16,10 +16,7 @@ fn routes(lan: &DhcpLan) -> String {
 fn assert_own(lan: &DhcpLan) {
     let routes = routes(lan);
     assert!(routes.contains("default via 10.9.0.2 dev eth1"), "{routes}");
-    assert!(
-        routes.contains("10.50.0.0/16 via 10.9.0.20 dev eth1"),
-        "{routes}"
-    );
+    assert!(routes.contains("10.50.0.0/16 via 10.9.0.20 dev eth1"), "{routes}");
     assert!(!routes.contains("10.9.0.1 "), "{routes}");
     lan.netpipe("check").status(0);
 }
@@ -66,8 +63,7 @@ fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
         &lan.srv,
         fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)),
     );
-    lan.netpipe("attach netns:blue br0 dhcp --gateway 10.1.0.1 --route 10.1.0.1/32")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp --gateway 10.1.0.1 --route 10.1.0.1/32").status(0);
     let is_there = || {
         let routes = routes(&lan);
         assert!(routes.contains("default via 10.1.0.1 dev eth1"), "{routes}");
@@ -75,13 +71,8 @@ fn a_gateway_beside_the_subnet_is_reached_by_its_route() {
     };
     is_there();
     // With another address the kernel drops all routes of the link.
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 80],
-        valid_lease_options(600),
-    ));
-    lan.netpipe("dhcp renew netns:blue")
-        .status(0)
-        .stdout_has("10.9.0.80/24");
+    server.set_responder(fixed_lease_responder([10, 9, 0, 80], valid_lease_options(600)));
+    lan.netpipe("dhcp renew netns:blue").status(0).stdout_has("10.9.0.80/24");
     is_there();
     lan.netpipe("dhcp release netns:blue").status(0);
     lan.netpipe("dhcp renew netns:blue").status(0);
@@ -93,9 +84,7 @@ fn own_routes_of_ipv6_come_with_an_advertised_prefix() {
     let lan = DhcpLan::new();
     let _server = lan.start_dnsmasq("--dhcp-range=fd09::,ra-only,64,600 --enable-ra");
     let own = "--gateway fd09::2 --route fd50::/48,via=fd09::20";
-    lan.netpipe(&format!("attach netns:blue br0 slaac {own}"))
-        .status(0)
-        .stderr("");
+    lan.netpipe(&format!("attach netns:blue br0 slaac {own}")).status(0).stderr("");
     let routes = lan.blue.sh("ip -6 route");
     assert!(routes.contains("default via fd09::2 dev eth1"), "{routes}");
     assert!(routes.contains("fd50::/48 via fd09::20"), "{routes}");
@@ -131,10 +120,7 @@ fn a_holder_takes_own_routes_along_to_another_address() {
     held.wait_for_line("holding");
     held.wait_for_line("renewed");
     assert_own(&lan);
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 80],
-        valid_lease_options(600),
-    ));
+    server.set_responder(fixed_lease_responder([10, 9, 0, 80], valid_lease_options(600)));
     held.wait_for_line("changed: eth1: 10.9.0.80");
     assert_own(&lan);
 }

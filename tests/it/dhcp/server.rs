@@ -29,11 +29,7 @@ impl LoggingProcess {
         let (say, lines) = channel();
         read(child.stdout.take().unwrap(), say.clone());
         read(child.stderr.take().unwrap(), say);
-        Self {
-            process: ChildGuard(child),
-            lines,
-            seen: RefCell::default(),
-        }
+        Self { process: ChildGuard(child), lines, seen: RefCell::default() }
     }
 
     /// Waits for a line that has this piece, among those that nobody has waited for yet.
@@ -164,10 +160,8 @@ pub fn create_bridge_and_containers(host: &Host) -> (Container, Container) {
     host.sh("ip link add br0 address 02:00:00:00:00:99 type bridge && \
          echo 0 > /proc/sys/net/ipv6/conf/br0/accept_ra && ip link set br0 up && \
          ip link add s0 type veth peer name eth0 netns srv && ip link set s0 master br0 up");
-    srv.sh(
-        "ip link set lo up && ip link set eth0 up && ip address add 10.9.0.1/24 dev eth0 && \
-         ip -6 address add fd09::1/64 dev eth0 nodad && ip route add 255.255.255.255 dev eth0",
-    );
+    srv.sh("ip link set lo up && ip link set eth0 up && ip address add 10.9.0.1/24 dev eth0 && \
+         ip -6 address add fd09::1/64 dev eth0 nodad && ip route add 255.255.255.255 dev eth0");
     (blue, srv)
 }
 
@@ -220,18 +214,12 @@ impl DhcpClientMessage {
         }
         let kind = options.iter().find(|(code, _)| *code == 53)?.1[0];
         let ciaddr: [u8; 4] = bytes[12..16].try_into().unwrap();
-        Some(Self {
-            kind,
-            ciaddr: ciaddr.into(),
-            options,
-            head: bytes[..240].to_vec(),
-        })
+        Some(Self { kind, ciaddr: ciaddr.into(), options, head: bytes[..240].to_vec() })
     }
 
     pub fn option(&self, code: u8) -> Option<&[u8]> {
         let mut all = self.options.iter();
-        all.find(|(one, _)| *one == code)
-            .map(|(_, value)| &value[..])
+        all.find(|(one, _)| *one == code).map(|(_, value)| &value[..])
     }
 
     /// A reply of that type, with the options after the type as they are.
@@ -304,22 +292,13 @@ impl ScriptedDhcpServer {
                 for reply in replies {
                     // One who has the address is answered there (RFC 2131 section 4.1).
                     let bound = !asked.ciaddr.is_unspecified() && reply.get(242) != Some(&NAK);
-                    let to = if bound {
-                        from
-                    } else {
-                        "255.255.255.255:68".parse().unwrap()
-                    };
+                    let to = if bound { from } else { "255.255.255.255:68".parse().unwrap() };
                     let _ = socket.send_to(&reply, to);
                 }
                 let _ = note.send(asked);
             }
         });
-        Self {
-            answer,
-            asked,
-            stop,
-            thread: Some(thread),
-        }
+        Self { answer, asked, stop, thread: Some(thread) }
     }
 
     /// Answers otherwise from now on.

@@ -10,8 +10,7 @@ const V6: &str = "--dhcp-range=fd09::100,fd09::100,64,1h";
 /// Attaches `blue`, and ends it and the server as a power cut does. Returns the new `blue`.
 fn cut(lan: &DhcpLan, range: &str, address: &str) -> Container {
     let _server = lan.start_dnsmasq(range);
-    lan.netpipe(&format!("attach netns:blue br0 {address}"))
-        .status(0);
+    lan.netpipe(&format!("attach netns:blue br0 {address}")).status(0);
     lan.host.remove_container(lan.host.get_container("blue"));
     lan.host.add_container("blue")
 }
@@ -20,9 +19,7 @@ fn is_kept_until_the_server_returns(range: &str, address: &str, wanted: &[&str])
     let lan = DhcpLan::new();
     let blue = cut(&lan, range, address);
     let before = lan.leases();
-    lan.netpipe("check --repair")
-        .status(0)
-        .stderr_has("it keeps its lease");
+    lan.netpipe("check --repair").status(0).stderr_has("it keeps its lease");
     let shown = blue.sh("ip address show eth1; ip route");
     assert!(wanted.iter().all(|one| shown.contains(one)), "{shown}");
     for field in ["address", "obtained", "seconds"] {
@@ -55,8 +52,7 @@ fn a_refused_or_expired_lease_is_not_used() {
     });
     lan.netpipe("check --repair").status(1);
     drop(server);
-    lan.host
-        .rewrite_store_values(|value| value.replace("\"seconds\":3600", "\"seconds\":1"));
+    lan.host.rewrite_store_values(|value| value.replace("\"seconds\":3600", "\"seconds\":1"));
     lan.netpipe("check --repair").status(1);
     assert!(!blue.sh("ip address").contains("10.9.0.50"));
 }

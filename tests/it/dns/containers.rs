@@ -21,14 +21,11 @@ fn asked(host: &Host, container: &str, line: &str) -> String {
 #[test]
 fn the_agent_answers_on_the_bridge() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --subnet fd00::/64")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --subnet fd00::/64").status(0);
     for (name, addresses) in [("web", "10.0.0.5/24 fd00::5/64"), ("db", "10.0.0.6/24")] {
         host.add_container(name);
-        host.netpipe(format!("attach netns:{name} net:lab {addresses}"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} net:lab {addresses}")).status(0);
     }
     // The host's own servers: this one knows a name of the world.
     let world = host.add_container("world");
@@ -50,9 +47,7 @@ fn the_agent_answers_on_the_bridge() {
         checkout::netpipe_binary()
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &bind];
-    let call = host
-        .command_as("unshare", words)
-        .env("NETPIPE_LOG", "netpipe=info");
+    let call = host.command_as("unshare", words).env("NETPIPE_LOG", "netpipe=info");
     let _agent = {
         let agent = LoggingProcess::start(call);
         agent.wait_for_line("DNS is answered");
@@ -75,9 +70,7 @@ fn the_agent_answers_on_the_bridge() {
         listed.out.contains("served at 10.0.0.1")
     });
     host.netpipe("dns web.lab").status(0).stdout_has("10.0.0.5");
-    host.netpipe("dns nosuch")
-        .status(4)
-        .stderr_has("no DNS record for `nosuch`");
+    host.netpipe("dns nosuch").status(4).stderr_has("no DNS record for `nosuch`");
     // A container that has just come is not among the names yet, and is told that the agent is there.
     let db = host.get_container("db");
     db.sh("ip address add 10.0.0.99/24 dev eth1");

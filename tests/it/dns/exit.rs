@@ -14,10 +14,7 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     }
     let scene = Scene::new("nameserver 127.0.0.53");
     let host = &scene.host;
-    let _stub = start_dnsmasq(
-        host,
-        "--listen-address=127.0.0.53 --address=/test/192.0.2.99",
-    );
+    let _stub = start_dnsmasq(host, "--listen-address=127.0.0.53 --address=/test/192.0.2.99");
     let vpn = host.add_container("vpn");
     host.sh(
         "set -e; ip link add vpn0 up type veth peer name eth0 netns vpn; ip -n vpn link set eth0 up
@@ -25,24 +22,15 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
         ip route add default via 10.8.0.1 table 9",
     );
     let [app, page] = [("app", "shop"), ("page", "blog")].map(|(name, network)| {
-        host.netpipe(format!(
-            "network add {network} --tenant {network} --subnet 10.1.0.0/24"
-        ))
-        .status(0);
-        let container = host.add_container(name);
-        host.netpipe(format!("attach netns:{name} net:{network} 10.1.0.5/24"))
+        host.netpipe(format!("network add {network} --tenant {network} --subnet 10.1.0.0/24"))
             .status(0);
+        let container = host.add_container(name);
+        host.netpipe(format!("attach netns:{name} net:{network} 10.1.0.5/24")).status(0);
         container
     });
-    let told = |client, name| {
-        until(name, || {
-            query_udp(client, "10.1.0.1", &build_query(name, A))
-        })
-    };
+    let told = |client, name| until(name, || query_udp(client, "10.1.0.1", &build_query(name, A)));
     let failure = SERVFAIL.to_string();
-    until("the stub is not asked", || {
-        told(&app, "far.test") == "192.0.2.99"
-    });
+    until("the stub is not asked", || told(&app, "far.test") == "192.0.2.99");
 
     // The stub would pass the query on from the host.
     host.netpipe("network add shop --exit vpn0").status(0);
@@ -52,12 +40,8 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     assert!(app.sh("nft list tables").contains("netpipe-dns-guard"));
 
     // So would a resolver in a container, at a published port of the host.
-    host.netpipe("attach netns:page net:blog 10.1.0.5/24 -p 10.8.0.2:53:5353/udp")
-        .status(0);
-    let resolver = page
-        .namespaces()
-        .run(|| UdpSocket::bind("0.0.0.0:5353"))
-        .unwrap();
+    host.netpipe("attach netns:page net:blog 10.1.0.5/24 -p 10.8.0.2:53:5353/udp").status(0);
+    let resolver = page.namespaces().run(|| UdpSocket::bind("0.0.0.0:5353")).unwrap();
     resolver.set_nonblocking(true).unwrap();
     scene.set_resolv_conf("nameserver 10.8.0.2\noptions timeout:1");
     assert_eq!(told(&app, "secret.test"), failure);
@@ -69,11 +53,7 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
         "set -e; mkdir -p /run/systemd/resolve
         printf 'nameserver 192.168.7.1\\nnameserver 10.8.0.1\\n' >/run/systemd/resolve/resolv.conf",
     );
-    let server = Server(
-        vpn.namespaces()
-            .run(|| UdpSocket::bind("10.8.0.1:53"))
-            .unwrap(),
-    );
+    let server = Server(vpn.namespaces().run(|| UdpSocket::bind("10.8.0.1:53")).unwrap());
     server.0.set_read_timeout(PATIENCE).unwrap();
     std::thread::scope(|scope| {
         let answer = scope.spawn(|| told(&app, "far.test"));

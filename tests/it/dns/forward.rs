@@ -27,9 +27,7 @@ fn the_servers_are_asked_in_turn() {
     client.ask(2, "only-a-loop.test");
     assert_eq!(gist(&client.told()), (2, SERVFAIL, 0));
 
-    scene.set_resolv_conf(&format!(
-        "nameserver 127.0.0.2\nnameserver 127.0.0.3\n{PATIENT}"
-    ));
+    scene.set_resolv_conf(&format!("nameserver 127.0.0.2\nnameserver 127.0.0.3\n{PATIENT}"));
     for code in [REFUSED, SERVFAIL, NOTIMP] {
         client.ask(3, "refused.test");
         first.answer(code, 0);
@@ -67,17 +65,11 @@ fn only_the_answer_to_the_question_is_taken() {
         ids.insert(id);
         ports.insert(by.port());
         other.say(by, &response(&asked, NXDOMAIN, 0));
-        for stray in [
-            build_a_query(id ^ 1, "example.test"),
-            build_a_query(id, "other.test"),
-        ] {
+        for stray in [build_a_query(id ^ 1, "example.test"), build_a_query(id, "other.test")] {
             server.say(by, &response(&stray, NXDOMAIN, 0));
         }
         server.say(by, &asked);
-        server.say(
-            by,
-            &response(&build_a_query(id, "example.test"), NOERROR, 1),
-        );
+        server.say(by, &response(&build_a_query(id, "example.test"), NOERROR, 1));
         let right = response(&build_a_query(1, "Example.test"), NOERROR, 1);
         assert_eq!(client.told(), right);
     }
@@ -121,10 +113,7 @@ fn a_connection_has_many_questions_and_none_waits_for_another() {
     let server = scene.server("127.0.0.2");
     let mut stream = connect(&scene.web);
     send(&mut stream, &build_a_query(1000, "slow.test"));
-    send(
-        &mut stream,
-        &response(&build_a_query(1001, "db"), NOERROR, 0),
-    );
+    send(&mut stream, &response(&build_a_query(1001, "db"), NOERROR, 0));
     (0..300).for_each(|id| send(&mut stream, &build_a_query(id, "db")));
     let told: BTreeSet<_> = (0..300).map(|_| gist(&receive(&mut stream))).collect();
     assert_eq!(told, (0..300).map(|id| (id, NOERROR, 1)).collect());

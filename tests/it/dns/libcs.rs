@@ -45,16 +45,8 @@ fn a_container_finds_what_the_host_finds() {
         ("nameserver\t127.0.0.53 # the stub\n", "many.test.", 40),
         ("nameserver fe80::53%up0\n", "many.test.", 40),
         ("nameserver 127.53\noptions use-vc\n", "many.test.", 40),
-        (
-            "nameserver 127.0.0.2\nnameserver 127.0.0.9\nnameserver 127.0.0.53\n",
-            "many.test.",
-            40,
-        ),
-        (
-            "search lan\n nameserver 127.0.0.2\nnameserver x\n",
-            "one.test.",
-            1,
-        ),
+        ("nameserver 127.0.0.2\nnameserver 127.0.0.9\nnameserver 127.0.0.53\n", "many.test.", 40),
+        ("search lan\n nameserver 127.0.0.2\nnameserver x\n", "one.test.", 1),
         ("nameserver 127.0.0.53\n", "one.test.", 0),
     ] {
         scene.set_resolv_conf(text);

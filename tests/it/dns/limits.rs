@@ -39,17 +39,13 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
         "for n in $(seq 100 199); do echo address add 10.0.0.$n/24 dev eth1; done | ip -batch -",
     );
     let _idle = scene.web.namespaces().run(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_io()
-            .build();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
         runtime.unwrap().block_on(async {
             let mut all = Vec::new();
             for n in 0..1200 {
                 let last = if n % 2 == 0 { 5 } else { 100 + n / 2 % 100 };
                 let socket = tokio::net::TcpSocket::new_v4().unwrap();
-                socket
-                    .bind(format!("10.0.0.{last}:0").parse().unwrap())
-                    .unwrap();
+                socket.bind(format!("10.0.0.{last}:0").parse().unwrap()).unwrap();
                 let stream = socket.connect(AGENT.parse().unwrap()).await.unwrap();
                 let mut stream = stream.into_std().unwrap();
                 // The start of a question that never comes.
@@ -91,11 +87,7 @@ fn names_that_do_not_exist_do_not_each_cost_the_list_of_sockets() {
             super::process::dns_pid(&scene.host).unwrap()
         ))
         .unwrap();
-        text.split_whitespace()
-            .nth(1)
-            .unwrap()
-            .parse::<u64>()
-            .unwrap()
+        text.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
     };
     let before = read();
     (0..100).for_each(|id| client.ask(id, &format!("n{id}.test")));

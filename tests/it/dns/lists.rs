@@ -24,12 +24,8 @@ const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ --log-queries \
     --address=/secret.test/203.0.113.2";
 
 fn agent(scene: &AccessFixture) -> LoggingProcess {
-    let agent = LoggingProcess::start(
-        scene
-            .host
-            .command("agent")
-            .env("NETPIPE_LOG", "netpipe=info"),
-    );
+    let agent =
+        LoggingProcess::start(scene.host.command("agent").env("NETPIPE_LOG", "netpipe=info"));
     // One line for each gateway.
     (0..4).for_each(|_| drop(agent.wait_for_line("DNS is answered")));
     agent
@@ -69,9 +65,7 @@ fn only_listed_names_resolve(scene: &AccessFixture) {
             ("file.test", A, "3"),
             ("2.113.0.203.in-addr.arpa", PTR, "3"),
         ] {
-            let told = until(name, || {
-                query_udp(&client, server, &build_query(name, kind))
-            });
+            let told = until(name, || query_udp(&client, server, &build_query(name, kind)));
             assert_eq!(told, wanted, "{name} at {server}");
         }
     }
@@ -98,9 +92,7 @@ fn a_client_follows_cname_and_srv_itself(scene: &AccessFixture) {
     );
     let twin = scene.container("twin");
     let connects = |port| {
-        twin.try_sh(&format!("busybox nc -w 1 203.0.113.1 {port} -e true"))
-            .into_result()
-            .is_ok()
+        twin.try_sh(&format!("busybox nc -w 1 203.0.113.1 {port} -e true")).into_result().is_ok()
     };
     assert!(connects(80) && !connects(81));
 }
@@ -108,9 +100,9 @@ fn a_client_follows_cname_and_srv_itself(scene: &AccessFixture) {
 fn both_libcs_pass_their_search_list_at_once(scene: &AccessFixture) {
     let directory = scene.host.directory().display();
     fs::write(format!("{directory}/find.c"), libcs::GETADDRINFO_C_SOURCE).unwrap();
-    scene.host.sh(&format!(
-        "cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"
-    ));
+    scene
+        .host
+        .sh(&format!("cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"));
     let line = format!(
         "cd {directory} && printf 'nameserver {GATEWAY}\\nsearch secret.test\\noptions ndots:5 timeout:30\\n' >box.conf && \
          mount --bind box.conf /etc/resolv.conf && \
@@ -118,14 +110,8 @@ fn both_libcs_pass_their_search_list_at_once(scene: &AccessFixture) {
     );
     let words = ["--mount", "--propagation", "private", "sh", "-c", &line];
     let (client, start) = (scene.container("box"), Instant::now());
-    TestCommand::new(client.namespaces(), "unshare", words)
-        .run()
-        .status(0)
-        .stdout("220220");
-    assert!(
-        start.elapsed() < Duration::from_secs(30),
-        "a libc has waited for its timeout"
-    );
+    TestCommand::new(client.namespaces(), "unshare", words).run().status(0).stdout("220220");
+    assert!(start.elapsed() < Duration::from_secs(30), "a libc has waited for its timeout");
 }
 
 /// The names of the search list, the reverse names and the tenant's names are left out.
@@ -158,24 +144,15 @@ fn changes_count_at_once(scene: &mut AccessFixture) {
 
     assert!(!is_guarded(scene, "free") && resolves(scene, "free", "api.test"));
     scene.add_network("shop", &["--out", "none"]);
-    assert_eq!(
-        told(scene, "free", "d.secret.test", A),
-        NXDOMAIN.to_string()
-    );
+    assert_eq!(told(scene, "free", "d.secret.test", A), NXDOMAIN.to_string());
     assert!(is_guarded(scene, "free"));
     scene.add_network("shop", &["--out", "internet"]);
     assert!(!is_guarded(scene, "free") && resolves(scene, "free", "api.test"));
 }
 
 fn the_oldest_addresses_make_room(scene: &AccessFixture) {
-    let line = |nth: usize| {
-        format!(
-            "198.18.{}.{} n{}.wild.test\n",
-            nth / 256,
-            nth % 256,
-            nth / 600
-        )
-    };
+    let line =
+        |nth: usize| format!("198.18.{}.{} n{}.wild.test\n", nth / 256, nth % 256, nth / 600);
     let file = scene.host.directory().join("hosts");
     fs::write(file, Vec::from_iter((0..1200).map(line)).concat()).unwrap();
     assert!(resolves(scene, "box", "n0.wild.test") && resolves(scene, "box", "n1.wild.test"));
@@ -185,10 +162,7 @@ fn the_oldest_addresses_make_room(scene: &AccessFixture) {
     for used in ["203.0.113.1", "203.0.113.2"] {
         let (_, rest) = rules.split_once(&format!("10.1.0.10 . {used} ")).unwrap();
         let (_, left) = rest.split_once("expires ").unwrap();
-        assert!(
-            left.starts_with("29d") || left.starts_with("30d"),
-            "{left:.20}"
-        );
+        assert!(left.starts_with("29d") || left.starts_with("30d"), "{left:.20}");
     }
     scene.assert_reachability(
         "box world:80/tcp yes \n box world2:81/tcp yes \n twin world2:80/tcp yes",

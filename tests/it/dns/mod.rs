@@ -47,12 +47,10 @@ struct Scene {
 impl Scene {
     fn new(resolv_conf: &str) -> Self {
         let host = Host::new();
-        host.netpipe("bridge add br0 --address 10.0.0.1/24")
-            .status(0);
+        host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
         let [web, db] = [("web", 5), ("db", 6)].map(|(name, last)| {
             let container = host.add_container(name);
-            host.netpipe(format!("attach netns:{name} br0 10.0.0.{last}/24"))
-                .status(0);
+            host.netpipe(format!("attach netns:{name} br0 10.0.0.{last}/24")).status(0);
             container
         });
         let file = host.directory().join("resolv.conf");
@@ -66,12 +64,7 @@ impl Scene {
         let call = host.command_as("sh", ["-c", &line]);
         let agent = LoggingProcess::start(call.env("NETPIPE_LOG", "netpipe=info"));
         agent.wait_for_line("DNS is answered");
-        Self {
-            agent,
-            web,
-            db,
-            host,
-        }
+        Self { agent, web, db, host }
     }
 
     fn set_resolv_conf(&self, text: &str) {
@@ -80,20 +73,14 @@ impl Scene {
 
     /// A server of the host's, for which the test answers.
     fn server(&self, address: &str) -> Server {
-        let socket = self
-            .host
-            .namespaces()
-            .run(|| UdpSocket::bind((address, 53)));
+        let socket = self.host.namespaces().run(|| UdpSocket::bind((address, 53)));
         let socket = socket.unwrap();
         socket.set_read_timeout(PATIENCE).unwrap();
         Server(socket)
     }
 
     fn listener(&self, address: &str) -> TcpListener {
-        let listener = self
-            .host
-            .namespaces()
-            .run(|| TcpListener::bind((address, 53)));
+        let listener = self.host.namespaces().run(|| TcpListener::bind((address, 53)));
         listener.unwrap()
     }
 }
@@ -185,10 +172,7 @@ impl Client {
 }
 
 fn connect(container: &Container) -> TcpStream {
-    let stream = container
-        .namespaces()
-        .run(|| TcpStream::connect(AGENT))
-        .unwrap();
+    let stream = container.namespaces().run(|| TcpStream::connect(AGENT)).unwrap();
     stream.set_read_timeout(PATIENCE).unwrap();
     stream
 }

@@ -20,26 +20,16 @@ fn a_tenants_outside_names_come_from_the_servers_of_its_network() {
     }
     let scene = Scene::new("nameserver 127.0.0.53\noptions timeout:1");
     let host = &scene.host;
-    let _hosts = start_dnsmasq(
-        host,
-        "--listen-address=127.0.0.53 --address=/test/192.0.2.1",
-    );
+    let _hosts = start_dnsmasq(host, "--listen-address=127.0.0.53 --address=/test/192.0.2.1");
     for (network, options) in [("shop", "--dns 10.0.0.6"), ("blog", "")] {
         let subnet = "--subnet 10.1.0.0/24";
-        host.netpipe(format!(
-            "network add {network} --tenant {network} {subnet} {options}"
-        ))
-        .status(0);
+        host.netpipe(format!("network add {network} --tenant {network} {subnet} {options}"))
+            .status(0);
     }
-    let links = [
-        ("app", "shop", 5),
-        ("filter", "shop", 53),
-        ("page", "blog", 5),
-    ];
+    let links = [("app", "shop", 5), ("filter", "shop", 53), ("page", "blog", 5)];
     let [app, filter, page] = links.map(|(name, network, last)| {
         let container = host.add_container(name);
-        host.netpipe(format!("attach netns:{name} {network} 10.1.0.{last}/24"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} {network} 10.1.0.{last}/24")).status(0);
         container
     });
     let _outside = start_dnsmasq_in(scene.db.namespaces(), "--address=/test/192.0.2.3");
@@ -54,8 +44,7 @@ fn a_tenants_outside_names_come_from_the_servers_of_its_network() {
     await_answer(&app, "far.test", "192.0.2.4");
     await_answer(&filter, "far.test", "192.0.2.1");
 
-    host.netpipe("network add shop --dns 10.0.0.6 --out near.test")
-        .status(0);
+    host.netpipe("network add shop --dns 10.0.0.6 --out near.test").status(0);
     await_answer(&app, "near.test", "192.0.2.3");
     await_answer(&app, "far.test", &NXDOMAIN.to_string());
 
@@ -63,13 +52,11 @@ fn a_tenants_outside_names_come_from_the_servers_of_its_network() {
     host.sh(
         "set -e; ip link add vpn0 up type veth peer name vpn1; ip address add 10.8.0.2/24 dev vpn0",
     );
-    host.netpipe("network add shop --no-out --exit vpn0")
-        .status(0);
+    host.netpipe("network add shop --no-out --exit vpn0").status(0);
     await_answer(&app, "other.test", &SERVFAIL.to_string());
     host.netpipe("network add shop --dns 10.1.0.53").status(0);
     await_answer(&app, "other.test", "192.0.2.4");
 
-    host.netpipe("network add shop --tenant shop --no-exit --exact")
-        .status(0);
+    host.netpipe("network add shop --tenant shop --no-exit --exact").status(0);
     await_answer(&app, "far.test", "192.0.2.1");
 }

@@ -15,13 +15,7 @@ const OTHERS: [u8; 4] = [192, 0, 2, 7];
 fn ask(server: IpAddr, name: &str, by_tcp: bool) -> std::io::Result<Vec<u8>> {
     let patience = Duration::from_secs(1);
     let head = b"it\x01\0\0\x01\0\0\0\0\0\0";
-    let question = [
-        head,
-        &[name.len() as u8][..],
-        name.as_bytes(),
-        b"\0\0\x01\0\x01",
-    ]
-    .concat();
+    let question = [head, &[name.len() as u8][..], name.as_bytes(), b"\0\0\x01\0\x01"].concat();
     let mut answer = [0; 512];
     let length = if by_tcp {
         let mut stream = TcpStream::connect_timeout(&(server, 53).into(), patience)?;
@@ -62,8 +56,7 @@ fn host() -> Host {
     let line = "bridge add br0 --address 10.0.0.1/24 --address fd00::1/64";
     host.netpipe(line).status(0);
     host.add_container("db");
-    host.netpipe("attach netns:db br0 10.0.0.6/24 fd00::6/64")
-        .status(0);
+    host.netpipe("attach netns:db br0 10.0.0.6/24 fd00::6/64").status(0);
     host
 }
 
@@ -89,10 +82,8 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
         "ip link add up0 type veth peer name eth0 netns {} && ip link set up0 master br0 up",
         lan.netns_path()
     ));
-    lan.sh(
-        "ip link set eth0 up && ip address add 10.0.0.200/24 dev eth0 && \
-            ip address add fd00::200/64 dev eth0 nodad",
-    );
+    lan.sh("ip link set eth0 up && ip address add 10.0.0.200/24 dev eth0 && \
+            ip address add fd00::200/64 dev eth0 nodad");
     // The other server is there first.
     let first = other(host.namespaces(), "");
     let mut agent = agent(&host);
@@ -110,8 +101,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     // It comes later, and so does a container. The firewall is loaded anew, and knows port 53 alone.
     let _later = other(host.namespaces(), "--bind-interfaces --interface=br0");
     let web = host.add_container("web");
-    host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64")
-        .status(0);
+    host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64").status(0);
     host.sh("nft -f - <<END
         flush ruleset
         table inet host {
@@ -152,24 +142,17 @@ fn without_its_table_the_agent_listens_at_port_53() {
     let host = host();
     let taken = r#"{"nftables": [{"table": {"family": "inet", "name": "netpipe-dns "}}]}"#;
     host.sh(&format!("echo '{taken}' | nft -j -f -"));
-    let squatter = host
-        .namespaces()
-        .run(|| UdpSocket::bind("10.0.0.1:53"))
-        .unwrap();
+    let squatter = host.namespaces().run(|| UdpSocket::bind("10.0.0.1:53")).unwrap();
     let agent = agent(&host);
     agent.wait_for_line("the DNS server needs port 53 for itself");
     let first_warning_is = |name: Option<&str>| {
-        until_within(
-            RECONNECT_TIMEOUT,
-            "the agent lists the DNS server's warnings",
-            || {
-                let status = host.netpipe("agent status --json");
-                let said = status.out.clone();
-                let is_so = status.code() == Some(0)
-                    && status.json()["warnings"][0]["name"].as_str() == name;
-                is_so.ok_or(said)
-            },
-        );
+        until_within(RECONNECT_TIMEOUT, "the agent lists the DNS server's warnings", || {
+            let status = host.netpipe("agent status --json");
+            let said = status.out.clone();
+            let is_so =
+                status.code() == Some(0) && status.json()["warnings"][0]["name"].as_str() == name;
+            is_so.ok_or(said)
+        });
     };
     first_warning_is(Some("10.0.0.1:53"));
     drop(squatter);

@@ -13,11 +13,8 @@ use crate::support::Host;
 use crate::support::poll::until;
 
 pub fn dns_pid(host: &Host) -> Option<u32> {
-    let lock = File::open(
-        host.state_dir()
-            .join("locks/dns-d41d8cd98f00b204e9800998ecf8427e"),
-    )
-    .ok()?;
+    let lock =
+        File::open(host.state_dir().join("locks/dns-d41d8cd98f00b204e9800998ecf8427e")).ok()?;
     lock.try_lock_shared().err()?;
     read_to_string(lock).ok()?.parse().ok()
 }

@@ -39,11 +39,7 @@ pub(super) fn summarize_response(response: &[u8]) -> String {
     });
     let mut all: Vec<_> = each.collect();
     all.sort();
-    if all.is_empty() {
-        (response[3] & 15).to_string()
-    } else {
-        all.join(" ")
-    }
+    if all.is_empty() { (response[3] & 15).to_string() } else { all.join(" ") }
 }
 
 fn at(server: &str) -> SocketAddr {
@@ -55,11 +51,7 @@ fn socket(
     server: &str,
     patience: Option<Duration>,
 ) -> std::io::Result<UdpSocket> {
-    let any = if at(server).is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    };
+    let any = if at(server).is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = client.namespaces().run(|| UdpSocket::bind(any))?;
     socket.connect(at(server))?;
     socket.set_read_timeout(patience)?;
@@ -89,25 +81,16 @@ fn told(
     let end = Instant::now() + PATIENCE.unwrap();
     loop {
         let found = query_udp(client, server, &build_query(name, kind));
-        if found
-            .as_ref()
-            .is_ok_and(|found| *found == wanted.to_string())
-        {
+        if found.as_ref().is_ok_and(|found| *found == wanted.to_string()) {
             return;
         }
-        assert!(
-            Instant::now() < end,
-            "{name} at {server}: {found:?}, not {wanted}"
-        );
+        assert!(Instant::now() < end, "{name} at {server}: {found:?}, not {wanted}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 pub(super) fn connect_tcp(client: &Container, server: &str) -> TcpStream {
-    let stream = client
-        .namespaces()
-        .run(|| TcpStream::connect(at(server)))
-        .unwrap();
+    let stream = client.namespaces().run(|| TcpStream::connect(at(server))).unwrap();
     stream.set_read_timeout(PATIENCE).unwrap();
     stream
 }
@@ -164,11 +147,7 @@ fn names_stay_within_their_tenant(scene: &Scene) {
             told(&app, server, (name, kind), wanted);
             let mut stream = connect_tcp(&app, server);
             send(&mut stream, &build_query(name, kind));
-            assert_eq!(
-                summarize_response(&receive(&mut stream)),
-                wanted,
-                "{name} at {server}"
-            );
+            assert_eq!(summarize_response(&receive(&mut stream)), wanted, "{name} at {server}");
         }
     }
     told(&twin, "10.2.0.1", ("app", A), "10.1.0.5");
@@ -185,12 +164,7 @@ fn names_stay_within_their_tenant(scene: &Scene) {
     }
     told(&scene.db, "10.0.0.1", ("web", A), "10.0.0.5");
     told(&app, SHOP, ("6.0.0.10.in-addr.arpa", PTR), NXDOMAIN);
-    told(
-        &scene.db,
-        "10.0.0.1",
-        ("5.0.1.10.in-addr.arpa", PTR),
-        NXDOMAIN,
-    );
+    told(&scene.db, "10.0.0.1", ("5.0.1.10.in-addr.arpa", PTR), NXDOMAIN);
 
     told(&safe, "10.3.0.1", ("pool", A), "10.1.0.5 10.2.0.6");
     told(&safe, "10.3.0.1", ("both", A), "10.3.0.7");
@@ -206,14 +180,11 @@ fn names_stay_within_their_tenant(scene: &Scene) {
 
 /// The two tenants' subnets differ, as they must in one container.
 fn a_container_in_two_tenants_has_one_view(host: &Host) {
-    host.netpipe("network add side --tenant mace --subnet 10.5.0.0/24")
-        .status(0);
+    host.netpipe("network add side --tenant mace --subnet 10.5.0.0/24").status(0);
     let (dual, aside) = (host.add_container("dual"), host.add_container("Aside"));
-    for line in [
-        "Aside net:side 10.5.0.5/24",
-        "dual net:shop 10.1.0.9/24",
-        "dual net:side 10.5.0.9/24",
-    ] {
+    for line in
+        ["Aside net:side 10.5.0.5/24", "dual net:shop 10.1.0.9/24", "dual net:side 10.5.0.9/24"]
+    {
         host.netpipe(format!("attach netns:{line}")).status(0);
     }
     for server in [SHOP, "10.5.0.1"] {
@@ -232,10 +203,8 @@ fn a_container_in_two_tenants_has_one_view(host: &Host) {
     told(&dual, "10.0.0.1", ("5.0.1.10.in-addr.arpa", PTR), NXDOMAIN);
     host.netpipe("detach netns:dual eth2").status(0);
     told(&dual, SHOP, ("aside", A), NXDOMAIN);
-    host.netpipe("network add flat --tenant mace --layer2 --subnet 10.6.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:dual net:flat 10.6.0.9/24 -i flat")
-        .status(0);
+    host.netpipe("network add flat --tenant mace --layer2 --subnet 10.6.0.0/24").status(0);
+    host.netpipe("attach netns:dual net:flat 10.6.0.9/24 -i flat").status(0);
     told(&dual, "10.6.0.1", ("aside", A), "10.5.0.5");
     told(&dual, "10.6.0.1", ("app", A), NXDOMAIN);
 }
@@ -246,30 +215,21 @@ fn the_command_knows_tenants(host: &Host) {
     assert_eq!(tenants.collect::<Vec<_>>(), ["acme", "acme", "emca"]);
     assert_eq!(all[2]["alias_of"], "netns:page");
     let listed = host.netpipe("dns --tenant emca").status(0).out;
-    assert!(
-        listed.contains("served for emca at 10.1.0.1") && !listed.contains("app"),
-        "{listed}"
-    );
+    assert!(listed.contains("served for emca at 10.1.0.1") && !listed.contains("app"), "{listed}");
     host.netpipe("dns app --tenant emca").status(4);
-    host.netpipe("dns --tenant nobody")
-        .status(4)
-        .stderr_has("no such tenant: nobody");
+    host.netpipe("dns --tenant nobody").status(4).stderr_has("no such tenant: nobody");
 }
 
 fn both_libcs_find_them(host: &Host) {
     let directory = host.directory().display();
     std::fs::write(format!("{directory}/find.c"), libcs::GETADDRINFO_C_SOURCE).unwrap();
-    host.sh(&format!(
-        "cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"
-    ));
+    host.sh(&format!("cd {directory} && gcc -o glibc find.c && musl-gcc -static -o musl find.c"));
     let line = format!(
         "cd {directory} && echo nameserver {SHOP} >app.conf && mount --bind app.conf /etc/resolv.conf && \
          for libc in glibc musl; do for name in twin pool example.test page; do ./$libc $name; done; done"
     );
-    let (app, words) = (
-        host.get_container("app"),
-        ["--mount", "--propagation", "private", "sh", "-c", &line],
-    );
+    let (app, words) =
+        (host.get_container("app"), ["--mount", "--propagation", "private", "sh", "-c", &line]);
     let found = TestCommand::new(app.namespaces(), "unshare", words).run();
     assert_eq!(found.status(0).out, "12101210");
 }

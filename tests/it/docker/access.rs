@@ -45,9 +45,7 @@ fn serve(site: &DriverFixture, name: &str, options: &str, probes: &str) {
 
 #[track_caller]
 fn listens(site: &DriverFixture, name: &str) {
-    until(name, || {
-        docker(site, &format!("exec {name} nc 127.0.0.1 80 -e true")).into_result()
-    });
+    until(name, || docker(site, &format!("exec {name} nc 127.0.0.1 80 -e true")).into_result());
 }
 
 #[track_caller]
@@ -55,9 +53,7 @@ fn comes_to(site: &DriverFixture, name: &str, probes: &str) {
     // The count of repeated packets is that of the container's whole life.
     let probes = probes.replace("yes ", "reach ");
     let probes = format!("reach() {{ nc -w 1 \"$@\" -e true; }}\n{probes}");
-    until(&probes, || {
-        script(site, &format!("exec {name}"), &probes).into_result()
-    });
+    until(&probes, || script(site, &format!("exec {name}"), &probes).into_result());
 }
 
 /// The network `shop`, and a machine 192.0.2.2 beyond the host that answers at the ports 443 and 444.
@@ -119,17 +115,11 @@ fn labels_hold_before_the_first_instruction() {
 
     // The newest processes in the namespace are a sidecar's, and a child of the container's own.
     serve(&site, "late", &format!("{OUT} -l netpipe.in=none"), "");
-    site.agent
-        .wait_for_line("none of its networks is netpipe's");
+    site.agent.wait_for_line("none of its networks is netpipe's");
     docker(&site, "exec -d late sh -c 'sleep 1000; true'").status(0);
     let sidecar = "--network container:late -l netpipe.in=any";
-    docker(
-        &site,
-        &format!("run -d --name side {sidecar} local/busybox"),
-    )
-    .status(0);
-    site.agent
-        .wait_for_line("`side`: its access lists cannot be enforced");
+    docker(&site, &format!("run -d --name side {sidecar} local/busybox")).status(0);
+    site.agent.wait_for_line("`side`: its access lists cannot be enforced");
     docker(&site, "network connect --ip 10.1.0.8 shop late").status(0);
     script(&site, "exec web", "no 10.1.0.8 80").status(0);
     let doctor = netpipe(&site, "doctor").stdout_has("`side`: its");
@@ -137,20 +127,12 @@ fn labels_hold_before_the_first_instruction() {
 
     // The list of an image narrows. Its other labels have no effect, and a warning says so.
     let labels = "-c 'LABEL netpipe.out=none' -c 'LABEL netpipe.inn=x'";
-    docker(
-        &site,
-        &format!("commit --pause=false {labels} web local/own"),
-    )
-    .status(0);
+    docker(&site, &format!("commit --pause=false {labels} web local/own")).status(0);
     let run = "run -d --name copy --network shop local/own";
     script(&site, run, &format!("no 192.0.2.2 444; {SERVE}")).status(0);
     listens(&site, "copy");
     site.agent.wait_for_line("its image has the same label");
-    docker(
-        &site,
-        "commit --pause=false -c 'LABEL netpipe.out=any' web local/wide",
-    )
-    .status(0);
+    docker(&site, "commit --pause=false -c 'LABEL netpipe.out=any' web local/wide").status(0);
     add_network(&site, "back --out none");
     let run = "run -d --name wide --network back local/wide";
     script(&site, run, &format!("no 192.0.2.2 444; {SERVE}")).status(0);
@@ -179,12 +161,7 @@ fn a_vlan_takes_the_outbound_label_and_refuses_the_inbound_one() {
         if ping -c 1 -W 1 -I 10.3.0.200 192.0.2.2; then exit 1; fi";
     for way in ["--network ", "--network none --device netpipe/net="] {
         let options = format!("{way}flat --name api --cap-add NET_ADMIN {OUT}");
-        first(
-            &site,
-            &options,
-            &format!("{KEPT_IN}; yes 10.1.0.9 80; {borrows}"),
-        )
-        .status(0);
+        first(&site, &options, &format!("{KEPT_IN}; yes 10.1.0.9 80; {borrows}")).status(0);
         first(&site, &format!("{way}flat"), "no 10.1.0.9 80").status(0);
         for label in ["netpipe.in=none", "netpipe.service=web"] {
             let refused = first(&site, &format!("{way}flat -l {label}"), "true");
@@ -241,11 +218,7 @@ fn the_hook_and_attach_obey(site: &DriverFixture) {
     script(site, "exec hand", KEPT_IN).status(0);
     // The agent gives the link to the next container of that name.
     docker(site, "rm -f hand").status(0);
-    docker(
-        site,
-        &format!("{run} -l netpipe.out=192.0.2.2:444 local/busybox"),
-    )
-    .status(0);
+    docker(site, &format!("{run} -l netpipe.out=192.0.2.2:444 local/busybox")).status(0);
     comes_to(site, "hand", "yes 192.0.2.2 444; no 192.0.2.2 443");
 }
 
@@ -270,10 +243,7 @@ fn lists_hold_on_dockers_bridge(site: &DriverFixture) {
     comes_to(site, "stranger", "yes 10.8.0.5 81");
 
     // The kernel refuses the sysctl after the link has replaced the labels' table.
-    netpipe(
-        site,
-        "attach both net:shop --sysctl net.ipv4.tcp_syncookies=x",
-    );
+    netpipe(site, "attach both net:shop --sysctl net.ipv4.tcp_syncookies=x");
     assert!(!netpipe(site, "list").out.contains("both"));
     script(site, "exec stranger", "no 10.8.0.5 80").status(0);
 
@@ -308,9 +278,7 @@ fn an_images_name_keeps_the_limit_of_the_networks_wildcard() {
     let site = start_fixture();
     let (world, _servers) = shop(&site);
     add_network(&site, "shop --out *.corp.example");
-    TestCommand::new(&world, "ip", "address add 203.0.113.1/32 dev eth0")
-        .run()
-        .status(0);
+    TestCommand::new(&world, "ip", "address add 203.0.113.1/32 dev eth0").run().status(0);
     site.host.sh("ip route add 203.0.113.1 via 192.0.2.2");
     docker(&site, "create --name base local/busybox").status(0);
     let label = "-c 'LABEL netpipe.out=nas.corp.example'";
@@ -406,10 +374,7 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
     let mut site = start_fixture();
     let mut etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
-    let variables = [
-        ("NETPIPE_ENGINE", site.engine.url.clone()),
-        ("NETPIPE_KV", etcd.url.clone()),
-    ];
+    let variables = [("NETPIPE_ENGINE", site.engine.url.clone()), ("NETPIPE_KV", etcd.url.clone())];
     let call = |line: &str| site.host.command(line).envs(variables.clone());
     let socket = site.private.directory().join("plugins/netpipe.sock");
     let agent = LoggingProcess::start(call(&format!("agent --docker-plugin {}", socket.display())));
@@ -452,24 +417,13 @@ fn before_docker_28_labels_hold_from_the_first_instruction_too() {
     comes_to(&site, "api", "yes 10.1.0.9 80; no 10.1.0.9 81");
     comes_to(&site, "db", KEPT_IN);
     lists_hold_on_dockers_bridge(&site);
-    serve(
-        &site,
-        "typo",
-        "--network shop --ip 10.1.0.8 -l netpipe.In=any",
-        "",
-    );
-    site.agent
-        .wait_for_line("from container `typo` are blocked");
+    serve(&site, "typo", "--network shop --ip 10.1.0.8 -l netpipe.In=any", "");
+    site.agent.wait_for_line("from container `typo` are blocked");
     comes_to(&site, "api", "no 10.1.0.8 80");
     comes_to(&site, "typo", "no 192.0.2.2 443");
 
     add_network(&site, "shop --in none --out none");
-    serve(
-        &site,
-        "safe",
-        &format!("--network shop {OUT}"),
-        "no 192.0.2.2 444",
-    );
+    serve(&site, "safe", &format!("--network shop {OUT}"), "no 192.0.2.2 444");
     comes_to(&site, "safe", KEPT_IN);
     remove_all_containers(&site);
 }
@@ -479,12 +433,7 @@ fn before_docker_28_labels_hold_from_the_first_instruction_too() {
 fn a_container_that_cannot_be_identified_starts_closed() {
     let site = DriverFixture::new(None);
     let _world = shop(&site);
-    serve(
-        &site,
-        "db",
-        &format!("--network shop {OUT}"),
-        "no 192.0.2.2 444",
-    );
+    serve(&site, "db", &format!("--network shop {OUT}"), "no 192.0.2.2 444");
     site.agent.wait_for_line("its traffic is blocked");
     comes_to(&site, "db", KEPT_IN);
     serve(&site, "plain", "--network shop", "");

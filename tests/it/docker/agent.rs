@@ -14,18 +14,14 @@ use crate::support::Host;
 fn nobody_asks_an_engine_that_was_stopped() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");
-    let listener = host
-        .namespaces()
-        .run(|| UnixListener::bind("/run/docker.sock"));
+    let listener = host.namespaces().run(|| UnixListener::bind("/run/docker.sock"));
     let asked = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&asked);
     proxy::serve(listener.unwrap(), &engine, move |_| {
         count.fetch_add(1, Ordering::SeqCst);
     });
     let own = std::process::id();
-    host.sh(&format!(
-        "mkdir -p /run/systemd/system && echo {own} > /run/docker.pid"
-    ));
+    host.sh(&format!("mkdir -p /run/systemd/system && echo {own} > /run/docker.pid"));
     host.add_container("other");
     for line in [
         format!("attach {} br0 10.7.0.5/24", web.name),
@@ -63,9 +59,7 @@ fn nobody_asks_an_engine_that_was_stopped() {
     delete(&web.name);
     settle();
     assert_eq!(asked.load(Ordering::SeqCst), before);
-    host.netpipe("agent status")
-        .status(0)
-        .stdout_has("/var/run/docker.sock waited for\n");
+    host.netpipe("agent status").status(0).stdout_has("/var/run/docker.sock waited for\n");
 }
 
 #[test]

@@ -30,10 +30,7 @@ fn does(site: &DriverFixture, line: &str) -> String {
 #[track_caller]
 fn start(site: &DriverFixture, name: &str, options: &str) -> Namespaces {
     let own = format!("--name {name} --stop-timeout 0");
-    does(
-        site,
-        &format!("run -d {own} {options} local/busybox httpd -f -r top-secret"),
-    );
+    does(site, &format!("run -d {own} {options} local/busybox httpd -f -r top-secret"));
     namespace(site, name)
 }
 
@@ -46,9 +43,7 @@ fn namespace(site: &DriverFixture, name: &str) -> Namespaces {
 
 fn connect(asker: &Namespaces) -> std::io::Result<TcpStream> {
     let stream = asker.run(|| TcpStream::connect("127.0.0.11:2375"))?;
-    stream
-        .set_read_timeout(Some(REPLY_TIMEOUT))
-        .map(|()| stream)
+    stream.set_read_timeout(Some(REPLY_TIMEOUT)).map(|()| stream)
 }
 
 /// The whole response to a request, which is a method, a path and any headers.
@@ -69,11 +64,7 @@ fn json(response: &str) -> Value {
 /// Only the connection is repeated, so the first answer must be right.
 #[track_caller]
 fn get(asker: &Namespaces, path: &str) -> Value {
-    json(&exchange(
-        until(path, || connect(asker)),
-        &format!("GET {path}"),
-        "",
-    ))
+    json(&exchange(until(path, || connect(asker)), &format!("GET {path}"), ""))
 }
 
 fn names(list: &Value) -> String {
@@ -91,10 +82,7 @@ fn comes_to_list(asker: &Namespaces, wanted: &str) {
 }
 
 fn is_stored(site: &DriverFixture, text: &str) -> bool {
-    site.host
-        .dump_store()
-        .iter()
-        .any(|(_, value)| value.contains(text))
+    site.host.dump_store().iter().any(|(_, value)| value.contains(text))
 }
 
 /// Claims that the engine's answer has each field of discovery's with the same type, unless one of them is null.
@@ -104,18 +92,13 @@ fn has_the_shape(own: &Value, engines: &Value, path: &str) {
         (Value::Object(fields), Value::Object(others)) => {
             // On netpipe's networks, Docker itself leaves the exposed ports out.
             for (name, own) in fields.iter().filter(|(name, _)| *name != "Ports") {
-                let other = others
-                    .get(name)
-                    .unwrap_or_else(|| panic!("Docker has no {path}.{name}"));
+                let other =
+                    others.get(name).unwrap_or_else(|| panic!("Docker has no {path}.{name}"));
                 has_the_shape(own, other, &format!("{path}.{name}"));
             }
         }
         (_, Value::Null) => {}
-        _ => assert_eq!(
-            std::mem::discriminant(own),
-            std::mem::discriminant(engines),
-            "{path}"
-        ),
+        _ => assert_eq!(std::mem::discriminant(own), std::mem::discriminant(engines), "{path}"),
     }
 }
 
@@ -123,10 +106,7 @@ fn answers_like_the_engine(site: &DriverFixture, asker: &Namespaces) {
     let both = |path: &str| {
         let socket = UnixStream::connect(&site.engine.url["unix://".len()..]).unwrap();
         let path = format!("/v1.47{path}");
-        (
-            get(asker, &path),
-            json(&exchange(socket, &format!("GET {path}"), "")),
-        )
+        (get(asker, &path), json(&exchange(socket, &format!("GET {path}"), "")))
     };
     for filters in [
         r#"{"label":["app=shop","netpipe.service"]}"#,
@@ -156,20 +136,10 @@ fn answers_like_the_engine(site: &DriverFixture, asker: &Namespaces) {
         "/State/Health/Status",
     ];
     for field in of_link.iter().map(String::as_str).chain(others) {
-        assert_eq!(
-            own.pointer(field).unwrap(),
-            engines.pointer(field).unwrap(),
-            "{field}"
-        );
+        assert_eq!(own.pointer(field).unwrap(), engines.pointer(field).unwrap(), "{field}");
     }
-    assert_eq!(
-        own.pointer(&format!("{link}/NetworkID")),
-        Some(&get(asker, "/networks")[0]["Id"])
-    );
-    let (own, engines) = both(&format!(
-        "/images/{}/json",
-        &own["Image"].as_str().unwrap()[7..]
-    ));
+    assert_eq!(own.pointer(&format!("{link}/NetworkID")), Some(&get(asker, "/networks")[0]["Id"]));
+    let (own, engines) = both(&format!("/images/{}/json", &own["Image"].as_str().unwrap()[7..]));
     assert_eq!(own["RepoTags"][0], "local/busybox:latest");
     assert_eq!(own["Id"], engines["Id"]);
     for path in ["/version", "/info", "/networks/shop"] {
@@ -179,18 +149,10 @@ fn answers_like_the_engine(site: &DriverFixture, asker: &Namespaces) {
 }
 
 fn gives_nothing_away(site: &DriverFixture, asker: &Namespaces, web: &Namespaces) {
-    let paths = [
-        "/containers/json?all=1",
-        "/containers/web/json",
-        "/networks",
-        "/networks/shop",
-        "/info",
-    ];
+    let paths =
+        ["/containers/json?all=1", "/containers/web/json", "/networks", "/networks/shop", "/info"];
     for text in paths.map(|path| get(asker, path).to_string()) {
-        assert!(
-            !text.contains("secret") && !text.contains("10.2.0."),
-            "{text}"
-        );
+        assert!(!text.contains("secret") && !text.contains("10.2.0."), "{text}");
     }
     assert!(!is_stored(site, "top-secret"));
     let long = format!("X: {}\r\n", "x".repeat(20_000));
@@ -199,52 +161,31 @@ fn gives_nothing_away(site: &DriverFixture, asker: &Namespaces, web: &Namespaces
         ("GET /networks/secret", "", "404"),
         ("GET /containers/web/logs", "", "404"),
         ("POST /containers/web/kill", "", "403"),
-        (
-            "GET /containers/json",
-            "X-Forwarded-For: 192.0.2.7\r\n",
-            "403",
-        ),
+        ("GET /containers/json", "X-Forwarded-For: 192.0.2.7\r\n", "403"),
         ("GET /containers/json", &long, "431"),
     ] {
         let response = exchange(connect(asker).unwrap(), line, headers);
-        assert_eq!(
-            response.split(' ').nth(1),
-            Some(status),
-            "{line}: {response}"
-        );
+        assert_eq!(response.split(' ').nth(1), Some(status), "{line}: {response}");
     }
     let held = Vec::from_iter((0..64).map(|_| connect(asker).unwrap()));
     let refusal = exchange(connect(asker).unwrap(), "GET /_ping", "");
-    assert!(
-        refusal.contains(" 429 ") && refusal.contains("64 connections"),
-        "{refusal}"
-    );
+    assert!(refusal.contains(" 429 ") && refusal.contains("64 connections"), "{refusal}");
     drop(held);
     until("a place is free", || {
         exchange(connect(asker).unwrap(), "GET /_ping", "").ends_with("\r\nOK")
     });
     assert!(connect(web).is_err());
 
-    does(
-        site,
-        "commit -c 'LABEL netpipe.discovery=true' db local/asking",
-    );
-    does(
-        site,
-        "run -d --name pretender --network secret --stop-timeout 0 local/asking sleep 999",
-    );
-    site.agent
-        .wait_for_line("`pretender`: its label `netpipe.discovery` has no effect");
-    docker(site, &format!("exec pretender {LIST}"))
-        .status(1)
-        .stderr_has("refused");
+    does(site, "commit -c 'LABEL netpipe.discovery=true' db local/asking");
+    does(site, "run -d --name pretender --network secret --stop-timeout 0 local/asking sleep 999");
+    site.agent.wait_for_line("`pretender`: its label `netpipe.discovery` has no effect");
+    docker(site, &format!("exec pretender {LIST}")).status(1).stderr_has("refused");
     let large = format!("-l large={}", "x".repeat(70_000));
     start(site, "large", &format!("--network shop {large}"));
     site.agent.wait_for_line("does not list container `large`");
     netpipe(site, "doctor").stdout_has("discovery does not list `large`");
     start(site, "outside", ASKS);
-    site.agent
-        .wait_for_line("`outside`: its label netpipe.discovery has no effect");
+    site.agent.wait_for_line("`outside`: its label netpipe.discovery has no effect");
     does(site, "rm -f pretender large outside");
 }
 
@@ -282,9 +223,7 @@ fn only_a_request_holds_up_a_drain(site: &DriverFixture, asker: &Namespaces) {
     site.host.sh(&format!("{sysctl} -w {key}={usual}"));
     // This has the router track the connection again, so that a reset passes.
     busy.write_all(b"x").unwrap();
-    failed
-        .stderr_has("within 11 s: 3 connections are open")
-        .stderr_has("raise --timeout");
+    failed.stderr_has("within 11 s: 3 connections are open").stderr_has("raise --timeout");
     let closed = netpipe(site, "host drain --timeout 0 --close --json").status(0);
     assert_eq!(closed.json()["closed"], 3);
     assert!(busy.write_all(b"x").is_err());
@@ -311,23 +250,14 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
         &format!("--network shop --network secret --expose 80 {secrets} {CHECK}"),
     );
     start(&site, "db", "--network secret -l app=top-secret");
-    start(
-        &site,
-        "www",
-        "--network none --device netpipe/net=blog -l app=blog",
-    );
+    start(&site, "www", "--network none --device netpipe/net=blog -l app=blog");
     does(&site, "exec web touch /ok");
-    until("web is healthy", || {
-        netpipe(&site, "dns tasks.web").into_result()
-    });
+    until("web is healthy", || netpipe(&site, "dns tasks.web").into_result());
     assert!(!is_stored(&site, "\"app\""));
 
     // The first instruction gets a complete list, also if a list `out` closes Docker's DNS server.
     let guarded = format!("--name once --network shop -l netpipe.out=none {ASKS}");
-    assert_eq!(
-        names(&run_in_new_container(&site, &guarded, LIST).status(0).json()),
-        "once web"
-    );
+    assert_eq!(names(&run_in_new_container(&site, &guarded, LIST).status(0).json()), "once web");
     let asker = start(&site, "proxy", &format!("--network shop {ASKS}"));
     comes_to_list(&asker, "proxy web");
     answers_like_the_engine(&site, &asker);
@@ -365,19 +295,14 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     comes_to_list(&asker, "proxy web www");
     site.restart_agent("");
     assert_eq!(names(&get(&asker, "/containers/json")), "proxy web www");
-    let hooked = start(
-        &site,
-        "hooked",
-        &format!("--network none --device netpipe/net=blog {ASKS}"),
-    );
+    let hooked =
+        start(&site, "hooked", &format!("--network none --device netpipe/net=blog {ASKS}"));
     comes_to_list(&hooked, "hooked proxy www");
     netpipe(&site, "check").status(0);
 
     drop((asker, hooked));
     does(&site, "rm -f proxy hooked");
-    until("the labels leave the store", || {
-        !is_stored(&site, "\"app\"")
-    });
+    until("the labels leave the store", || !is_stored(&site, "\"app\""));
     remove_all_containers(&site);
 }
 
@@ -391,10 +316,7 @@ fn sidecars_are_listed_and_unhealthy_containers_on_request() {
     add_network(&site, "shop");
     start(&site, "vpn", "--network shop -p 8080:80");
     let sidecar = "run -d --network container:vpn --stop-timeout 0";
-    does(
-        &site,
-        &format!("{sidecar} --name app {CHECK} local/busybox"),
-    );
+    does(&site, &format!("{sidecar} --name app {CHECK} local/busybox"));
     let asker = start(&site, "proxy", &format!("--network shop {ASKS}"));
     let list = |query: &str| names(&get(&asker, &format!("/containers/json?{query}")));
     let only = |name, value| list(&format!("filters=%7B%22{name}%22:[%22{value}%22]%7D"));
@@ -407,10 +329,7 @@ fn sidecars_are_listed_and_unhealthy_containers_on_request() {
     assert_eq!(app["HostConfig"]["NetworkMode"], mode);
     let links = "/NetworkSettings/Networks/shop";
     assert_eq!(app.pointer(links).unwrap()["IPAddress"], "");
-    assert_eq!(
-        list("all=1&filters=%7B%22status%22:[%22running%22]%7D"),
-        "proxy vpn"
-    );
+    assert_eq!(list("all=1&filters=%7B%22status%22:[%22running%22]%7D"), "proxy vpn");
 
     does(&site, "exec app touch /ok");
     does(&site, &format!("{sidecar} --name late local/busybox"));

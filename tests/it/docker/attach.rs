@@ -15,12 +15,9 @@ fn by_name_id_and_prefix_it_is_the_same_container() {
             .status(0)
     };
     call(name).stdout(&format!("attached: {name} eth1 in br0 with 10.0.0.5/24\n"));
-    for target in [
-        web.id.as_str(),
-        &web.id[..12],
-        &format!("docker:{name}"),
-        &format!("docker:{}", web.id),
-    ] {
+    for target in
+        [web.id.as_str(), &web.id[..12], &format!("docker:{name}"), &format!("docker:{}", web.id)]
+    {
         call(target).stdout(&format!("unchanged: {name} eth1 in br0 with 10.0.0.5/24\n"));
     }
     assert!(web.sh("ip -br address show eth1").contains("10.0.0.5/24"));
@@ -76,14 +73,8 @@ fn dockers_default_route_is_replaced_and_restored() {
         .run()
         .status(0);
     let during = web.sh("ip route show default");
-    assert!(
-        during.starts_with("default via 10.88.1.1 dev np0"),
-        "{during}"
-    );
-    host.command(format!("detach {}", web.name))
-        .env("NETPIPE_ENGINE", &engine.url)
-        .run()
-        .status(0);
+    assert!(during.starts_with("default via 10.88.1.1 dev np0"), "{during}");
+    host.command(format!("detach {}", web.name)).env("NETPIPE_ENGINE", &engine.url).run().status(0);
     assert_eq!(web.sh("ip route"), before);
 }
 
@@ -102,10 +93,7 @@ fn a_stopped_container_is_a_clear_error() {
              hint: start it; `netpipe attach --wait` waits for it\n",
             name = web.name
         ));
-    for line in [
-        format!("exec {} -- true", web.name),
-        format!("route {} show", web.name),
-    ] {
+    for line in [format!("exec {} -- true", web.name), format!("route {} show", web.name)] {
         host.command(line.as_str())
             .env("NETPIPE_ENGINE", &engine.url)
             .run()
@@ -184,20 +172,12 @@ fn a_container_nobody_knows_is_not_found() {
 fn podman_answers_alike() {
     let (engine, host) = (Engine::podman(), Host::new());
     let web = engine.run("--network none");
-    host.netpipe(format!(
-        "--engine {} attach {} br0 10.0.0.5/24",
-        engine.url, web.name
-    ))
-    .status(0)
-    .stdout(&format!(
-        "attached: {} eth1 in br0 with 10.0.0.5/24\n",
-        web.name
-    ));
+    host.netpipe(format!("--engine {} attach {} br0 10.0.0.5/24", engine.url, web.name))
+        .status(0)
+        .stdout(&format!("attached: {} eth1 in br0 with 10.0.0.5/24\n", web.name));
     assert!(web.sh("ip -br address show eth1").contains("10.0.0.5/24"));
-    host.netpipe(format!("--engine {} check", engine.url))
-        .status(0);
-    host.netpipe(format!("--engine {} detach {}", engine.url, web.name))
-        .status(0);
+    host.netpipe(format!("--engine {} check", engine.url)).status(0);
+    host.netpipe(format!("--engine {} detach {}", engine.url, web.name)).status(0);
 }
 
 /// Two containers of the engine whose ids start with the same digit: of 17, two do.
@@ -232,9 +212,7 @@ fn an_id_prefix_that_several_containers_have_is_refused() {
                 .run()
                 .status(2)
                 .stdout("")
-                .stderr_has(&format!(
-                    "`{prefix}` matches the ids of several containers: "
-                ))
+                .stderr_has(&format!("`{prefix}` matches the ids of several containers: "))
                 .stderr_has("hint: specify a longer prefix, or a name");
             for one in &both {
                 let shown = format!("`{}` ({})", one.name, &one.id[..12]);

@@ -21,18 +21,11 @@ fn an_engine_with_an_empty_data_directory_frees_nothing() {
         let host = Host::new();
         host.add_container("blue");
         let info = json!({ "Images": images, "Containers": 0 });
-        let (url, _) = start(
-            &host,
-            json!({ "ApiVersion": "1.43", "Info": info }),
-            Value::Null,
-        );
+        let (url, _) = start(&host, json!({ "ApiVersion": "1.43", "Info": info }), Value::Null);
         host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
         // The same record, of the container `db`.
         let socket = url.strip_prefix("unix://").unwrap();
-        let of_engine = format!(
-            r#""engine":"{socket}","container":"{}","state""#,
-            "5e".repeat(32)
-        );
+        let of_engine = format!(r#""engine":"{socket}","container":"{}","state""#, "5e".repeat(32));
         let store = LocalKv::open(&host.state_dir()).unwrap();
         for (key, value) in host.dump_store() {
             store.delete(key.as_bytes()).unwrap();
@@ -41,10 +34,7 @@ fn an_engine_with_an_empty_data_directory_frees_nothing() {
             store.put(key.as_bytes(), value.as_bytes()).unwrap();
         }
         let gc = host.command("gc").env("NETPIPE_ENGINE", &url).run();
-        assert_eq!(
-            gc.status(status).err.contains("empty data directory"),
-            images == 0
-        );
+        assert_eq!(gc.status(status).err.contains("empty data directory"), images == 0);
         assert_eq!(host.dump_store().is_empty(), images > 0);
     }
 }
@@ -88,12 +78,8 @@ fn a_state_that_only_podman_has_is_one_to_wait_in() {
         },
     });
     let (url, told) = start(&host, version, web);
-    let call = host
-        .command("attach web br0 10.0.0.5/24")
-        .env("NETPIPE_ENGINE", &url);
-    call.run()
-        .status(1)
-        .stderr_has("container `web` is not running");
+    let call = host.command("attach web br0 10.0.0.5/24").env("NETPIPE_ENGINE", &url);
+    call.run().status(1).stderr_has("container `web` is not running");
     let line = "attach web br0 10.0.0.5/24 --wait=1";
     let call = host.command(line).env("NETPIPE_ENGINE", &url);
     // It knows no events either, which is no fault of the state.

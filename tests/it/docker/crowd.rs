@@ -17,31 +17,21 @@ fn traced(
     options: &str,
     variables: &[(&'static str, String)],
 ) -> (LoggingProcess, impl Fn() -> String + use<>) {
-    let (log, program) = (
-        host.directory().join("calls"),
-        crate::checkout::netpipe_binary(),
-    );
+    let (log, program) = (host.directory().join("calls"), crate::checkout::netpipe_binary());
     let strace = "-Dfqq --seccomp-bpf -s 200 -e trace=%file,writev -o";
-    let line = format!(
-        "{strace} {} {program} agent --no-dns {options}",
-        log.display()
-    );
+    let line = format!("{strace} {} {program} agent --no-dns {options}", log.display());
     let agent = LoggingProcess::start(host.command_as("strace", line).envs(variables.to_vec()));
     (agent, move || fs::read_to_string(&log).unwrap_or_default())
 }
 
 fn with_backends(count: usize) -> Host {
     let host = Host::new();
-    host.netpipe("network add shop --tenant shop --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("network add shop --tenant shop --subnet 10.1.0.0/24").status(0);
     let lines = (10..10 + count).map(|nth| {
         host.add_container(&format!("c{nth}"));
         format!("attach netns:c{nth} net:shop 10.1.0.{nth}/24 --service api\n")
     });
-    host.command("batch -")
-        .stdin_text(&String::from_iter(lines))
-        .run()
-        .status(0);
+    host.command("batch -").stdin_text(&String::from_iter(lines)).run().status(0);
     host
 }
 
@@ -67,10 +57,7 @@ fn a_start_looks_at_no_other_container() {
     let mut site = start_fixture();
     let etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
-    let variables = [
-        ("NETPIPE_ENGINE", site.engine.url.clone()),
-        ("NETPIPE_KV", etcd.url),
-    ];
+    let variables = [("NETPIPE_ENGINE", site.engine.url.clone()), ("NETPIPE_KV", etcd.url)];
     let netpipe = |line: &str| site.host.command(line).envs(variables.clone()).run();
     let socket = site.private.directory().join("plugins/netpipe.sock");
     let options = format!("--docker-plugin {}", socket.display());
@@ -85,9 +72,7 @@ fn a_start_looks_at_no_other_container() {
         agent.wait_for_line(&format!("container `{name}`"));
     };
     start("other");
-    let port = site
-        .host
-        .sh("ip -all netns exec ip -o link | grep -oE 'np[0-9a-f]{12}'");
+    let port = site.host.sh("ip -all netns exec ip -o link | grep -oE 'np[0-9a-f]{12}'");
     let pid = docker(&site, "inspect -f {{.State.Pid}} other").out;
     let of_others = [
         format!("/conf/{}/", port.trim()),
@@ -116,16 +101,11 @@ fn status_needs_no_thread_and_no_read_of_the_network_for_each_container() {
     let mut site = start_fixture();
     let etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
-    let variables = [
-        ("NETPIPE_ENGINE", site.engine.url.clone()),
-        ("NETPIPE_KV", etcd.url),
-    ];
+    let variables = [("NETPIPE_ENGINE", site.engine.url.clone()), ("NETPIPE_KV", etcd.url)];
     let command = |line: &str| site.host.command(line).envs(variables.clone());
     let socket = site.private.directory().join("plugins/netpipe.sock");
-    let agent = LoggingProcess::start(command(&format!(
-        "agent --docker-plugin {}",
-        socket.display()
-    )));
+    let agent =
+        LoggingProcess::start(command(&format!("agent --docker-plugin {}", socket.display())));
     agent.wait_for_line("connected: ");
     command("network add shop").run().status(0);
 
@@ -150,10 +130,7 @@ fn status_needs_no_thread_and_no_read_of_the_network_for_each_container() {
     (1..=MORE_CONTAINERS).for_each(start);
     let among_many = count_threads_and_reads();
     for (few, many) in among_few.into_iter().zip(among_many) {
-        assert!(
-            few > 0 && many < few + MORE_CONTAINERS,
-            "{among_few:?}, {among_many:?}"
-        );
+        assert!(few > 0 && many < few + MORE_CONTAINERS, "{among_few:?}, {among_many:?}");
     }
     remove_all_containers(&site);
 }
@@ -185,23 +162,14 @@ fn a_change_of_one_port_of_a_router_is_still_repaired() {
 
 /// Has the record of a container pruned while Docker is too busy to take its link back.
 fn end_unnoticed(site: &DriverFixture, name: &str) {
-    docker(
-        site,
-        &format!("run -d --name {name} --network shop local/busybox"),
-    )
-    .status(0);
+    docker(site, &format!("run -d --name {name} --network shop local/busybox")).status(0);
     site.agent.wait_for_line(&format!("attached: {name} "));
     let pid = docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}")).out;
     let daemon = fs::read_to_string(site.private.directory().join("docker.pid")).unwrap();
-    site.host
-        .sh(&format!("kill -STOP {daemon}; kill -KILL {pid}"));
+    site.host.sh(&format!("kill -STOP {daemon}; kill -KILL {pid}"));
     until("the record stays", || {
         site.host.netpipe("gc --engine unix:///none");
-        !site
-            .host
-            .dump_store()
-            .iter()
-            .any(|it| it.0.contains("/attachments/"))
+        !site.host.dump_store().iter().any(|it| it.0.contains("/attachments/"))
     });
     site.host.sh(&format!("kill -CONT {daemon}"));
 }
@@ -224,10 +192,7 @@ fn a_link_that_docker_hands_back_after_its_record_has_gone_is_removed() {
     site.agent.wait_for_line("attached: db ");
     let mark = docker(&site, "exec db cat /sys/class/net/eth0/ifalias").out;
     remove_all_containers(&site);
-    let (link, far) = (
-        "npi0123456789ab",
-        site.host.add_container("far").netns_path(),
-    );
+    let (link, far) = ("npi0123456789ab", site.host.add_container("far").netns_path());
     site.host.sh(&format!(
         "ip link add {link} type veth peer eth0 netns {far} && ip link set {link} alias {mark}"
     ));

@@ -83,9 +83,7 @@ impl Machine {
     /// The global addresses of a container.
     fn addresses(&self, container: &str) -> Vec<String> {
         let all = self.docker(&format!("exec {container} ip -o address show scope global"));
-        let all = all
-            .lines()
-            .filter_map(|line| line.split_whitespace().nth(3));
+        let all = all.lines().filter_map(|line| line.split_whitespace().nth(3));
         all.map(|ip| ip.split('/').next().unwrap().into()).collect()
     }
 
@@ -125,16 +123,12 @@ impl Machine {
 fn fabric() -> [Machine; 2] {
     let (mut one, mut two) = (Machine::new("h1"), Machine::new("h2"));
     let far = two.host.namespaces().netns_path();
-    one.host.sh(&format!(
-        "ip link add up0 type veth peer name up0 netns {far}"
-    ));
+    one.host.sh(&format!("ip link add up0 type veth peer name up0 netns {far}"));
     for (machine, last) in [(&one, 1), (&two, 2)] {
         let up = format!("ip address add 192.0.2.{last}/24 dev up0 && ip link set up0 up");
         machine.host.sh(&up);
     }
-    let begun = one
-        .call("fabric init --transport vxlan --json --advertise 192.0.2.1")
-        .run();
+    let begun = one.call("fabric init --transport vxlan --json --advertise 192.0.2.1").run();
     let token = begun.status(0).json()["token"].as_str().unwrap().to_owned();
     one.start_agent();
     let join = format!("fabric join {token} --advertise 192.0.2.2");
@@ -163,30 +157,18 @@ fn a_project_makes_its_tenant_on_two_hosts() {
     let is_own = |ip: &String| !ip.starts_with("172.");
     let [here, there] =
         [&one, &two].map(|it| Vec::from_iter(it.addresses(app).into_iter().filter(is_own)));
-    assert_eq!(
-        BTreeSet::from_iter(here.iter().chain(&there)).len(),
-        6,
-        "{here:?} {there:?}"
-    );
-    assert!(
-        there.iter().any(|ip| ip.starts_with("10.5.0.")),
-        "{there:?}"
-    );
+    assert_eq!(BTreeSet::from_iter(here.iter().chain(&there)).len(), 6, "{here:?} {there:?}");
+    assert!(there.iter().any(|ip| ip.starts_with("10.5.0.")), "{there:?}");
     for ip in &there {
         one.reaches(app, ip);
     }
     let named = two.docker(&format!("exec {app} hostname -i"));
-    assert!(
-        named.split(' ').all(|ip| there.iter().any(|own| own == ip)),
-        "{named}"
-    );
+    assert!(named.split(' ').all(|ip| there.iter().any(|own| own == ip)), "{named}");
     two.docker("run -d --name proxy --network shop_front local/busybox");
     two.reaches("proxy", &two.shown(app, "shop_front"));
     // Both hosts' allocators offer the same address, and the name leads to the one that the container has.
     for (machine, name) in [(&one, "first"), (&two, "second")] {
-        machine.docker(&format!(
-            "run -d --name {name} --network shop_back local/busybox"
-        ));
+        machine.docker(&format!("run -d --name {name} --network shop_back local/busybox"));
     }
     let second = two.addresses("second");
     assert_ne!(one.addresses("first"), second);
@@ -200,9 +182,8 @@ fn a_project_makes_its_tenant_on_two_hosts() {
     two.call("check").run().status(0);
     two.docker("rm -f proxy");
     one.docker("run -d --name fixed --network shop_back --ip 10.5.0.77 local/busybox");
-    let again = two
-        .engine
-        .run_cli("run --rm --network shop_back --ip 10.5.0.77 local/busybox true");
+    let again =
+        two.engine.run_cli("run --rm --network shop_back --ip 10.5.0.77 local/busybox true");
     again.status(125).stderr_has("10.5.0.77 is in use");
     one.docker("rm -f fixed");
     at_once("down");
@@ -217,12 +198,8 @@ fn a_network_without_options_spans_the_hosts_of_a_fabric() {
     skip_unless_docker_28();
     let [one, two] = fabric();
     for (machine, name, ipam) in [(&one, "db", "default"), (&two, "app", "netpipe")] {
-        machine.docker(&format!(
-            "network create -d netpipe --ipam-driver {ipam} shop"
-        ));
-        machine.docker(&format!(
-            "run -d --name {name} --network shop local/busybox"
-        ));
+        machine.docker(&format!("network create -d netpipe --ipam-driver {ipam} shop"));
+        machine.docker(&format!("run -d --name {name} --network shop local/busybox"));
     }
     two.reaches("app", "db");
 
@@ -262,9 +239,7 @@ fn other_allocators_and_a_removed_host(one: &Machine, two: &mut Machine) {
     // The last host is removed without a `down`.
     two.docker("rm -f web");
     two.agent.take().unwrap().kill();
-    until_within(PATIENCE, "host del", || {
-        one.call("host del h2 --force").run().into_result()
-    });
+    until_within(PATIENCE, "host del", || one.call("host del h2 --force").run().into_result());
     one.comes_to_have("lan", false);
 }
 
@@ -292,17 +267,10 @@ fn a_network_goes_with_dockers_unless_it_was_added() {
     assert_eq!(own.last(), Some(&machine.shown("db", "vault")));
     for source in own {
         let line = format!("exec db ping -c 1 -W 1 -I {source} 192.0.2.2");
-        machine
-            .engine
-            .run_cli(&line)
-            .status(1)
-            .stdout_has("0 packets received");
+        machine.engine.run_cli(&line).status(1).stdout_has("0 packets received");
     }
     machine.docker("rm -f web db");
-    machine
-        .call("network add open --tenant acme")
-        .run()
-        .status(0);
+    machine.call("network add open --tenant acme").run().status(0);
     machine.docker("network rm open");
     assert!(machine.has("open"));
 
@@ -328,9 +296,7 @@ fn compose_joins_an_added_network_only_in_its_tenant() {
     for version in COMPOSE {
         for (tenant, is_its) in [("emca", false), ("acme", true)] {
             let kept = "network inspect shop_default";
-            until_within(PATIENCE, kept, || {
-                machine.engine.run_cli(kept).into_result()
-            });
+            until_within(PATIENCE, kept, || machine.engine.run_cli(kept).into_result());
             let up = machine.compose(version, &project(tenant), "up -d");
             if is_its {
                 up.status(0);
@@ -363,9 +329,7 @@ networks:
     machine.docker("restart shop-app-1");
     machine.compose(COMPOSE[0], project, "down").status(0);
     let kept = "network inspect shop_default";
-    until_within(PATIENCE, kept, || {
-        machine.engine.run_cli(kept).into_result()
-    });
+    until_within(PATIENCE, kept, || machine.engine.run_cli(kept).into_result());
     let refused = machine.compose(COMPOSE[0], project, "up -d").status(1);
     refused.stderr_has("netpipe network add shop_default --in '80 from app, 22 from lan'");
 
@@ -388,9 +352,7 @@ fn two_tenants_have_one_subnet_with_netpipes_allocator() {
         machine.docker(&format!(
             "network create -d netpipe --ipam-driver netpipe --subnet 10.8.0.0/24 -o tenant={tenant} {tenant}"
         ));
-        machine.docker(&format!(
-            "run -d --name {tenant} --network {tenant} local/busybox"
-        ));
+        machine.docker(&format!("run -d --name {tenant} --network {tenant} local/busybox"));
         assert_eq!(machine.addresses(tenant), ["10.8.0.2"]);
         assert_eq!(machine.shown(tenant, tenant), "10.8.0.2");
     }
@@ -423,10 +385,7 @@ fn netpipe_does_not_remove_a_network_that_docker_made() {
     assert_refused("network del plain", "plain");
 
     // Once it is permanent, the network outlasts Docker's, and has a mirror that goes with it.
-    machine
-        .call("network add vault --tenant acme")
-        .run()
-        .status(0);
+    machine.call("network add vault --tenant acme").run().status(0);
     assert_refused("network del vault", "vault");
     machine.docker("network rm vault plain");
     machine.call("network del vault").run().status(0);
@@ -509,10 +468,7 @@ fn an_address_that_changes_hands_during_an_outage_inherits_no_name() {
         "nft 'add table inet cut; add chain inet cut store { type filter hook output priority 0; };
         add rule inet cut store tcp dport 7471-7473 reject with tcp reset'",
     );
-    two.agent
-        .as_ref()
-        .unwrap()
-        .wait_for_line("does not respond");
+    two.agent.as_ref().unwrap().wait_for_line("does not respond");
     two.docker("rm -f api");
     start(&two, "heir", "--ip 10.1.0.50");
     let is_kept_out = || {

@@ -20,10 +20,7 @@ fn docker_host() {
 
 #[test]
 fn the_option_wins_over_the_environment() {
-    finds_it(|_, url, call| {
-        call.env("DOCKER_HOST", "unix:///no/such")
-            .env("NETPIPE_ENGINE", url)
-    });
+    finds_it(|_, url, call| call.env("DOCKER_HOST", "unix:///no/such").env("NETPIPE_ENGINE", url));
 }
 
 #[test]
@@ -41,16 +38,12 @@ fn podmans_socket_where_there_is_no_docker() {
     let (engine, host) = (Engine::podman(), Host::new());
     let web = engine.run("--network none");
     let socket = engine.url.strip_prefix("unix://").unwrap();
-    host.sh(&format!(
-        "mkdir /run/podman && ln -s {socket} /run/podman/podman.sock"
-    ));
-    host.netpipe(format!("attach {} br0 10.0.0.5/24", web.name))
-        .status(0);
+    host.sh(&format!("mkdir /run/podman && ln -s {socket} /run/podman/podman.sock"));
+    host.netpipe(format!("attach {} br0 10.0.0.5/24", web.name)).status(0);
 
     // Docker leaves its socket behind when it is killed or uninstalled.
     host.sh("python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind(\"/run/docker.sock\")'");
-    host.netpipe(format!("attach {} br1 10.1.0.5/24", web.name))
-        .status(0);
+    host.netpipe(format!("attach {} br1 10.1.0.5/24", web.name)).status(0);
 }
 
 #[test]
@@ -58,9 +51,7 @@ fn the_other_one_is_named_if_it_has_the_container() {
     let (docker, podman, host) = (Engine::docker(), Engine::podman(), Host::new());
     let web = podman.run("--network none");
     let socket = podman.url.strip_prefix("unix://").unwrap();
-    host.sh(&format!(
-        "mkdir /run/podman && ln -s {socket} /run/podman/podman.sock"
-    ));
+    host.sh(&format!("mkdir /run/podman && ln -s {socket} /run/podman/podman.sock"));
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
     let call = host.command(line).env("NETPIPE_ENGINE", &docker.url);
     call.run()
@@ -103,7 +94,6 @@ fn a_context_by_the_environment_in_a_configuration_elsewhere() {
     finds_it(|host, url, call| {
         let config = host.directory().join("elsewhere");
         context(&config, url);
-        call.env("DOCKER_CONFIG", config)
-            .env("DOCKER_CONTEXT", "lab")
+        call.env("DOCKER_CONFIG", config).env("DOCKER_CONTEXT", "lab")
     });
 }

@@ -92,8 +92,7 @@ impl Engine {
     #[track_caller]
     pub fn run(&self, options: &str) -> Container<'_> {
         let made = self.create(options);
-        self.request("POST", &format!("{}/start", made.name))
-            .status(0);
+        self.request("POST", &format!("{}/start", made.name)).status(0);
         made
     }
 
@@ -108,11 +107,7 @@ impl Engine {
     pub fn create_named(&self, name: &str, options: &str) -> Container<'_> {
         let line = format!("create --name {name} {options} local/busybox");
         let id = self.run_cli(&line).status(0).out.trim().to_owned();
-        Container {
-            engine: self,
-            name: name.to_owned(),
-            id,
-        }
+        Container { engine: self, name: name.to_owned(), id }
     }
 }
 
@@ -120,17 +115,13 @@ impl Container<'_> {
     /// Runs the engine's client on this container: `stop -t 2`.
     #[track_caller]
     pub fn run_cli(&self, verb: &str) {
-        self.engine
-            .run_cli(&format!("{verb} {}", self.name))
-            .status(0);
+        self.engine.run_cli(&format!("{verb} {}", self.name)).status(0);
     }
 
     /// The same with words after its name: `rename`, `web2`.
     #[track_caller]
     pub fn run_cli_with_args(&self, verb: &str, words: &str) {
-        self.engine
-            .run_cli(&format!("{verb} {} {words}", self.name))
-            .status(0);
+        self.engine.run_cli(&format!("{verb} {} {words}", self.name)).status(0);
     }
 
     /// Its network namespace as it is now.
@@ -144,10 +135,7 @@ impl Container<'_> {
     #[track_caller]
     pub fn sh(&self, command: &str) -> String {
         let place = self.namespaces();
-        TestCommand::new(&place, "sh", ["-c", command])
-            .run()
-            .status(0)
-            .out
+        TestCommand::new(&place, "sh", ["-c", command]).run().status(0).out
     }
 
     /// Whether it gets an answer from an address at once.
@@ -160,8 +148,7 @@ impl Container<'_> {
 
 impl Drop for Container<'_> {
     fn drop(&mut self) {
-        self.engine
-            .request("DELETE", &format!("{}?force=1", self.name));
+        self.engine.request("DELETE", &format!("{}?force=1", self.name));
     }
 }
 
@@ -175,10 +162,7 @@ pub struct PrivateEngine {
 impl PrivateEngine {
     pub fn start(programs: Option<String>) -> Self {
         let directory = TempDir::with_prefix("netpipe-it-").unwrap();
-        let private = Self {
-            directory,
-            programs,
-        };
+        let private = Self { directory, programs };
         private.run_engine_script(&["start"]);
         private
     }
@@ -195,15 +179,9 @@ impl PrivateEngine {
         if let Some(programs) = &self.programs {
             command.env("NETPIPE_ENGINE_PATH", programs);
         }
-        command
-            .arg(words[0])
-            .arg(self.directory())
-            .args(&words[1..]);
+        command.arg(words[0]).arg(self.directory()).args(&words[1..]);
         let status = command.status().unwrap();
-        assert!(
-            status.success() || std::thread::panicking(),
-            "engine {words:?}"
-        );
+        assert!(status.success() || std::thread::panicking(), "engine {words:?}");
     }
 }
 

@@ -18,11 +18,7 @@ impl Site {
         let private = PrivateEngine::start(None);
         let engine = Engine::in_directory(&private.directory());
         let host = engine.host();
-        Self {
-            private,
-            engine,
-            host,
-        }
+        Self { private, engine, host }
     }
 
     /// An agent that serves Docker.
@@ -65,19 +61,12 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
         podman.url.trim_start_matches("unix://"),
         waiting.name
     ));
-    site.host
-        .netpipe("network add lab --subnet 10.91.0.0/24")
-        .status(0);
-    site.host
-        .netpipe("ip reserve lab 10.91.0.3 --note printer")
-        .status(0);
+    site.host.netpipe("network add lab --subnet 10.91.0.0/24").status(0);
+    site.host.netpipe("ip reserve lab 10.91.0.3 --note printer").status(0);
     let network = || site.host.netpipe("network show lab --json").status(0).out;
     let registered = network();
     site.network("--subnet 10.91.0.0/24 --gateway 10.91.0.1 --aux-address router=10.91.0.2 lan");
-    let change = |subnet| {
-        site.host
-            .netpipe(format!("network add lab --subnet {subnet} --exact"))
-    };
+    let change = |subnet| site.host.netpipe(format!("network add lab --subnet {subnet} --exact"));
     change("10.91.0.0/24").stdout_has("there already");
     change("10.91.0.0/23").stderr_has("docker network rm");
     assert!(network().contains("10.91.0.2"));
@@ -87,10 +76,7 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     assert_eq!(site.address(&web), "10.91.0.4/24");
     assert_eq!(site.address(&db), "10.91.0.5/24");
     assert!(web.sh("ip route").contains("default via 10.91.0.1"));
-    site.host
-        .netpipe("ip list lab")
-        .status(0)
-        .stdout_has("Docker container web");
+    site.host.netpipe("ip list lab").status(0).stdout_has("Docker container web");
 
     // While it is down its address is not free, and the agent may restart.
     web.run_cli("stop -t 2");
@@ -159,18 +145,9 @@ fn a_wrong_network_is_refused_in_dockers_own_output() {
     let _agent = site.agent();
     for (options, why) in [
         ("lan", "no subnet is given for IPv4; pass --subnet"),
-        (
-            "--subnet 0.0.0.0/24 lan",
-            "does not choose a subnet for 0.0.0.0/24",
-        ),
-        (
-            "--ipam-opt network=nosuch --subnet 10.1.0.0/24 lan",
-            "no such network: nosuch",
-        ),
-        (
-            "--ipam-opt netwrk=lan --subnet 10.1.0.0/24 lan",
-            "unknown option `netwrk`",
-        ),
+        ("--subnet 0.0.0.0/24 lan", "does not choose a subnet for 0.0.0.0/24"),
+        ("--ipam-opt network=nosuch --subnet 10.1.0.0/24 lan", "no such network: nosuch"),
+        ("--ipam-opt netwrk=lan --subnet 10.1.0.0/24 lan", "unknown option `netwrk`"),
     ] {
         let line = format!("network create --ipam-driver netpipe {options}");
         site.engine.run_cli(&line).status(1).stderr_has(why);

@@ -35,17 +35,10 @@ fn the_advice_of_status_opens_a_port_to_ipv6_clients() {
     let world = create_external_netns(&site);
     site.host.sh("ip route add default via 2001:db8::2");
     add_network(&site, "shop");
-    let web = start_container(
-        &site,
-        "web",
-        "--network shop -p 8080:80 -l netpipe.service=www",
-    );
+    let web = start_container(&site, "web", "--network shop -p 8080:80 -l netpipe.service=www");
     let advice = "network add shop --ipv6";
     netpipe(&site, "status").stdout_has(advice);
-    netpipe(&site, advice)
-        .status(0)
-        .stdout_has("updated: ")
-        .stderr_has("stop its containers");
+    netpipe(&site, advice).status(0).stdout_has("updated: ").stderr_has("stop its containers");
     run_in_new_container(&site, "--network shop", "true").status(0);
     web.run_cli("stop -t 0");
     netpipe(&site, advice).status(0);
@@ -58,9 +51,7 @@ fn the_advice_of_status_opens_a_port_to_ipv6_clients() {
     let old = start_container(&site, "old", "--network blog");
     // A list makes the network permanent, but Docker's network stays as it was created.
     for _ in 0..2 {
-        netpipe(&site, "network add blog --ipv6")
-            .status(3)
-            .stderr_has("enable_ipv6: true");
+        netpipe(&site, "network add blog --ipv6").status(3).stderr_has("enable_ipv6: true");
         add_network(&site, "blog --in any");
     }
     old.run_cli("restart -t 0");
@@ -81,16 +72,12 @@ fn a_shared_proxy_leaves_and_is_reached_through_its_own_network() {
     add_network(&site, "art --ipv6 --in none --out none");
     let options = "--network blog --network name=edge,gw-priority=1 -p 8080:80";
     let proxy = start_container(&site, "proxy", options);
-    let server = world
-        .run(|| std::net::TcpListener::bind("192.0.2.2:80"))
-        .unwrap();
+    let server = world.run(|| std::net::TcpListener::bind("192.0.2.2:80")).unwrap();
     for line in ["start proxy", "network connect art proxy"] {
         docker(&site, line).status(0);
         probe_source_address(&world, "192.0.2.1:8080", &proxy, 80);
-        let _client = proxy
-            .namespaces()
-            .run(|| std::net::TcpStream::connect("192.0.2.2:80"))
-            .unwrap();
+        let _client =
+            proxy.namespaces().run(|| std::net::TcpStream::connect("192.0.2.2:80")).unwrap();
         assert_eq!(server.accept().unwrap().1.ip().to_string(), "192.0.2.11");
     }
 }

@@ -44,18 +44,13 @@ fn a_nic_of_the_host_serves_a_container_and_comes_home() {
     lan.sh("ip address add 10.0.0.1/24 dev eth0 && ip link set eth0 up");
     let before = host.snapshot();
     let web = engine.run("--network none");
-    netpipe(&format!(
-        "attach {} phys:mac:02:00:00:00:00:70 10.0.0.5/24",
-        web.name
-    ))
-    .status(0)
-    .stdout_has("in nic0 with 10.0.0.5/24");
+    netpipe(&format!("attach {} phys:mac:02:00:00:00:00:70 10.0.0.5/24", web.name))
+        .status(0)
+        .stdout_has("in nic0 with 10.0.0.5/24");
     assert!(web.can_ping("10.0.0.1"));
     assert_eq!(host.try_sh("ip link show nic0").code(), Some(1));
     netpipe("check").status(0);
-    netpipe(&format!("detach {}", web.name))
-        .status(0)
-        .stderr("");
+    netpipe(&format!("detach {}", web.name)).status(0).stderr("");
     before.assert_same(&host.snapshot());
     netpipe("list --json").status(0).stdout("[]\n");
 }

@@ -22,21 +22,15 @@ fn a_restart_is_drift_and_repair_wires_it_again() {
     let first = mac(&web);
     netpipe(&host, &engine, "check").status(0);
     web.run_cli("restart -t 2");
-    netpipe(&host, &engine, "check")
-        .status(1)
-        .stdout_has("the target has a new network namespace");
-    netpipe(&host, &engine, "check --repair")
-        .status(0)
-        .stdout_has("repaired");
+    netpipe(&host, &engine, "check").status(1).stdout_has("the target has a new network namespace");
+    netpipe(&host, &engine, "check --repair").status(0).stdout_has("repaired");
     let inside = web.sh("ip -br address show eth1");
     for address in ["10.0.0.5/24", "fd00::5/64"] {
         assert!(inside.contains(address), "{inside}");
     }
     assert_eq!(mac(&web), first);
     netpipe(&host, &engine, "check").status(0);
-    netpipe(&host, &engine, "gc")
-        .status(0)
-        .stdout("nothing to collect\n");
+    netpipe(&host, &engine, "gc").status(0).stdout("nothing to collect\n");
 }
 
 #[test]
@@ -45,9 +39,7 @@ fn the_same_attach_after_a_restart_wires_it_again() {
     let web = attached(&host, &engine);
     web.run_cli("restart -t 2");
     let line = format!("attach {} br0 10.0.0.5/24 fd00::5/64 --mac U:web", web.name);
-    netpipe(&host, &engine, &line)
-        .status(0)
-        .stdout_has("repaired");
+    netpipe(&host, &engine, &line).status(0).stdout_has("repaired");
     netpipe(&host, &engine, "check").status(0);
 }
 
@@ -62,14 +54,9 @@ fn a_stopped_one_keeps_what_it_has() {
     netpipe(&host, &engine, "check")
         .status(1)
         .stdout_has("is not running")
-        .stderr_has(&format!(
-            "hint: start the stopped containers: docker start {}",
-            web.name
-        ));
+        .stderr_has(&format!("hint: start the stopped containers: docker start {}", web.name));
     host.add_container("red");
-    netpipe(&host, &engine, "attach netns:red br0 10.0.0.5/24")
-        .status(3)
-        .stderr_has(&web.name);
+    netpipe(&host, &engine, "attach netns:red br0 10.0.0.5/24").status(3).stderr_has(&web.name);
     netpipe(&host, &engine, &format!("detach {}", web.name))
         .status(0)
         .stdout_has("freed 10.0.0.5/24");
@@ -97,10 +84,9 @@ fn a_removed_one_is_collected() {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = attached(&host, &engine);
     web.run_cli("rm -f");
-    netpipe(&host, &engine, "gc").status(0).stdout(&format!(
-        "{} eth1: released, the target no longer exists\n",
-        web.name
-    ));
+    netpipe(&host, &engine, "gc")
+        .status(0)
+        .stdout(&format!("{} eth1: released, the target no longer exists\n", web.name));
     assert_eq!(host.dump_store(), []);
     host.try_sh("ip link show br0").status(1);
 }
@@ -116,9 +102,7 @@ fn one_that_was_made_anew_is_plugged_in_again() {
         .stdout_has("another container has its name now, and is not running: start it");
     new.run_cli("start");
     // What it is to get again is not taken away before.
-    netpipe(&host, &engine, "gc")
-        .status(0)
-        .stdout("nothing to collect\n");
+    netpipe(&host, &engine, "gc").status(0).stdout("nothing to collect\n");
     netpipe(&host, &engine, "check")
         .status(1)
         .stdout_has("the target has a new network namespace")
@@ -126,9 +110,7 @@ fn one_that_was_made_anew_is_plugged_in_again() {
     netpipe(&host, &engine, "check --repair").status(0);
     assert!(new.sh("ip -br address show eth1").contains("10.0.0.5/24"));
     let line = format!("attach {} br0 10.0.0.5/24", new.name);
-    netpipe(&host, &engine, &line)
-        .status(0)
-        .stdout_has("unchanged:");
+    netpipe(&host, &engine, &line).status(0).stdout_has("unchanged:");
     let report = host.netpipe("list --json").json();
     assert_eq!(report.as_array().unwrap().len(), 1);
     assert_eq!(report[0]["container"], new.id.as_str());
@@ -176,10 +158,7 @@ fn gc_without_the_engine_judges_no_container() {
         .status(0);
     std::fs::remove_file(host.directory().join("proxy.sock")).unwrap();
     let before = host.snapshot();
-    host.command("gc")
-        .env("NETPIPE_ENGINE", &proxy)
-        .run()
-        .status(1);
+    host.command("gc").env("NETPIPE_ENGINE", &proxy).run().status(1);
     before.assert_same(&host.snapshot());
 }
 
@@ -190,22 +169,14 @@ fn an_address_half_added_to_a_container_whose_engine_is_down_stays_its_own() {
     let web = engine.run("--network none");
     let proxy = super::proxy::start(&host, &engine, |_| {});
     let through = |line: &str| host.command(line).env("NETPIPE_ENGINE", &proxy);
-    through(&format!("attach {} br0 10.0.0.5/24", web.name))
-        .run()
-        .status(0);
+    through(&format!("attach {} br0 10.0.0.5/24", web.name)).run().status(0);
     let extend = format!("attach {} br0 10.0.0.6/24 -i eth1", web.name);
-    through(&extend)
-        .inject_fault("kill:2")
-        .run()
-        .assert_killed();
+    through(&extend).inject_fault("kill:2").run().assert_killed();
     assert!(web.sh("ip addr show eth1").contains("10.0.0.6/24"));
     host.add_container("red");
     std::fs::remove_file(host.directory().join("proxy.sock")).unwrap();
     let other = "attach netns:red br0 10.0.0.6/24";
-    through(other)
-        .run()
-        .status(3)
-        .stderr_has(&format!("belongs to `eth1` on `{}`", web.name));
+    through(other).run().status(3).stderr_has(&format!("belongs to `eth1` on `{}`", web.name));
     // The next one that can ask settles it.
     let _again = super::proxy::start(&host, &engine, |_| {});
     through(&extend).run().status(0);

@@ -40,18 +40,12 @@ fn no_command_asks_an_engine_about_a_target_that_it_has_locked() {
     let (url, late) = start_lock_checking_proxy(&host, &engine);
     let (web, db) = (&web.name, &db.name);
     let netpipe = |line: &str| {
-        let run = host
-            .command(line)
-            .env("NETPIPE_ENGINE", &url)
-            .run()
-            .status(0);
+        let run = host.command(line).env("NETPIPE_ENGINE", &url).run().status(0);
         assert_eq!(*late.lock().unwrap(), [""; 0], "{line}");
         run
     };
     netpipe(&format!("attach {web} br0 10.0.0.5/24"));
-    netpipe(&format!(
-        "attach {web} veth:{db} 10.1.0.1/30 --peer-address 10.1.0.2/30"
-    ));
+    netpipe(&format!("attach {web} veth:{db} 10.1.0.1/30 --peer-address 10.1.0.2/30"));
     if needs("tbf") {
         netpipe(&format!("shape {web} eth1 --rate 8mbit"));
         netpipe(&format!("shape {db} eth1 --rate 8mbit"));

@@ -28,9 +28,7 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
     netpipe("list").status(0).stdout_has("up");
     web.run_cli("restart -t 2");
     netpipe("list").status(0).stdout_has("missing");
-    netpipe("check")
-        .status(1)
-        .stdout_has("the target has a new network namespace");
+    netpipe("check").status(1).stdout_has("the target has a new network namespace");
     netpipe("check --repair").status(0).stdout_has("repaired");
     assert!(web.can_ping("10.0.0.1"));
     netpipe("check").status(0);
@@ -38,9 +36,7 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
     netpipe("list").status(0).stdout_has("missing");
     netpipe("gc").status(0).stdout("nothing to collect\n");
     drop(web);
-    netpipe("gc")
-        .status(0)
-        .stdout_has("released, the target no longer exists");
+    netpipe("gc").status(0).stdout_has("released, the target no longer exists");
     netpipe("list --json").status(0).stdout("[]\n");
 }
 

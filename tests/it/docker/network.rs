@@ -33,12 +33,7 @@ impl DriverFixture {
         let host = host(&engine);
         let agent = agent(&private, &engine, &host, "");
         agent.wait_for_line("connected: ");
-        Self {
-            agent,
-            engine,
-            host,
-            private,
-        }
+        Self { agent, engine, host, private }
     }
 
     /// Another agent in the place of this one, which is killed. At its Nth step it has the `fault`.
@@ -55,18 +50,14 @@ impl DriverFixture {
 
     /// Waits until a container is recorded under its name.
     pub fn wait_until_recorded(&self, web: &Container<'_>) {
-        self.agent
-            .wait_for_line(&format!("attached: {} ", web.name));
+        self.agent.wait_for_line(&format!("attached: {} ", web.name));
     }
 }
 
 fn agent(private: &PrivateEngine, engine: &Engine, host: &Host, fault: &str) -> LoggingProcess {
     let socket = private.directory().join("plugins/netpipe.sock");
     let call = host.command(["agent", "--docker-plugin", socket.to_str().unwrap()]);
-    LoggingProcess::start(
-        call.env("NETPIPE_ENGINE", &engine.url)
-            .env("NETPIPE_FAULT", fault),
-    )
+    LoggingProcess::start(call.env("NETPIPE_ENGINE", &engine.url).env("NETPIPE_FAULT", fault))
 }
 
 /// All that a network is for, on one version of Docker.
@@ -80,9 +71,7 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
     let first = site.engine.run_cli(look).status(0).out;
     assert!(first.contains("10.92.0.5/24"), "{first}");
 
-    let web = site
-        .engine
-        .create_named("web", "--network lan --ip 10.92.0.9");
+    let web = site.engine.create_named("web", "--network lan --ip 10.92.0.9");
     web.run_cli("start");
     site.wait_until_recorded(&web);
     let db = site.engine.run("--network lan");
@@ -91,10 +80,7 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
     let listed = site.host.netpipe("list").status(0).out;
     assert!(listed.contains("web"), "{listed}");
     site.host.netpipe("check").status(0);
-    site.host
-        .netpipe("detach web eth0")
-        .status(3)
-        .stderr_has("docker network disconnect lan web");
+    site.host.netpipe("detach web eth0").status(3).stderr_has("docker network disconnect lan web");
     site.host
         .netpipe("attach web br92 10.92.0.9/24 -i eth0 --alias www")
         .status(3)
@@ -105,9 +91,7 @@ fn a_network_does_what_people_expect(programs: Option<String>) {
     assert!(db.can_ping("10.92.0.9"));
     site.engine.run_cli("network disconnect lan web").status(0);
     assert!(!db.can_ping("10.92.0.9"));
-    site.engine
-        .run_cli("network connect --ip 10.92.0.9 lan web")
-        .status(0);
+    site.engine.run_cli("network connect --ip 10.92.0.9 lan web").status(0);
     site.wait_until_recorded(&web);
     assert!(db.can_ping("10.92.0.9"));
     drop((web, db));
@@ -127,18 +111,14 @@ fn the_world_sees_only_the_host(site: &DriverFixture) {
                 busybox wget -q -O - http://192.0.2.1:8092/passwd";
     let told = TestCommand::new(&world, "sh", ["-c", asks]).run();
     told.status(0).stdout_has("root:");
-    site.engine
-        .run_cli("exec web ping -c 1 -W 20 192.0.2.2")
-        .status(0);
+    site.engine.run_cli("exec web ping -c 1 -W 20 192.0.2.2").status(0);
 }
 
 /// The host and others reach what is published, and containers reach the world, by Docker's own
 /// gateway network. A router in the LAN is the containers' own way out, and then nothing is published.
 fn ports_are_published(programs: Option<String>) {
     let site = DriverFixture::new(programs);
-    site.host
-        .netpipe("bridge add br92 --address 10.92.0.1/24")
-        .status(0);
+    site.host.netpipe("bridge add br92 --address 10.92.0.1/24").status(0);
     site.create_network(
         "--ipam-driver netpipe --subnet 10.92.0.0/24 --gateway 10.92.0.1 -o bridge=br92 lan",
     );
@@ -147,13 +127,9 @@ fn ports_are_published(programs: Option<String>) {
     site.agent.wait_for_line("attached: web eth0");
     let listens = "until netstat -ltn | grep -q :80; do usleep 20000; done";
     let line = ["-H", &site.engine.url, "exec", "web", "sh", "-c", listens];
-    TestCommand::new(site.host.namespaces(), "docker", line)
-        .run()
-        .status(0);
+    TestCommand::new(site.host.namespaces(), "docker", line).run().status(0);
     for address in ["127.0.0.1:8092", "10.92.0.2:80"] {
-        let got = site
-            .host
-            .sh(&format!("busybox wget -q -O - http://{address}/hostname"));
+        let got = site.host.sh(&format!("busybox wget -q -O - http://{address}/hostname"));
         assert!(got.len() > 1, "{address}");
     }
     the_world_sees_only_the_host(&site);
@@ -181,10 +157,7 @@ fn ports_are_published(programs: Option<String>) {
     site.host.netpipe("check --repair").status(0);
     assert_eq!(db.sh("ip route show default"), way);
     let line = "run -d --network far -p 8093:80 local/busybox";
-    site.engine
-        .run_cli(line)
-        .status(125)
-        .stderr_has("ports cannot be published");
+    site.engine.run_cli(line).status(125).stderr_has("ports cannot be published");
     site.engine.run_cli("rm -f web").status(0);
 }
 
@@ -204,9 +177,7 @@ fn two_networks_at_once(programs: Option<String>) {
         "--internal --ipam-driver netpipe --subnet 10.92.0.0/24 --ipv6 --subnet fd92::/64 -o bridge=br92 lan",
     );
     site.create_network("--internal --ipam-driver netpipe --subnet 10.93.0.0/24 -o bridge=br93 -o mtu=1400 -o sysctl=net.ipv4.ip_forward=1 back");
-    let web = site
-        .engine
-        .create_named("web", "--network lan --ip6 fd92::9");
+    let web = site.engine.create_named("web", "--network lan --ip6 fd92::9");
     site.engine.run_cli("network connect back web").status(0);
     web.run_cli("start");
     site.agent.wait_for_line("attached: web ");
@@ -240,9 +211,7 @@ fn vlans_of_a_switch_never_meet() {
     site.host.start_ovs();
     site.restart_agent("");
     for (name, vlan) in [("red", 10), ("blue", 20)] {
-        site.host
-            .netpipe(format!("network add {name} --subnet 10.94.0.0/24"))
-            .status(0);
+        site.host.netpipe(format!("network add {name} --subnet 10.94.0.0/24")).status(0);
         site.create_network(&format!(
             "--internal --ipam-driver netpipe --ipam-opt network={name} --subnet 10.94.0.0/24 \
              -o ovs=ovs0 -o vlan={vlan} {name}"
@@ -256,10 +225,8 @@ fn vlans_of_a_switch_never_meet() {
         .run_cli("network create -d netpipe -o ovs=ovs0 -o vlan=10 --subnet 10.95.0.0/24 green")
         .status(1)
         .stderr_has("in VLAN 10 already");
-    let of = |network: &str, ip: u8| {
-        site.engine
-            .run(&format!("--network {network} --ip 10.94.0.{ip}"))
-    };
+    let of =
+        |network: &str, ip: u8| site.engine.run(&format!("--network {network} --ip 10.94.0.{ip}"));
     let (red, other, blue) = (of("red", 5), of("red", 6), of("blue", 5));
     let _far = of("blue", 7);
     assert!(red.can_ping("10.94.0.6") && blue.can_ping("10.94.0.7"));
@@ -346,10 +313,8 @@ fn free_addresses_are_free_everywhere() {
         router.netns_path()
     ));
     // The kernel may take a second to let a new link send.
-    router.sh(
-        "ip link set eth0 up && ip address add 10.99.0.2/24 dev eth0 && \
-         until ip link show eth0 | grep -q 'state UP'; do sleep 0.05; done",
-    );
+    router.sh("ip link set eth0 up && ip address add 10.99.0.2/24 dev eth0 && \
+         until ip link show eth0 | grep -q 'state UP'; do sleep 0.05; done");
     site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.99.0.0/24 -o parent=up99 lan",
     );
@@ -358,10 +323,7 @@ fn free_addresses_are_free_everywhere() {
     let is_free = own.contains(" 10.99.0.") && !own.contains(" 10.99.0.2/");
     assert!(is_free, "{own}");
     let line = "run -d --network lan --ip 10.99.0.2 local/busybox";
-    site.engine
-        .run_cli(line)
-        .status(125)
-        .stderr_has("10.99.0.2 is in use");
+    site.engine.run_cli(line).status(125).stderr_has("10.99.0.2 is in use");
     site.host.sh("ip address add 10.99.0.77/24 dev up99");
     site.engine
         .run_cli(&line.replace(".2 ", ".77 "))
@@ -402,22 +364,16 @@ fn a_container_that_ends_at_once_keeps_its_address_and_a_used_bridge_stays() {
     drop(db);
     site.engine.run_cli("rm quick").status(0);
 
-    site.host
-        .netpipe("bridge add br105 --address 10.105.0.1/24")
-        .status(0);
+    site.host.netpipe("bridge add br105 --address 10.105.0.1/24").status(0);
     site.engine.run_cli("network rm lan").status(0);
-    site.host
-        .netpipe("bridge list")
-        .status(0)
-        .stdout_has("10.105.0.1/24");
+    site.host.netpipe("bridge list").status(0).stdout_has("10.105.0.1/24");
 }
 
 #[test]
 fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
     let site = DriverFixture::new(None);
     let (host, engine) = (&site.host, &site.engine);
-    host.netpipe("network add lab --bridge br108 --subnet 10.108.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --bridge br108 --subnet 10.108.0.0/24").status(0);
     site.create_network(
         "--internal --ipam-driver netpipe --subnet 10.108.0.0/24 -o network=lab lan",
     );
@@ -457,10 +413,7 @@ fn wrong_options_are_refused_when_a_network_is_created() {
         ("-o bridge=br0 -o mtu=x lan", "`x` is not an MTU"),
         ("-o parent=nosuch0 lan", "nosuch0"),
         ("-o network=nosuch lan", "nosuch"),
-        (
-            "-o bridge=br0 -o gateway=10.0.0.1 lan",
-            "docker network create --gateway",
-        ),
+        ("-o bridge=br0 -o gateway=10.0.0.1 lan", "docker network create --gateway"),
     ] {
         let line = format!("network create -d netpipe {options}");
         site.engine.run_cli(&line).status(1).stderr_has(why);

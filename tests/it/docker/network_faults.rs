@@ -71,9 +71,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
             site.private.run_engine_script(&["restart", "--kill"]);
         }
     }
-    site.engine
-        .run_cli("run -d --name last --network lan local/busybox")
-        .status(0);
+    site.engine.run_cli("run -d --name last --network lan local/busybox").status(0);
     site.agent.wait_for_line("attached: last eth0");
     let there = addresses(&site);
     assert!(there.len() > 1, "{there:?}");
@@ -93,12 +91,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
     assert_eq!(recorded, there);
     site.host.netpipe("check").status(0);
     // While the agent is there, for Docker would wait for it.
-    let all = site
-        .engine
-        .run_cli("ps -aq")
-        .status(0)
-        .out
-        .replace('\n', " ");
+    let all = site.engine.run_cli("ps -aq").status(0).out.replace('\n', " ");
     site.engine.run_cli(&format!("rm -f {all}")).status(0);
 }
 
@@ -112,10 +105,7 @@ fn an_agent_that_is_killed_leaves_nothing() {
     );
     for step in 1..6 {
         site.restart_agent(&format!("kill:{step}"));
-        let line = format!(
-            "-H {} run -d --name web --network lan local/busybox",
-            site.engine.url
-        );
+        let line = format!("-H {} run -d --name web --network lan local/busybox", site.engine.url);
         let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
         site.agent.wait_for_exit();
         site.restart_agent("");
@@ -129,9 +119,7 @@ fn an_agent_that_is_killed_leaves_nothing() {
         assert!(Instant::now() < end, "{}", site.host.sh("ip link"));
         std::thread::sleep(Duration::from_millis(200));
     }
-    site.engine
-        .run_cli("run --rm --network lan local/busybox true")
-        .status(0);
+    site.engine.run_cli("run --rm --network lan local/busybox true").status(0);
     site.engine.run_cli("network rm lan").status(0);
     before.assert_same(&site.host.snapshot());
 }
@@ -144,8 +132,7 @@ fn a_network_that_a_killed_agent_left_half_done_goes() {
     let options = "--internal --subnet 10.106.0.0/24 -o vni=106 -o remote=192.0.2.2 lan";
     let create = format!("network create -d netpipe {options}");
     site.host.sh("ip link add up0 type veth peer name up1");
-    site.host
-        .sh("ip address add 192.0.2.1/24 dev up0 && ip link set up0 up");
+    site.host.sh("ip address add 192.0.2.1/24 dev up0 && ip link set up0 up");
     for (line, step) in [(create.as_str(), 1), (&create, 4), ("network rm lan", 1)] {
         if line != create {
             site.create_network(options);
@@ -173,9 +160,7 @@ fn a_failed_removal_is_retried_by_the_agents_queue() {
     );
     let id = site.engine.run_cli("network ls -q --no-trunc -f name=lan");
     let mut records = site.host.dump_store().into_iter();
-    let (key, record) = records
-        .find(|(key, _)| key.ends_with(id.out.trim()))
-        .unwrap();
+    let (key, record) = records.find(|(key, _)| key.ends_with(id.out.trim())).unwrap();
     let status = || site.host.netpipe("agent status").out;
 
     site.host.netpipe(["kv", "put", &key, "damaged"]).status(0);
@@ -187,11 +172,7 @@ fn a_failed_removal_is_retried_by_the_agents_queue() {
     site.host.netpipe(["kv", "put", &key, &record]).status(0);
     until("the removal is still pending", || {
         let status = status();
-        if status.contains("removal of network") {
-            Err(status)
-        } else {
-            Ok(())
-        }
+        if status.contains("removal of network") { Err(status) } else { Ok(()) }
     });
     assert_eq!(site.host.dump_store(), []);
     before.assert_same(&site.host.snapshot());
@@ -254,8 +235,7 @@ fn containers_outlive_docker() {
 /// Waits until a call of Docker's lies unread at the socket of an agent that is stopped.
 fn is_asked(site: &DriverFixture) {
     let unread = "ss -xaH | awk '$3 > 0 && /netpipe.sock/ {n++} END {exit !n}'";
-    site.host
-        .sh(&format!("until {unread}; do sleep 0.02; done"));
+    site.host.sh(&format!("until {unread}; do sleep 0.02; done"));
 }
 
 #[test]
@@ -265,10 +245,7 @@ fn an_answer_that_comes_late_counts() {
         "--internal --ipam-driver netpipe --subnet 10.101.0.0/24 -o bridge=br101 lan",
     );
     site.agent.send_signal(Signal::SIGSTOP);
-    let line = format!(
-        "-H {} run -d --name web --network lan local/busybox",
-        site.engine.url
-    );
+    let line = format!("-H {} run -d --name web --network lan local/busybox", site.engine.url);
     let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
     is_asked(&site);
     site.agent.send_signal(Signal::SIGCONT);
@@ -287,10 +264,7 @@ fn an_agent_that_is_stopped_answers_before() {
     );
     for _ in 0..5 {
         site.agent.send_signal(Signal::SIGSTOP);
-        let line = format!(
-            "-H {} run -d --name web --network lan local/busybox",
-            site.engine.url
-        );
+        let line = format!("-H {} run -d --name web --network lan local/busybox", site.engine.url);
         let begun = TestCommand::new(site.engine.namespaces(), "docker", line).spawn_piped();
         is_asked(&site);
         site.agent.send_signal(Signal::SIGTERM);
@@ -331,10 +305,7 @@ fn containers_have_their_addresses_again_after_a_reboot() {
     };
     let before = told(&site);
 
-    let pids = site
-        .engine
-        .run_cli("inspect -f {{.State.Pid}} db1 db2 db3 web")
-        .status(0);
+    let pids = site.engine.run_cli("inspect -f {{.State.Pid}} db1 db2 db3 web").status(0);
     site.agent.kill();
     site.private.run_engine_script(&["crash"]);
     let pids = pids.out.replace('\n', " ");

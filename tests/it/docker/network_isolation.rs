@@ -28,11 +28,7 @@ fn closed<'a>(
     ip: &'a str,
     clients: &'a [&'a Namespaces],
 ) -> ClosedPort<'a> {
-    ClosedPort {
-        server,
-        ip,
-        clients,
-    }
+    ClosedPort { server, ip, clients }
 }
 
 #[track_caller]
@@ -61,20 +57,14 @@ fn sh(place: &Namespaces, script: &str) -> String {
 
 /// Makes the host forward for everyone, as if forwarding had been on before Docker started.
 fn route_lan_through_host(site: &DriverFixture, lan: &Namespaces) {
-    site.host
-        .sh("iptables -P FORWARD ACCEPT && ip6tables -P FORWARD ACCEPT");
-    sh(
-        lan,
-        "ip route add default via 192.0.2.1; ip route add default via 2001:db8::1",
-    );
+    site.host.sh("iptables -P FORWARD ACCEPT && ip6tables -P FORWARD ACCEPT");
+    sh(lan, "ip route add default via 192.0.2.1; ip route add default via 2001:db8::1");
 }
 
 fn start_tenant_container(site: &DriverFixture) -> Container<'_> {
     add_network(site, "customer");
     until("Docker lacks the tenant's network", || {
-        site.engine
-            .run_cli("network inspect customer")
-            .into_result()
+        site.engine.run_cli("network inspect customer").into_result()
     });
     start_container(site, "guest", "--network customer")
 }
@@ -118,28 +108,12 @@ networks:
     let [app, web, db] = ["app", "web", "db"].map(open);
     let (web_ip, web_ipv6) = (shown("web", "IPAddress"), shown("web", "GlobalIPv6Address"));
     let db_ip = shown("db", "IPAddress");
-    for to in [
-        "web",
-        "db",
-        &web_ip,
-        &web_ipv6,
-        &db_ip,
-        "192.0.2.2",
-        "2001:db8::2",
-    ] {
+    for to in ["web", "db", &web_ip, &web_ipv6, &db_ip, "192.0.2.2", "2001:db8::2"] {
         project.assert_reaches("app", to);
     }
-    assert_eq!(
-        probe_tcp_source_ip(&lan, "192.0.2.1:8080", (&app, 80)),
-        "192.0.2.2"
-    );
-    assert_eq!(
-        probe_tcp_source_ip(&lan, "[2001:db8::1]:8080", (&app, 80)),
-        "2001:db8::2"
-    );
-    site.host
-        .netpipe("network show acme")
-        .stdout_has("acme.docker");
+    assert_eq!(probe_tcp_source_ip(&lan, "192.0.2.1:8080", (&app, 80)), "192.0.2.2");
+    assert_eq!(probe_tcp_source_ip(&lan, "[2001:db8::1]:8080", (&app, 80)), "2001:db8::2");
+    site.host.netpipe("network show acme").stdout_has("acme.docker");
 
     let [guest_ns, namesake_ns, plain_ns] = [&guest, &namesake, &plain].map(Container::namespaces);
     let strangers = &[&guest_ns, &namesake_ns, &plain_ns, &lan, &db];
@@ -169,10 +143,7 @@ fn start_old_agent(site: &mut DriverFixture) {
     };
     let socket = site.private.directory().join("plugins/netpipe.sock");
     site.agent.kill();
-    let call = site.host.command_as(
-        program,
-        format!("agent --docker-plugin {}", socket.display()),
-    );
+    let call = site.host.command_as(program, format!("agent --docker-plugin {}", socket.display()));
     site.agent = LoggingProcess::start(call.env("NETPIPE_ENGINE", &site.engine.url));
     site.agent.wait_for_line("connected: ");
 }
@@ -197,9 +168,7 @@ fn an_upgrade_closes_a_networks_bridge_while_its_containers_run() {
         if !options.is_empty() {
             site.agent.wait_for_line(&format!("attached: {name} "));
         }
-        let pid = site
-            .engine
-            .run_cli(&format!("inspect -f {{{{.State.Pid}}}} {name}"));
+        let pid = site.engine.run_cli(&format!("inspect -f {{{{.State.Pid}}}} {name}"));
         Namespaces::open(&format!("/proc/{}/ns/net", pid.out.trim()))
     });
     route_lan_through_host(&site, &lan);
@@ -207,12 +176,7 @@ fn an_upgrade_closes_a_networks_bridge_while_its_containers_run() {
     site.agent.kill();
     site.host.try_sh("nft delete table inet netpipe-drivers");
     probe_tcp_source_ip(&lan, "10.5.0.9:81", (&db, 81));
-    let check = || {
-        site.host
-            .command("check")
-            .env("NETPIPE_ENGINE", &site.engine.url)
-            .run()
-    };
+    let check = || site.host.command("check").env("NETPIPE_ENGINE", &site.engine.url).run();
     check().status(1).stdout_has("`netpipe-drivers` is missing");
 
     site.restart_agent("");
@@ -230,9 +194,7 @@ fn an_upgrade_closes_a_networks_bridge_while_its_containers_run() {
 
     site.engine.run_cli("rm -f app db blog plain").status(0);
     site.engine.run_cli("network rm shop blog").status(0);
-    site.host
-        .try_sh("nft list tables")
-        .stdout_lacks("netpipe-drivers");
+    site.host.try_sh("nft list tables").stdout_lacks("netpipe-drivers");
 }
 
 #[test]
@@ -253,8 +215,7 @@ fn vlans_meet_neither_each_other_nor_the_host_on_dockers_gateway_bridge() {
     // What `"iptables": false` leaves, with an administrator's own NAT.
     route_lan_through_host(&site, &lan);
     site.host.sh("iptables -F && iptables -t raw -F");
-    site.host
-        .try_sh("sysctl -w net.bridge.bridge-nf-call-iptables=0");
+    site.host.try_sh("sysctl -w net.bridge.bridge-nf-call-iptables=0");
 
     let (red_ip, blue_ip) = (gateway_bridge_ip(&red), gateway_bridge_ip(&blue));
     let gateway = red.sh("ip route show default | grep -oP 'via \\K[0-9.]+'");

@@ -19,9 +19,7 @@ fn asked(container: &Container<'_>, name: &str) -> String {
 fn servers(container: &Container<'_>) -> Vec<String> {
     let line = format!("exec {} cat /etc/resolv.conf", container.name);
     let text = container.engine.run_cli(&line).status(0).out;
-    let all = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("nameserver "));
+    let all = text.lines().filter_map(|line| line.strip_prefix("nameserver "));
     all.map(ToOwned::to_owned).collect()
 }
 
@@ -29,10 +27,7 @@ fn both_are_asked(programs: Option<String>) {
     let site = DriverFixture::new(programs);
     // `far` is as unknown to Docker as a container of another host; `db` and `log` are in another network.
     let _others = ["far", "db", "log"].map(|name| site.host.add_container(name));
-    assert!(
-        !std::path::Path::new("/run/netns/log").exists(),
-        "other sites see it"
-    );
+    assert!(!std::path::Path::new("/run/netns/log").exists(), "other sites see it");
     for line in [
         "bridge add br92 --address 10.92.0.1/24",
         "attach netns:far br92 10.92.0.50/24",
@@ -57,9 +52,7 @@ fn both_are_asked(programs: Option<String>) {
     ] {
         for server in ["127.0.0.11", "10.92.0.1"] {
             let line = format!("exec {} nslookup -type=a {name}. {server}", web.name);
-            site.engine
-                .run_cli(&line)
-                .stdout_has(&format!("Address: {address}\n"));
+            site.engine.run_cli(&line).stdout_has(&format!("Address: {address}\n"));
         }
     }
     // With `ndots`, Docker says of all unknown names that they have no such address.
@@ -92,9 +85,7 @@ fn both_are_asked(programs: Option<String>) {
 
     let leave = format!("network disconnect lan {}", web.name);
     site.engine.run_cli(&leave).status(0);
-    until("the agent stays in the container", || {
-        !web.sh("ss -Hltn").contains(":61053")
-    });
+    until("the agent stays in the container", || !web.sh("ss -Hltn").contains(":61053"));
     the_gateway_is_listed_if_the_agent_cannot_listen_inside(&site);
 }
 
@@ -102,18 +93,13 @@ fn the_gateway_is_listed_if_the_agent_cannot_listen_inside(site: &DriverFixture)
     let docker = |line: &str| site.engine.run_cli(line).status(0);
     docker("network create --subnet 10.94.0.0/24 own");
     let busy = site.engine.run("--network own");
-    let _taken = busy
-        .namespaces()
-        .run(|| UdpSocket::bind("0.0.0.0:61053"))
-        .unwrap();
+    let _taken = busy.namespaces().run(|| UdpSocket::bind("0.0.0.0:61053")).unwrap();
     docker(&format!("network connect lan {}", busy.name));
     site.wait_until_recorded(&busy);
     assert_eq!(servers(&busy), ["10.92.0.1", "127.0.0.11"]);
     assert!(asked(&busy, "far").contains("10.92.0.50"));
     docker(&format!("network disconnect lan {}", busy.name));
-    until("the gateway stays listed", || {
-        servers(&busy) == ["127.0.0.11"]
-    });
+    until("the gateway stays listed", || servers(&busy) == ["127.0.0.11"]);
 }
 
 #[test]
@@ -155,11 +141,7 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
     let options = "--listen-address=127.0.0.2 --address=/example.test/192.0.2.7";
     let _server = start_dnsmasq(&site.host, options);
     // The host has no address in the third network.
-    for line in [
-        "br92 --address 10.92.0.1/24",
-        "br93 --address 10.93.0.1/24",
-        "br94",
-    ] {
+    for line in ["br92 --address 10.92.0.1/24", "br93 --address 10.93.0.1/24", "br94"] {
         site.host.netpipe(format!("bridge add {line}")).status(0);
     }
     for (n, option, finds) in [(92, "", true), (93, "--internal", false), (94, "", false)] {
@@ -200,18 +182,11 @@ fn vlans_with_one_subnet_have_their_own_names() {
         let line = format!(
             "attach netns:far{vlan} ovs1 10.94.0.1{vlan}/24 --vlan {vlan} --network docker-10.94.0.0-24 --alias db"
         );
-        site.host
-            .command(&line)
-            .env("NETPIPE_HOST", "h2")
-            .run()
-            .status(0);
+        site.host.command(&line).env("NETPIPE_HOST", "h2").run().status(0);
     }
     until("the replica", || asked(&web, "db").contains("10.94.0.120"));
     let found = asked(&web, "db");
-    assert!(
-        found.contains("10.94.0.20") && found.matches("10.94.0.").count() == 2,
-        "{found}"
-    );
+    assert!(found.contains("10.94.0.20") && found.matches("10.94.0.").count() == 2, "{found}");
     assert!(!asked(&web, "acme-db").contains("10.94.0."));
     let ports = || site.host.vsctl("list-ports ovs0").lines().count();
     let before = ports();

@@ -14,10 +14,8 @@ fn lan(site: &DriverFixture) -> Container {
         "ip link add lan0 type veth peer name eth0 netns {} && ip link set lan0 up",
         router.netns_path()
     ));
-    router.sh(
-        "ip link set eth0 up && ip address add 10.120.0.1/24 dev eth0 && \
-         until ip link show eth0 | grep -q 'state UP'; do sleep 0.05; done",
-    );
+    router.sh("ip link set eth0 up && ip address add 10.120.0.1/24 dev eth0 && \
+         until ip link show eth0 | grep -q 'state UP'; do sleep 0.05; done");
     router
 }
 
@@ -59,24 +57,14 @@ fn a_macvlan_network_keeps_its_options() {
     site.create_network(&format!("{on_lan} -o macvlan_mode=bridge lan"));
     let named = |name| format!("name=lan,driver-opt=com.docker.network.endpoint.ifname={name}");
     let routes = first_look(&site, &named("wan0"));
-    assert!(
-        routes.contains("default via 10.120.0.1 dev wan0"),
-        "{routes}"
-    );
-    assert!(
-        routes.contains("src 10.120.0.2") && !routes.contains("eth"),
-        "{routes}"
-    );
+    assert!(routes.contains("default via 10.120.0.1 dev wan0"), "{routes}");
+    assert!(routes.contains("src 10.120.0.2") && !routes.contains("eth"), "{routes}");
     // Docker cannot make this name, and has to find the link all the same.
     if renames_links_that_are_up(host) {
         let routes = first_look(&site, &named("wan"));
-        assert!(
-            routes.contains("default via 10.120.0.1 dev wan "),
-            "{routes}"
-        );
+        assert!(routes.contains("default via 10.120.0.1 dev wan "), "{routes}");
         let web = engine.run(&format!("--network {}", named("eth7")));
-        site.agent
-            .wait_for_line(&format!("attached: {} eth7", web.name));
+        site.agent.wait_for_line(&format!("attached: {} eth7", web.name));
         host.netpipe("check").status(0);
         web.run_cli("network disconnect lan");
         assert!(!web.sh("ip link").contains("eth7"));
@@ -101,20 +89,13 @@ fn a_macvlan_network_keeps_its_options() {
     }
 
     host.sh("ip address add 10.120.0.10/24 dev lan0");
-    host.netpipe("network add home --bridge br0 --subnet 10.121.0.0/24")
-        .status(0);
+    host.netpipe("network add home --bridge br0 --subnet 10.121.0.0/24").status(0);
     for (options, why) in [
-        (
-            "-o network=home",
-            "--ipam-driver netpipe --subnet 10.121.0.0/24",
-        ),
+        ("-o network=home", "--ipam-driver netpipe --subnet 10.121.0.0/24"),
         ("--subnet 10.120.0.0/24", "pass `-o parent=lan0`"),
         ("-o parent=lan0 -o dhcp=true", "macvlan:eth0 dhcp"),
         ("-o parent=lan0 --ipam-driver netpipe", "macvlan:eth0 dhcp"),
-        (
-            "-o com.docker.network.bridge.enable_icc=false",
-            "enable_icc=false",
-        ),
+        ("-o com.docker.network.bridge.enable_icc=false", "enable_icc=false"),
     ] {
         let line = format!("network create -d netpipe {options} lan");
         engine.run_cli(&line).status(1).stderr_has(why);
@@ -157,9 +138,7 @@ networks:
         let all = site.host.dump_store();
         let is_named = |(service, address): (&str, &String)| {
             let (ip, name) = (address.replace("/24", ""), format!("-{service}-1/"));
-            let mut own = all
-                .iter()
-                .filter(|(key, _)| key.ends_with(&format!("/{ip}")));
+            let mut own = all.iter().filter(|(key, _)| key.ends_with(&format!("/{ip}")));
             own.any(|(_, value)| value.contains(&name))
         };
         let are_named = ["a", "b", "c"].into_iter().zip(&before).all(is_named);

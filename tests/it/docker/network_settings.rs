@@ -24,14 +24,9 @@ fn running_containers_follow_the_mtu_and_the_dns_servers() {
     skip_unless_docker_28();
     let site = start_fixture();
     let world = create_external_netns(&site);
-    site.host
-        .sh("ip link add lan0 up type veth peer name lan1 && ip link set lan1 up");
+    site.host.sh("ip link add lan0 up type veth peer name lan1 && ip link set lan1 up");
     let machine = site.host.add_container("machine");
-    netpipe(
-        &site,
-        "attach netns:machine lan1 10.2.0.53/24 10.2.0.54/24 --no-register",
-    )
-    .status(0);
+    netpipe(&site, "attach netns:machine lan1 10.2.0.53/24 10.2.0.54/24 --no-register").status(0);
     let outside = TestCommand::new(&world, "ip", "address add 192.0.2.3/24 dev eth0");
     outside.run().status(0);
 
@@ -45,23 +40,15 @@ fn running_containers_follow_the_mtu_and_the_dns_servers() {
         ),
     ] {
         let _servers = servers.map(|ip| {
-            start_dnsmasq_in(
-                place,
-                &format!("--listen-address={ip} --address=/test/{ip}"),
-            )
+            start_dnsmasq_in(place, &format!("--listen-address={ip} --address=/test/{ip}"))
         });
-        add_network(
-            &site,
-            &format!("{name} {options} --mtu 1400 --dns {}", servers[0]),
-        );
+        add_network(&site, &format!("{name} {options} --mtu 1400 --dns {}", servers[0]));
         let web = start_container(&site, &format!("web-{name}"), &format!("--network {name}"));
         let resolves = |query: &str, wanted: &str| {
             until(query, || {
-                let answer = docker(
-                    &site,
-                    &format!("exec web-{name} nslookup -type=a {query} 127.0.0.11"),
-                )
-                .out;
+                let answer =
+                    docker(&site, &format!("exec web-{name} nslookup -type=a {query} 127.0.0.11"))
+                        .out;
                 answer.contains(wanted).ok_or(answer)
             });
         };

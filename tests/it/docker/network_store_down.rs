@@ -12,10 +12,7 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let (host, mut etcd) = (engine.host(), TestEtcd::start(engine.namespaces()));
-    let variables = [
-        ("NETPIPE_ENGINE", engine.url.clone()),
-        ("NETPIPE_KV", etcd.url.clone()),
-    ];
+    let variables = [("NETPIPE_ENGINE", engine.url.clone()), ("NETPIPE_KV", etcd.url.clone())];
     let call = |line: &str| host.command(line).envs(variables.clone());
     let socket = private.directory().join("plugins/netpipe.sock");
     let start = || {
@@ -26,17 +23,12 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     };
     let docker = |line: &str| engine.run_cli(line).status(0).out;
     let inside = |name: &str, line: &str| {
-        let pid = engine
-            .run_cli(&format!("inspect -f {{{{.State.Pid}}}} {name}"))
-            .out;
-        host.try_sh(&format!("nsenter -n -t {} {line}", pid.trim()))
-            .out
+        let pid = engine.run_cli(&format!("inspect -f {{{{.State.Pid}}}} {name}")).out;
+        host.try_sh(&format!("nsenter -n -t {} {line}", pid.trim())).out
     };
     let addresses = |name: &str| {
         let shown = inside(name, "ip -o -4 address");
-        let own = shown
-            .split_whitespace()
-            .filter(|word| word.ends_with("/24"));
+        let own = shown.split_whitespace().filter(|word| word.ends_with("/24"));
         own.collect::<String>()
     };
     let both = || ["web", "db"].map(addresses);
@@ -47,9 +39,7 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
             inside(name, &line).contains(&format!("{address}\n"))
         });
     };
-    call("bridge add br3 --address 10.3.0.254/24")
-        .run()
-        .status(0);
+    call("bridge add br3 --address 10.3.0.254/24").run().status(0);
     let mut agent = start();
     docker(
         "network create -d netpipe --ipam-driver netpipe --internal --subnet 10.3.0.0/24 --gateway 10.3.0.254 -o bridge=br3 lan",
@@ -77,9 +67,7 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     agent.kill();
     let agent = start();
     private.run_engine_script(&["restart"]);
-    until_within(RECONNECT_TIMEOUT, "web runs", || {
-        addresses("web") == theirs[0]
-    });
+    until_within(RECONNECT_TIMEOUT, "web runs", || addresses("web") == theirs[0]);
     docker("start db");
     assert_eq!(both(), theirs);
     finds("web", "db", "10.3.0.2");
@@ -98,17 +86,13 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     docker("stop web db");
     let listed = call("ip list --json").run().json();
     let space = listed[0]["network"].as_str().unwrap();
-    call(&format!("ip release {space} 10.3.0.1"))
-        .run()
-        .status(0);
+    call(&format!("ip release {space} 10.3.0.1")).run().status(0);
     // The agent renews its copy of the records with this start.
     docker("start db");
     docker("stop db");
     etcd.stop();
     private.run_engine_script(&["restart"]);
-    until_within(RECONNECT_TIMEOUT, "web runs", || {
-        addresses("web") == theirs[1]
-    });
+    until_within(RECONNECT_TIMEOUT, "web runs", || addresses("web") == theirs[1]);
     docker("rm -f web db");
     drop(agent);
 }

@@ -45,12 +45,7 @@ fn a_network_with_another_gateway_is_connected_after_an_attach_with_a_default_ro
     let network = Network::new(&engine);
     let web = engine.run("");
     let name = &web.name;
-    netpipe(
-        &host,
-        &engine,
-        &format!("attach {name} br0 10.88.1.5/24@10.88.1.1 -i lan0"),
-    )
-    .status(0);
+    netpipe(&host, &engine, &format!("attach {name} br0 10.88.1.5/24@10.88.1.1 -i lan0")).status(0);
     let own = first_default(&web);
     assert!(own.starts_with("default via 10.88.1.1 dev lan0"), "{own}");
     network.connect(&web);
@@ -110,9 +105,7 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
     let web = engine.run("--network none");
     let name = &web.name;
     let line = format!("attach {name} br0 10.88.1.5/24");
-    netpipe(&host, &engine, &line)
-        .status(0)
-        .stdout_has("eth1 in br0");
+    netpipe(&host, &engine, &line).status(0).stdout_has("eth1 in br0");
     let mac = |dev: &str| {
         let shown = web.sh(&format!("ip -br link show {dev}"));
         shown.split_whitespace().nth(2).map(str::to_owned)
@@ -124,11 +117,9 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
     one.connect(&web);
     two.connect(&web);
     web.run_cli("start");
-    netpipe(&host, &engine, &format!("check {name} --repair"))
-        .status(0)
-        .stderr_has(&format!(
-            "`eth1` of `{name}` is now a different interface: the attachment has `np0`"
-        ));
+    netpipe(&host, &engine, &format!("check {name} --repair")).status(0).stderr_has(&format!(
+        "`eth1` of `{name}` is now a different interface: the attachment has `np0`"
+    ));
     assert!(web.sh("ip address show np0").contains("10.88.1.5/24"));
     assert_eq!(mac("np0"), before);
     netpipe(&host, &engine, "ip list").stdout_has("np0");
@@ -145,17 +136,10 @@ fn a_name_that_was_asked_for_stays() {
     let network = Network::new(&engine);
     let web = engine.run("");
     let name = &web.name;
-    netpipe(
-        &host,
-        &engine,
-        &format!("attach {name} br0 10.88.1.5/24 -i eth1"),
-    )
-    .status(0);
+    netpipe(&host, &engine, &format!("attach {name} br0 10.88.1.5/24 -i eth1")).status(0);
     web.run_cli("stop -t 2");
     network.connect(&web);
     web.run_cli("start");
-    netpipe(&host, &engine, "check --repair")
-        .status(1)
-        .stdout_has("File exists");
+    netpipe(&host, &engine, "check --repair").status(1).stdout_has("File exists");
     netpipe(&host, &engine, &format!("show {name} eth1")).stdout_has("10.88.1.5/24");
 }

@@ -17,11 +17,7 @@ struct Scene<'a> {
 impl<'a> Scene<'a> {
     fn new(engine: &'a Engine) -> Self {
         let host = Host::new();
-        symlink(
-            checkout::netpipe_binary(),
-            host.directory().join("pipework"),
-        )
-        .unwrap();
+        symlink(checkout::netpipe_binary(), host.directory().join("pipework")).unwrap();
         Self { engine, host }
     }
 
@@ -54,11 +50,7 @@ fn the_lamp_stack_has_a_private_network() {
         (&mysql.id[..12].to_owned(), "192.168.1.2/24"),
         (&web1.name, "192.168.1.3/24"),
     ] {
-        scene
-            .pipework(&format!("br1 {guest} {address}"))
-            .status(0)
-            .stdout("")
-            .stderr("");
+        scene.pipework(&format!("br1 {guest} {address}")).status(0).stdout("").stderr("");
     }
     assert!(apache.can_ping("192.168.1.2") && mysql.can_ping("192.168.1.1"));
     assert!(web1.can_ping("192.168.1.1"));
@@ -88,20 +80,12 @@ fn outbound_traffic_goes_by_the_gateway_and_comes_back_after_a_restart() {
     let routes = web.sh("ip route show default");
     assert_eq!(routes.lines().count(), 1, "{routes}");
     assert!(routes.contains("via 192.168.4.1 dev eth1"), "{routes}");
-    scene
-        .pipework(&format!(
-            "route {} add 10.0.5.0/24 via 192.168.4.7",
-            web.name
-        ))
-        .status(0);
+    scene.pipework(&format!("route {} add 10.0.5.0/24 via 192.168.4.7", web.name)).status(0);
     assert!(web.sh("ip route").contains("10.0.5.0/24 via 192.168.4.7"));
     web.run_cli("restart -t 2");
     // The line of a boot script, again: what the record has is put back.
     scene.pipework(&line).status(0).stderr("");
-    assert!(
-        web.sh("ip route show default")
-            .contains("via 192.168.4.1 dev eth1")
-    );
+    assert!(web.sh("ip route show default").contains("via 192.168.4.1 dev eth1"));
     scene.netpipe("check").status(0);
     scene.netpipe(&format!("detach {}", web.name)).status(0);
     assert_eq!(web.sh("ip route show default"), old);
@@ -131,9 +115,7 @@ fn a_container_by_the_name_of_its_group_is_the_container() {
     let scene = Scene::new(&engine);
     let web = scene.web();
     // Its group is called by its id, or with that in the name: the engine comes first.
-    scene
-        .pipework(&format!("br1 {} 192.168.1.1/24", web.id))
-        .status(0);
+    scene.pipework(&format!("br1 {} 192.168.1.1/24", web.id)).status(0);
     let shown = scene.netpipe("list --json").status(0).json();
     assert_eq!(shown[0]["target"], web.name.as_str());
     scene.netpipe(&format!("detach {}", web.id)).status(0);
@@ -144,9 +126,7 @@ fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     let engine = Engine::docker();
     let scene = Scene::new(&engine);
     let (web, router) = (scene.web(), scene.host.add_container("router"));
-    scene
-        .netpipe("attach netns:router br1 10.9.0.1/24 -i eth0")
-        .status(0);
+    scene.netpipe("attach netns:router br1 10.9.0.1/24 -i eth0").status(0);
     let server = start_dnsmasq(&scene.host, &router, "--dhcp-range=10.9.0.50,10.9.0.50,600");
     let holder = || {
         let list = scene.netpipe("dhcp list --json").status(0).json();
@@ -158,9 +138,7 @@ fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     let given = server.wait_for_line("DHCPACK(eth0) 10.9.0.50");
     assert!(given.ends_with(&format!(" {}", web.name)), "{given}");
     let first = holder().unwrap();
-    engine
-        .run_cli(&format!("restart -t 2 {}", web.name))
-        .status(0);
+    engine.run_cli(&format!("restart -t 2 {}", web.name)).status(0);
     scene.pipework(&line).status(0).stderr("");
     let second = holder().unwrap();
     assert_ne!(first, second);

@@ -35,13 +35,9 @@ fn networks_appear_follow_and_go(programs: Option<String>) {
     netpipe(&site, "attach netns:db net:red 10.1.0.6/24").status(0);
     assert!(web.can_ping("10.1.0.6") && !twin.can_ping("10.1.0.6"));
     assert!(!web.sh("ip route").contains("default"));
-    netpipe(&site, "network show red --json")
-        .status(0)
-        .stdout_has(r#""gateways": []"#);
+    netpipe(&site, "network show red --json").status(0).stdout_has(r#""gateways": []"#);
 
-    netpipe(&site, "network add red --gateway 10.1.0.254")
-        .status(3)
-        .stderr_has("stop it");
+    netpipe(&site, "network add red --gateway 10.1.0.254").status(3).stderr_has("stop it");
     web.run_cli("stop -t 2");
     // As with `attach`, a gateway alone is no default route. Neither change needs a new mirror.
     for (options, has_route) in [("--gateway 10.1.0.254", false), ("--default-route", true)] {
@@ -103,8 +99,7 @@ fn ports_need_another_network() {
 #[test]
 fn a_network_on_a_parent_appears() {
     let site = start_fixture();
-    site.host
-        .sh("ip link add lan0 up type veth peer name lan1 && ip link set lan1 up");
+    site.host.sh("ip link add lan0 up type veth peer name lan1 && ip link set lan1 up");
     site.host.sh("ip address add 10.1.0.254/24 dev lan1");
     let router = "--gateway 10.1.0.254 --default-route";
     add_network(&site, &format!("lan --parent lan0 {SUBNET} {router}"));
@@ -119,11 +114,8 @@ fn a_files_network_goes_with_the_file() {
     let site = start_fixture();
     let file = site.host.directory().join("site.yaml");
     let apply = |networks: &str| {
-        std::fs::write(
-            &file,
-            format!("version: 1\nname: site\nnetworks: {{{networks}}}\n"),
-        )
-        .unwrap();
+        std::fs::write(&file, format!("version: 1\nname: site\nnetworks: {{{networks}}}\n"))
+            .unwrap();
         netpipe(&site, &format!("apply --prune -f {}", file.display())).status(0);
         list_networks(&site)
     };
@@ -152,9 +144,7 @@ fn the_users_own_networks_stay() {
     let added = netpipe(&site, &format!("network add lan --bridge br2 {SUBNET}")).status(0);
     assert_eq!(added.err, "");
     site.restart_agent("");
-    until("the mirror", || {
-        docker(&site, "network inspect lan").into_result()
-    });
+    until("the mirror", || docker(&site, "network inspect lan").into_result());
     netpipe(&site, "status").stdout_lacks("docker network rm");
     netpipe(&site, "network del taken").status(0);
     assert_eq!(id_of(&site, "taken"), foreign);
@@ -165,10 +155,7 @@ fn the_users_own_networks_stay() {
     ));
     assert!(read_routes(&site, "outward").contains("default via 172."));
     assert!(!read_routes(&site, "lan").contains("default"));
-    docker(
-        &site,
-        "network create -d netpipe -o netpipe.mirror=true -o bridge=br3 fake",
-    )
-    .status(1)
-    .stderr_has("sets the option `netpipe.mirror` itself");
+    docker(&site, "network create -d netpipe -o netpipe.mirror=true -o bridge=br3 fake")
+        .status(1)
+        .stderr_has("sets the option `netpipe.mirror` itself");
 }

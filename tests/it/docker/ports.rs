@@ -32,14 +32,8 @@ fn every_form_works_or_is_refused_with_its_cause() {
         ("front -p 8080:80 -p [::]::81", "the network has no IPv6"),
         ("front --network back -p [::]:8080:80", "with --ipv6"),
         ("six -p [::1]:8080:80", "does not forward from there"),
-        (
-            "six -p [2001:db8::7]:8080:80",
-            "not an address of this host",
-        ),
-        (
-            "front -p 8080-8081:80 -p 8080-8081:81-82",
-            "no port from 8080 to 8081",
-        ),
+        ("six -p [2001:db8::7]:8080:80", "not an address of this host"),
+        ("front -p 8080-8081:80 -p 8080-8081:81-82", "no port from 8080 to 8081"),
     ] {
         let refused = run_in_new_container(&site, &format!("--network {options}"), "true");
         refused.status(125).stderr_has(cause);
@@ -60,25 +54,15 @@ fn every_form_works_or_is_refused_with_its_cause() {
     probe_source_address(&world, "192.0.2.1:5060", &phone, 5060);
     probe_source_address(&world, "192.0.2.1:8082", &phone, 22);
     let all = recorded(&site, "phone");
-    assert!(
-        all.contains(&"10000-20000:10000-20000/udp".into()),
-        "{all:?}"
-    );
+    assert!(all.contains(&"10000-20000:10000-20000/udp".into()), "{all:?}");
     // The chosen ports are one range, or two if they pass the end of those that netpipe chooses from.
     assert!(all.len() <= 5, "{all:?}");
     let chosen = all.iter().find(|one| one.contains(":7000")).unwrap();
     let (chosen, _) = chosen.split_at("192.0.2.1:61100".len());
     probe_source_address(&world, chosen, &phone, 7000);
-    until("all is in order", || {
-        site.host.netpipe("check").into_result()
-    });
+    until("all is in order", || site.host.netpipe("check").into_result());
     drop(phone);
-    assert!(
-        !site
-            .host
-            .sh("nft list table inet netpipe-nat")
-            .contains("udp . 20000")
-    );
+    assert!(!site.host.sh("nft list table inet netpipe-nat").contains("udp . 20000"));
 }
 
 #[test]
@@ -89,11 +73,7 @@ fn a_tenant_and_dockers_bridge_share_the_hosts_ports() {
     let on_bridge = || run_in_new_container(&site, "--network bridge -p 8080:80", "true");
     on_bridge().status(125).stderr_has("address already in use");
     web.run_cli("restart -t 0");
-    let listen = |port| {
-        site.host
-            .namespaces()
-            .run(|| TcpListener::bind(("0.0.0.0", port)))
-    };
+    let listen = |port| site.host.namespaces().run(|| TcpListener::bind(("0.0.0.0", port)));
     listen(8080).unwrap_err();
     web.run_cli("stop -t 0");
     site.host.netpipe("attach host net:shop --in any").status(0);
@@ -101,16 +81,11 @@ fn a_tenant_and_dockers_bridge_share_the_hosts_ports() {
 
     // `host-gateway` leads to a server of the host, and still to Docker's port.
     let _own = listen(9000).unwrap();
-    let _dockers = other
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:80"))
-        .unwrap();
+    let _dockers = other.namespaces().run(|| TcpListener::bind("0.0.0.0:80")).unwrap();
     let script =
         "for to in 'gw 9000' 'gw 8080' 'host.docker.internal 9000'; do nc -w 3 $to -e true; done";
     let options = "--network shop --add-host gw:host-gateway";
-    until(script, || {
-        run_in_new_container(&site, options, script).into_result()
-    });
+    until(script, || run_in_new_container(&site, options, script).into_result());
 }
 
 /// From now on the agent gets no calls about ports, as from Docker 29 after a restart with `live-restore`.
@@ -122,9 +97,7 @@ fn withhold_calls_about_ports(site: &DriverFixture) {
     let relay = move |mut docker: UnixStream| {
         let (mut reader, mut head) = (BufReader::new(docker.try_clone()?), String::new());
         while reader.read_line(&mut head)? > "\r\n".len() {}
-        let length = head
-            .lines()
-            .find_map(|it| it.strip_prefix("Content-Length: "));
+        let length = head.lines().find_map(|it| it.strip_prefix("Content-Length: "));
         let mut body = vec![0; length.map_or(0, |text| text.parse().unwrap())];
         reader.read_exact(&mut body)?;
         if head.contains("ExternalConnectivity") {
@@ -158,7 +131,5 @@ fn they_follow_the_default_route_when_docker_does_not_call() {
         let chosen = all.iter().find_map(|one| one.strip_suffix(":81/tcp"));
         probe_source_address(&world, &format!("192.0.2.1:{}", chosen.unwrap()), &web, 81);
     }
-    until("all is in order", || {
-        site.host.netpipe("check").into_result()
-    });
+    until("all is in order", || site.host.netpipe("check").into_result());
 }

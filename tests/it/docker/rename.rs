@@ -25,18 +25,12 @@ fn a_renamed_one_is_there() {
     let (web, other) = renamed(&host, &engine);
     drop(other);
     let before = host.snapshot();
-    netpipe(&host, &engine, "gc")
-        .status(0)
-        .stdout("nothing to collect\n");
+    netpipe(&host, &engine, "gc").status(0).stdout("nothing to collect\n");
     netpipe(&host, &engine, "check --repair").status(0);
     netpipe(&host, &engine, &format!("show {}", web.name)).status(0);
-    netpipe(&host, &engine, &format!("list {}", web.name))
-        .status(0)
-        .stdout_has("10.0.0.5/24");
+    netpipe(&host, &engine, &format!("list {}", web.name)).status(0).stdout_has("10.0.0.5/24");
     before.assert_same(&host.snapshot());
-    netpipe(&host, &engine, &format!("detach {}", web.name))
-        .status(0)
-        .stdout_has("detached: ");
+    netpipe(&host, &engine, &format!("detach {}", web.name)).status(0).stdout_has("detached: ");
     assert_eq!(host.dump_store(), []);
     assert!(!web.sh("ip -br link").contains("eth1"));
 }
@@ -55,10 +49,8 @@ fn another_one_under_its_old_name_takes_nothing_from_it() {
         ));
     }
     netpipe(&host, &engine, "gc").status(0);
-    let (attach, detach) = (
-        format!("attach {} br0 10.0.0.6/24", other.name),
-        format!("detach {}", other.name),
-    );
+    let (attach, detach) =
+        (format!("attach {} br0 10.0.0.6/24", other.name), format!("detach {}", other.name));
     let preview = format!("{detach} --dry-run");
     for line in [&attach, &detach, &preview] {
         netpipe(&host, &engine, line)
@@ -93,16 +85,12 @@ fn the_engine_that_has_it_is_asked() {
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
     netpipe(&host, &engine, &line).status(0);
     netpipe(&host, &podman, "check").status(0);
-    netpipe(&host, &podman, "gc")
-        .status(0)
-        .stdout("nothing to collect\n");
+    netpipe(&host, &podman, "gc").status(0).stdout("nothing to collect\n");
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     netpipe(&host, &podman, "check --repair").status(0);
     assert!(web.sh("ip -br address").contains("10.0.0.5/24"));
     web.run_cli("rm -f");
-    netpipe(&host, &podman, "gc")
-        .status(0)
-        .stdout_has("released, the target no longer exists");
+    netpipe(&host, &podman, "gc").status(0).stdout_has("released, the target no longer exists");
 }
 
 #[test]
@@ -114,12 +102,8 @@ fn another_engine_cannot_say_that_it_is_gone() {
     let socket = engine.url.strip_prefix("unix://").unwrap();
     host.rewrite_store_values(|value| value.replace(socket, "/run/no-such.sock"));
     let before = host.snapshot();
-    netpipe(&host, &podman, "gc")
-        .status(1)
-        .stderr_has("belongs to the engine at");
-    netpipe(&host, &podman, "check --repair")
-        .status(1)
-        .stdout_has("belongs to the engine at");
+    netpipe(&host, &podman, "gc").status(1).stderr_has("belongs to the engine at");
+    netpipe(&host, &podman, "check --repair").status(1).stdout_has("belongs to the engine at");
     before.assert_same(&host.snapshot());
     netpipe(&host, &engine, "check").status(0);
 }
@@ -152,14 +136,10 @@ fn of_a_record_without_an_engine_the_kernel_has_a_say() {
     web.sh("ip link show eth1");
     // The engine that knows it does not need to be named.
     netpipe(&host, &engine, "check").status(0);
-    netpipe(&host, &engine, "gc")
-        .status(0)
-        .stdout("nothing to collect\n");
+    netpipe(&host, &engine, "gc").status(0).stdout("nothing to collect\n");
     // Without the link there is nothing that speaks against it.
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
-    netpipe(&host, &podman, "gc")
-        .status(0)
-        .stdout_has("released, the target no longer exists");
+    netpipe(&host, &podman, "gc").status(0).stdout_has("released, the target no longer exists");
     assert_eq!(host.dump_store(), []);
 }
 
@@ -172,7 +152,5 @@ fn a_record_without_an_engine_ends_with_its_boot() {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let earlier = "00000000-0000-4000-8000-000000000000";
     host.rewrite_store_values(|value| without_engine(&value.replace(boot.trim(), earlier)));
-    netpipe(&host, &podman, "gc")
-        .status(0)
-        .stdout_has("released, the target no longer exists");
+    netpipe(&host, &podman, "gc").status(0).stdout_has("released, the target no longer exists");
 }

@@ -13,10 +13,7 @@ fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
     let mut site = start_fixture();
     let mut etcd = TestEtcd::start(site.engine.namespaces());
     site.agent.kill();
-    let variables = [
-        ("NETPIPE_ENGINE", site.engine.url.clone()),
-        ("NETPIPE_KV", etcd.url.clone()),
-    ];
+    let variables = [("NETPIPE_ENGINE", site.engine.url.clone()), ("NETPIPE_KV", etcd.url.clone())];
     let call = |line: &str| site.host.command(line).envs(variables.clone());
     let socket = site.private.directory().join("plugins/netpipe.sock");
     let agent = LoggingProcess::start(call(&format!("agent --docker-plugin {}", socket.display())));
@@ -38,9 +35,7 @@ fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
             is_alone.ok_or(found)
         });
         until("the service does not respond", || {
-            site.engine
-                .run_cli("exec client nc -w 1 api 80 -e true")
-                .into_result()
+            site.engine.run_cli("exec client nc -w 1 api 80 -e true").into_result()
         });
     };
     is_served();
@@ -51,9 +46,7 @@ fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
     docker("start one");
     is_served();
     etcd.start_again();
-    until_within(RECONNECT_TIMEOUT, "the store stays away", || {
-        call("check").run().into_result()
-    });
+    until_within(RECONNECT_TIMEOUT, "the store stays away", || call("check").run().into_result());
 
     docker("rm -f one client");
     call("ip list shop").run().stdout_has("service api");

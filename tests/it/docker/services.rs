@@ -24,10 +24,7 @@ const CHECK: &str = "--health-cmd 'test -e /ok' --health-interval 100ms --health
 /// Starts a container that answers with its name. As the first process, the server ignores all signals but SIGKILL.
 fn try_start(site: &DriverFixture, name: &str, options: &str) -> RunOutput {
     let own = format!("--name {name} --hostname {name} --stop-timeout 0");
-    docker(
-        site,
-        &format!("run -d {own} {options} local/busybox httpd -f -h /etc"),
-    )
+    docker(site, &format!("run -d {own} {options} local/busybox httpd -f -h /etc"))
 }
 
 #[track_caller]
@@ -192,11 +189,7 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     }
     set_up_devices(&site);
     for network in ["back", "side", "blog"] {
-        start(
-            &site,
-            &format!("in-{network}"),
-            &format!("--network {network}"),
-        );
+        start(&site, &format!("in-{network}"), &format!("--network {network}"));
     }
     // The service gets its address in `back`, and the backends must not reach it by their links there.
     start(&site, "first", &format!("--network back {API}"));
@@ -238,63 +231,37 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
 }
 
 fn mistakes_fail_the_start(site: &DriverFixture) {
-    let driver = [(
-        "shop -l netpipe.service=new -p 8081:80",
-        "8081/tcp is already in use",
-    )];
+    let driver = [("shop -l netpipe.service=new -p 8081:80", "8081/tcp is already in use")];
     let both = [
         ("shop -l netpipe.service=a.b", "a service name"),
         ("flat -l netpipe.service=new", "layer 2"),
-        (
-            "shop -l netpipe.service=new -l netpipe.publish=8081:80",
-            "8081/tcp is already in use",
-        ),
+        ("shop -l netpipe.service=new -l netpipe.publish=8081:80", "8081/tcp is already in use"),
         ("shop -l netpipe.publish=fabric:444:80", "service"),
     ];
     let driver = driver.iter().chain(&both).map(|it| ("--network ", it));
-    let hook = both
-        .iter()
-        .map(|it| ("--network none --device netpipe/net=", it));
+    let hook = both.iter().map(|it| ("--network none --device netpipe/net=", it));
     for (way, (options, why)) in driver.chain(hook) {
         let refused = try_start(site, "wrong", &format!("--rm {way}{options}"));
         refused.status(125).stderr_has(why);
-        until("the container is gone", || {
-            docker(site, "inspect wrong").code() != Some(0)
-        });
+        until("the container is gone", || docker(site, "inspect wrong").code() != Some(0));
         let store = site.host.dump_store();
-        assert!(
-            store.iter().all(|(key, _)| !key.ends_with("/new")),
-            "{options}: {store:#?}"
-        );
+        assert!(store.iter().all(|(key, _)| !key.ends_with("/new")), "{options}: {store:#?}");
     }
 }
 
 fn other_containers_start(site: &DriverFixture) {
-    start(
-        site,
-        "plain",
-        "--network shop -l netpipe.publish=8082:80,8083:80 -p 8083:80",
-    );
+    start(site, "plain", "--network shop -l netpipe.publish=8082:80,8083:80 -p 8083:80");
     until("the label's port", || {
         read_published_ports(site, "plain") == ["8083:80/tcp", "8082:80/tcp"]
     });
-    try_start(
-        site,
-        "twin",
-        "--rm --network shop -l netpipe.publish=8082:80",
-    )
-    .status(125)
-    .stderr_has("8082");
+    try_start(site, "twin", "--rm --network shop -l netpipe.publish=8082:80")
+        .status(125)
+        .stderr_has("8082");
     start(site, "lost", API);
-    site.agent
-        .wait_for_line("`lost`: its label netpipe.service has no effect");
-    does(
-        site,
-        "commit --pause=false -c 'LABEL netpipe.service=api' in-side local/own",
-    );
+    site.agent.wait_for_line("`lost`: its label netpipe.service has no effect");
+    does(site, "commit --pause=false -c 'LABEL netpipe.service=api' in-side local/own");
     does(site, "run -d --name copy --network shop local/own");
-    site.agent
-        .wait_for_line("`copy`: its label `netpipe.service` has no effect");
+    site.agent.wait_for_line("`copy`: its label `netpipe.service` has no effect");
     becomes(site, "copy", "");
 }
 
@@ -305,12 +272,7 @@ networks:
   default: {driver: netpipe, driver_opts: {tenant: jobs}, ipam: {config: [subnet: 10.9.0.0/24]}}
 ";
     let project = Project::new(&site.engine, &site.host, text);
-    let is_recorded = || {
-        site.host
-            .dump_store()
-            .iter()
-            .any(|(key, _)| key.ends_with("/job"))
-    };
+    let is_recorded = || site.host.dump_store().iter().any(|(key, _)| key.ends_with("/job"));
     project.compose_ok("up -d");
     assert!(is_recorded());
     project.compose_ok("down");
@@ -350,10 +312,7 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
     let mut lines = text.lines();
     let line = lines.find_map(|line| line.strip_prefix("#   netpipe "));
     netpipe(&site, line.unwrap()).status(0);
-    does(
-        &site,
-        &format!("import {} apps", require_env_var("NETPIPE_TEST_APPS")),
-    );
+    does(&site, &format!("import {} apps", require_env_var("NETPIPE_TEST_APPS")));
     let project = Project::new(&site.engine, &site.host, &text).with_env("IMAGE", "apps");
     project.compose_ok("up -d --wait");
     let replicas = |client: &str| {
@@ -368,14 +327,9 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
     // The one-off container has the labels too, and would refuse its share of the connections if it were a backend.
     let wanted = replicas("");
     let script = "sleep 1; for n in $(seq 60); do curl -fsS http://api:8000/ || exit; done";
-    let out = project
-        .compose_ok(["run", "--rm", "api", "sh", "-c", script])
-        .out;
+    let out = project.compose_ok(["run", "--rm", "api", "sh", "-c", script]).out;
     let names = out.lines().filter_map(|line| line.split(' ').next());
-    assert_eq!(
-        BTreeSet::from_iter(names),
-        wanted.split_whitespace().collect()
-    );
+    assert_eq!(BTreeSet::from_iter(names), wanted.split_whitespace().collect());
 }
 
 /// snapd lets no mount out of a snap, so the files of Docker's namespaces are empty on the host.

@@ -26,17 +26,13 @@ fn findings(status: &Value, list: &str) -> Vec<String> {
 
 #[track_caller]
 fn await_problems(site: &DriverFixture, wanted: &[&str]) -> Value {
-    until_within(
-        Duration::from_secs(120),
-        "status has other problems",
-        || {
-            let run = netpipe(site, "status --json");
-            let status: Value = serde_json::from_str(&run.out).unwrap();
-            let code = i32::from(!wanted.is_empty());
-            let is_right = findings(&status, "problems") == wanted && run.code() == Some(code);
-            is_right.then_some(status).ok_or(run)
-        },
-    )
+    until_within(Duration::from_secs(120), "status has other problems", || {
+        let run = netpipe(site, "status --json");
+        let status: Value = serde_json::from_str(&run.out).unwrap();
+        let code = i32::from(!wanted.is_empty());
+        let is_right = findings(&status, "problems") == wanted && run.code() == Some(code);
+        is_right.then_some(status).ok_or(run)
+    })
 }
 
 #[test]
@@ -49,10 +45,7 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
         ("cut", "httpd -f"),
         ("db -l 'netpipe.in=3306 from cut'", "httpd -f -p 5432"),
         ("frozen", "httpd -f"),
-        (
-            "sick --health-cmd false --health-interval 3s --health-retries 1",
-            "httpd -f",
-        ),
+        ("sick --health-cmd false --health-interval 3s --health-retries 1", "httpd -f"),
         ("proxy -p 80:80 --restart unless-stopped", "false"),
         ("ended -p 84:80", "false"),
         ("job", "false"),
@@ -89,10 +82,7 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
         .stdout_has("another NAT rule may take port 82/tcp from `late`")
         .stdout_has("no default route");
     let warnings = await_problems(&site, &[])["warnings"].to_string();
-    assert!(
-        warnings.contains("docker start db deaf fine job proxy sick"),
-        "{warnings}"
-    );
+    assert!(warnings.contains("docker start db deaf fine job proxy sick"), "{warnings}");
 }
 
 #[test]
@@ -103,34 +93,21 @@ fn jobs_and_a_stopped_service_raise_no_alarm() {
     until("status fails", || netpipe(&site, "status").into_result());
     let script = "for round in 1 2 3; do for label in in=none service=app; do
         docker -H $0 run --rm --network shop -l netpipe.$label local/busybox sleep 0.3; done; done";
-    let mut jobs = TestCommand::new(
-        site.host.namespaces(),
-        "sh",
-        ["-ec", script, &site.engine.url],
-    )
-    .spawn_piped();
+    let mut jobs =
+        TestCommand::new(site.host.namespaces(), "sh", ["-ec", script, &site.engine.url])
+            .spawn_piped();
     while jobs.try_wait().unwrap().is_none() {
         netpipe(&site, "status").status(0);
     }
     assert!(jobs.wait().unwrap().success());
 
     run(&site, "-d --name app -l netpipe.service=web", "httpd -f").status(0);
-    run(
-        &site,
-        "-d --name api -l 'netpipe.in=80 from app'",
-        "httpd -f",
-    )
-    .status(0);
-    until("the service has no backend", || {
-        netpipe(&site, "status").out.contains("1 of 1 healthy")
-    });
+    run(&site, "-d --name api -l 'netpipe.in=80 from app'", "httpd -f").status(0);
+    until("the service has no backend", || netpipe(&site, "status").out.contains("1 of 1 healthy"));
     docker(&site, "stop app").status(0);
     let status = netpipe(&site, "status --json").status(0).json();
     let warnings = findings(&status, "warnings");
-    assert!(
-        warnings.contains(&"service-idle web.shop".into()),
-        "{warnings:?}"
-    );
+    assert!(warnings.contains(&"service-idle web.shop".into()), "{warnings:?}");
 }
 
 #[test]

@@ -74,10 +74,7 @@ pub(super) fn probe_source_address(
     at: &Container<'_>,
     port: u16,
 ) -> IpAddr {
-    let listener = at
-        .namespaces()
-        .run(|| TcpListener::bind(("::", port)))
-        .unwrap();
+    let listener = at.namespaces().run(|| TcpListener::bind(("::", port))).unwrap();
     listener.set_nonblocking(true).unwrap();
     let connect = || TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE);
     let _client = until(to, || from.run(connect));
@@ -86,10 +83,7 @@ pub(super) fn probe_source_address(
 
 #[track_caller]
 pub(super) fn assert_datagram_arrives(from: &Namespaces, to: &str, at: &Container<'_>, port: u16) {
-    let server = at
-        .namespaces()
-        .run(|| UdpSocket::bind(("::", port)))
-        .unwrap();
+    let server = at.namespaces().run(|| UdpSocket::bind(("::", port))).unwrap();
     server.set_nonblocking(true).unwrap();
     let client = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     until(to, || {
@@ -138,19 +132,14 @@ fn tenants_share_a_subnet_and_publish_ports() {
     run_in_new_container(&site, "--network shop", script).status(0);
     assert_eq!(networks(&site), ["blog", "shop"]);
 
-    assert_eq!(
-        probe_source_address(&world, "192.0.2.1:8080", &web, 80),
-        ip("192.0.2.2")
-    );
+    assert_eq!(probe_source_address(&world, "192.0.2.1:8080", &web, 80), ip("192.0.2.2"));
     let by_ipv6 = probe_source_address(&world, "[2001:db8::1]:8090", &other, 80);
     assert_eq!(by_ipv6, ip("2001:db8::2"));
     probe_source_address(site.host.namespaces(), "127.0.0.1:7002", &web, 9002);
     probe_source_address(&world, "192.0.2.1:8081", &web, 82);
     assert_datagram_arrives(&world, "192.0.2.1:5300", &web, 53);
     let told = until("web is recorded", || {
-        Some(read_published_ports(&site, "web"))
-            .filter(|all| !all.is_empty())
-            .ok_or(())
+        Some(read_published_ports(&site, "web")).filter(|all| !all.is_empty()).ok_or(())
     });
     assert!(told.contains(&"7000-7002:9000-9002/tcp".into()), "{told:?}");
     let chosen = told.iter().find_map(|one| one.strip_suffix(":83/tcp"));
@@ -162,16 +151,11 @@ fn tenants_share_a_subnet_and_publish_ports() {
     }
     web.run_cli("restart -t 2");
     probe_source_address(&world, "192.0.2.1:8080", &web, 80);
-    until("web is recorded again", || {
-        read_published_ports(&site, "web").pop().ok_or(())
-    });
+    until("web is recorded again", || read_published_ports(&site, "web").pop().ok_or(()));
 
     // The router takes the containers' links along.
-    site.host
-        .sh("ip netns del $(basename /run/netns/netpipe-acme-*)");
-    until("the router is back", || {
-        site.host.netpipe("check").into_result()
-    });
+    site.host.sh("ip netns del $(basename /run/netns/netpipe-acme-*)");
+    until("the router is back", || site.host.netpipe("check").into_result());
     probe_source_address(&world, "192.0.2.1:8080", &web, 80);
     comes_to_reach(&web, "2001:db8::2");
 
@@ -184,9 +168,7 @@ fn tenants_share_a_subnet_and_publish_ports() {
     let alone = alone.env("NETPIPE_ENGINE", &site.engine.url).run();
     alone.status(0).stderr_has("no agent is running");
     site.restart_agent("");
-    until("the agent catches up", || {
-        networks(&site).contains(&"late".into()).ok_or(())
-    });
+    until("the agent catches up", || networks(&site).contains(&"late".into()).ok_or(()));
 
     let refused = site.host.netpipe("network del shop");
     refused.status(3).stderr_has("`web`");
@@ -213,9 +195,7 @@ fn trace_and_ip_list_know_replicas_and_stopped_containers() {
         })
     };
     shows("trace client app", "reached: 2 of 2 addresses").status(0);
-    let _server = replicas[0]
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:80").unwrap());
+    let _server = replicas[0].namespaces().run(|| TcpListener::bind("0.0.0.0:80").unwrap());
     shows("trace client app:80", "reached: 1 of 2 addresses").status(1);
     shows("ip ls", "/shop-app-2/").stdout_lacks("reserved");
     for one in &replicas {
@@ -230,10 +210,7 @@ fn the_way_out_follows_a_containers_networks() {
     let site = start_fixture();
     let world = create_external_netns(&site);
     add_network(&site, "shop --tenant mall --subnet 10.1.0.0/24");
-    add_network(
-        &site,
-        "back --tenant mall --internal --subnet 10.2.0.0/24 --subnet fd02::/64",
-    );
+    add_network(&site, "back --tenant mall --internal --subnet 10.2.0.0/24 --subnet fd02::/64");
     add_network(&site, "lan --nat --bridge br9 --subnet 10.3.0.0/24");
     let web = start_container(&site, "web", "--network shop --ip 10.1.0.9 -p 8080:80");
     let script = "ping -c 1 -W 20 10.1.0.9; ! ping -c 1 -W 1 192.0.2.2";
@@ -246,15 +223,10 @@ fn the_way_out_follows_a_containers_networks() {
     // Of equal networks, Docker takes the first by name.
     site.engine.run_cli("network connect lan web").status(0);
     assert!(web.sh("ip route get 192.0.2.2").contains("via 10.3.0.1"));
-    assert_eq!(
-        probe_source_address(&world, "192.0.2.1:8080", &web, 80),
-        ip("192.0.2.2")
-    );
+    assert_eq!(probe_source_address(&world, "192.0.2.1:8080", &web, 80), ip("192.0.2.2"));
     site.engine.run_cli("network disconnect lan web").status(0);
     probe_source_address(&world, "192.0.2.1:8080", &web, 80);
-    until("all is in order", || {
-        site.host.netpipe("check").into_result()
-    });
+    until("all is in order", || site.host.netpipe("check").into_result());
 
     let text = "services:
   app: {image: local/busybox, networks: [shop], ports: ['8081:80'], stop_grace_period: 0s}
@@ -316,13 +288,7 @@ name: lab
 networks:
   red: {tenant: lab, bridge: ovs0, vlan: 10, subnet: 10.4.0.0/24}
 ";
-    let apply = |file: &str| {
-        site.host
-            .command("apply -f -")
-            .stdin_text(file)
-            .run()
-            .status(0)
-    };
+    let apply = |file: &str| site.host.command("apply -f -").stdin_text(file).run().status(0);
     apply(file);
     run_in_new_container(&site, "--network red", "ping -c 1 -W 20 10.4.0.1").status(0);
 
@@ -378,12 +344,8 @@ fn a_container_of_podmans_may_have_the_name_of_one_of_dockers() {
     let id = "1f".repeat(32);
     let request = netavark::build_request(&network, (&id, "web"), &serde_json::Value::Null);
     let call = |verb: &str| {
-        netavark::run_plugin(
-            &site.host,
-            &format!("{verb} {}", podmans.netns_path()),
-            &request,
-        )
-        .status(0)
+        netavark::run_plugin(&site.host, &format!("{verb} {}", podmans.netns_path()), &request)
+            .status(0)
     };
     call("setup");
 
@@ -419,10 +381,7 @@ fn a_container_that_is_removed_without_the_agent_leaves_no_link() {
 
     site.restart_agent("");
     site.agent.wait_for_line("connected: ");
-    let gc = site
-        .host
-        .command("gc")
-        .env("NETPIPE_ENGINE", &site.engine.url);
+    let gc = site.host.command("gc").env("NETPIPE_ENGINE", &site.engine.url);
     gc.run().status(0);
     assert_eq!(links(&site), "0\n");
     site.host.netpipe("check").status(0);
@@ -436,10 +395,7 @@ fn a_network_grows_once_dockers_containers_are_stopped() {
     let others = ["db", "api"].map(|name| start_container(&site, name, "--network shop"));
     let grown = "shop --tenant acme --subnet 10.1.0.0/23 --exact";
     let refused = site.host.netpipe(format!("network add {grown}"));
-    refused
-        .status(3)
-        .stderr_has("hint: stop it")
-        .stderr_has("cannot be updated either");
+    refused.status(3).stderr_has("hint: stop it").stderr_has("cannot be updated either");
 
     for container in others.iter().chain([&web]) {
         container.run_cli("stop -t 0");
@@ -452,10 +408,7 @@ fn a_network_grows_once_dockers_containers_are_stopped() {
             .status(3);
     }
     let without_tenant = "network add shop --subnet 10.1.0.0/23 --exact";
-    site.host
-        .netpipe(without_tenant)
-        .status(3)
-        .stderr_has("add --tenant acme");
+    site.host.netpipe(without_tenant).status(3).stderr_has("add --tenant acme");
     add_network(&site, grown);
     web.run_cli("start");
     web.sh("ip address | grep 10.1.0.9/23");

@@ -44,9 +44,7 @@ fn it_returns_when_the_container_starts() {
     let (child, told) = waiting(&host, &engine, &web);
     await_request(&told, "/events");
     web.run_cli("start");
-    RunOutput::wait(child, "attach", LIMIT)
-        .status(0)
-        .stdout_has("attached:");
+    RunOutput::wait(child, "attach", LIMIT).status(0).stdout_has("attached:");
     assert!(web.sh("ip -br address show eth1").contains("10.0.0.5/24"));
     // No polling: it looks again only when there was an event.
     let further = told.try_iter().filter(|line| line.contains("/json"));
@@ -62,10 +60,7 @@ fn it_waits_for_a_container_that_is_yet_to_be_made() {
         let _ = tell.send(text.lines().next().unwrap_or_default().to_owned());
     });
     let line = format!("attach {name} br0 10.0.0.5/24 --wait=30");
-    let child = host
-        .command(&line)
-        .env("NETPIPE_ENGINE", &url)
-        .spawn_piped();
+    let child = host.command(&line).env("NETPIPE_ENGINE", &url).spawn_piped();
     await_request(&told, "/events");
     let web = engine.create_named(&name, "--network none");
     web.run_cli("start");
@@ -85,11 +80,7 @@ fn a_start_between_question_and_subscription_is_not_missed() {
     });
     let line = format!("attach {} br0 10.0.0.5/24 --wait=20", web.name);
     let start = Instant::now();
-    host.command(&line)
-        .env("NETPIPE_ENGINE", &url)
-        .run()
-        .status(0)
-        .stdout_has("attached:");
+    host.command(&line).env("NETPIPE_ENGINE", &url).run().status(0).stdout_has("attached:");
     assert!(start.elapsed() < Duration::from_secs(15));
 }
 

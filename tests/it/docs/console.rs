@@ -42,10 +42,9 @@ fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<Exam
     let is_console = opening == "console" || opening.starts_with("console ");
     for line in lines.filter(|_| is_console) {
         match line.strip_prefix("$ ") {
-            Some(command) => all.push(ExampleCommand {
-                command: command.to_owned(),
-                output: Vec::new(),
-            }),
+            Some(command) => {
+                all.push(ExampleCommand { command: command.to_owned(), output: Vec::new() })
+            }
             None => {
                 let shown = all.last_mut().expect("a block that starts with output");
                 shown.output.push(line.to_owned());
@@ -135,11 +134,8 @@ fn patterns_are_strict() {
 fn only_console_blocks_have_commands() {
     let page = "```sh\n$ a\n```\n```console\n$ b\nout\n```\n```console ovs\n$ c\n```\n$ d\n";
     let ConsoleBlocks { plain, of_features } = ConsoleBlocks::parse(page);
-    let names = |all: &[ExampleCommand]| {
-        all.iter()
-            .map(|one| one.command.clone())
-            .collect::<Vec<_>>()
-    };
+    let names =
+        |all: &[ExampleCommand]| all.iter().map(|one| one.command.clone()).collect::<Vec<_>>();
     assert_eq!(names(&plain), ["b"]);
     assert_eq!(plain[0].output, ["out"]);
     assert_eq!(of_features.len(), 1);

@@ -26,26 +26,14 @@ const NOT_RUN: [(&str, &str); 8] = [
 ];
 
 /// Texts of the examples that need one of `KERNEL_FEATURES`.
-const NEEDS_KERNEL_FEATURE: [&str; 8] = [
-    "--vlan", "vlan add", "web@10", "add gre", "ipvlan:", " dummy ", "--delay", "--trunk",
-];
+const NEEDS_KERNEL_FEATURE: [&str; 8] =
+    ["--vlan", "vlan add", "web@10", "add gre", "ipvlan:", " dummy ", "--delay", "--trunk"];
 
-const KERNEL_FEATURES: [&str; 6] = [
-    "vlan_filtering",
-    "802.1ad",
-    "gretap",
-    "ipvlan",
-    "dummy",
-    "netem",
-];
+const KERNEL_FEATURES: [&str; 6] =
+    ["vlan_filtering", "802.1ad", "gretap", "ipvlan", "dummy", "netem"];
 
 /// Texts of the examples for the store and the fabric, which have a test of their own.
-const STORE_COMMANDS: [&str; 4] = [
-    "netpipe kv ",
-    "etcdctl ",
-    "netpipe fabric ",
-    "netpipe host ",
-];
+const STORE_COMMANDS: [&str; 4] = ["netpipe kv ", "etcdctl ", "netpipe fabric ", "netpipe host "];
 
 /// The test that has an example.
 #[derive(PartialEq)]
@@ -88,10 +76,8 @@ fn parse_examples(page: &str) -> Vec<String> {
 
 fn list_examples() -> BTreeSet<String> {
     let directory = tempfile::tempdir().unwrap();
-    let status = Command::new(netpipe_binary())
-        .args(["man", "--dir"])
-        .arg(directory.path())
-        .status();
+    let status =
+        Command::new(netpipe_binary()).args(["man", "--dir"]).arg(directory.path()).status();
     assert!(status.unwrap().success());
 
     let mut examples = BTreeSet::new();

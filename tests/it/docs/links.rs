@@ -37,23 +37,16 @@ fn prose(markdown: &str) -> Vec<&str> {
 fn targets(markdown: &str) -> Vec<&str> {
     let lines = prose(markdown).into_iter();
     let ends = lines.flat_map(|line| line.split("](").skip(1));
-    ends.filter_map(|rest| rest.split_once(')'))
-        .map(|(target, _)| target)
-        .collect()
+    ends.filter_map(|rest| rest.split_once(')')).map(|(target, _)| target).collect()
 }
 
 /// The anchors that forges give to the headings of a page. Those of a repeated heading end in `-1`, `-2` and so on.
 fn anchors(markdown: &str) -> Vec<String> {
-    let headings = prose(markdown)
-        .into_iter()
-        .filter(|line| line.starts_with('#'));
+    let headings = prose(markdown).into_iter().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
         let text = heading.trim_start_matches('#').trim().to_lowercase();
         let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
-        text.chars()
-            .filter(kept)
-            .collect::<String>()
-            .replace(' ', "-")
+        text.chars().filter(kept).collect::<String>().replace(' ', "-")
     };
 
     let mut anchors = Vec::new();
@@ -89,12 +82,7 @@ fn fault(file: &Path, target: &str) -> Option<&'static str> {
 #[test]
 fn links_lead_somewhere() {
     let mut files = below(&repo_root().join("docs"));
-    let top = [
-        "README.md",
-        "CONTRIBUTING.md",
-        "CHANGELOG.md",
-        "SECURITY.md",
-    ];
+    let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"];
     files.extend(top.map(|name| repo_root().join(name)));
     let mut count = 0;
     let mut broken = Vec::new();

@@ -37,9 +37,7 @@ fn pages() -> Vec<String> {
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let names = names.filter(|name| name.ends_with(".md"));
     let pages = names.map(|name| format!("docs/{name}"));
-    std::iter::once("README.md".to_owned())
-        .chain(pages)
-        .collect()
+    std::iter::once("README.md".to_owned()).chain(pages).collect()
 }
 
 fn blocks(page: &str) -> ConsoleBlocks {
@@ -50,10 +48,7 @@ fn blocks(page: &str) -> ConsoleBlocks {
 fn shows_what_happens(test: &str, page: &str) {
     let reader = ExampleRunner::for_page(test);
     let shown = blocks(page).plain;
-    let ran = shown
-        .iter()
-        .filter(|one| reader.run_and_assert_output(one))
-        .count();
+    let ran = shown.iter().filter(|one| reader.run_and_assert_output(one)).count();
     assert!(ran > 0, "no command found in {page}");
 }
 
@@ -85,12 +80,7 @@ fn every_page_is_run(tested: &[&str]) {
     let has_plain = |page: &String| blocks(page).plain.iter().any(reader::is_runnable_example);
     let (mut plain, others): (Vec<_>, Vec<_>) = pages().into_iter().partition(has_plain);
     plain.sort();
-    assert_eq!(
-        plain,
-        tested,
-        "pages with commands, and pages with a test in {}",
-        file!()
-    );
+    assert_eq!(plain, tested, "pages with commands, and pages with a test in {}", file!());
     let index = std::fs::read_to_string(repo_root().join("docs/README.md")).unwrap();
     let (guides, _) = index.split_once("\n## Reference").unwrap();
     let is_guide = |page: &String| guides.contains(&format!("({})", page.trim_prefix("docs/")));
@@ -141,10 +131,7 @@ fn examples_work() {
         reader.call(script, "local/busybox").run().status(0);
         let left = reader.run_shell_line("netpipe list --json; netpipe ip list --json; ip -o link");
         assert_eq!(
-            left.out
-                .lines()
-                .filter(|line| !line.contains(": lo:"))
-                .collect::<Vec<_>>(),
+            left.out.lines().filter(|line| !line.contains(": lo:")).collect::<Vec<_>>(),
             ["[]", "[]"],
             "{} left something behind",
             script.display()

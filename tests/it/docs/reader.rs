@@ -27,12 +27,8 @@ impl ExampleRunner {
     /// One beside the tests' engine, for commands that make these containers.
     pub fn with_engine(containers: Vec<String>) -> Self {
         let engine = require_env_var("NETPIPE_TEST_ENGINE");
-        let reader = Self {
-            host: Host::new(),
-            engine: Some(engine),
-            containers,
-            names: Vec::new(),
-        };
+        let reader =
+            Self { host: Host::new(), engine: Some(engine), containers, names: Vec::new() };
         // The pages assume a host that is set up, on which `attach` does not warn of restarts.
         let settings_dir = reader.host.directory().join("etc/netpipe");
         std::fs::create_dir_all(&settings_dir).unwrap();
@@ -54,17 +50,10 @@ impl ExampleRunner {
     /// One with the interface `eth0` and without an engine.
     pub fn with_interface() -> Self {
         let host = Host::new();
-        host.sh(
-            "ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
+        host.sh("ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
              ip link set eth0 up && ip address add 192.0.2.10/24 dev eth0 && \
-             ip -6 address add 2001:db8::10/64 dev eth0 nodad",
-        );
-        Self {
-            host,
-            engine: None,
-            containers: Vec::new(),
-            names: Vec::new(),
-        }
+             ip -6 address add 2001:db8::10/64 dev eth0 nodad");
+        Self { host, engine: None, containers: Vec::new(), names: Vec::new() }
     }
 
     /// A program that finds netpipe, the engine and this host's store.
@@ -92,8 +81,7 @@ impl ExampleRunner {
 
     /// Runs a line as a shell does, with both outputs in one as a terminal has them.
     pub fn run_shell_line(&self, command: &str) -> RunOutput {
-        self.call("sh", ["-c", &format!("exec 2>&1\n{command}")])
-            .run()
+        self.call("sh", ["-c", &format!("exec 2>&1\n{command}")]).run()
     }
 
     /// Runs a command, and claims that it prints what is shown; whether it is to be run here.
@@ -110,10 +98,8 @@ impl ExampleRunner {
         assert!(is_runnable_example(shown), "who runs `{command}`?");
         let run = self.run_shell_line(&substitute_names(command, &self.names));
         let fails = output.iter().any(|line| line.starts_with("error:"));
-        let wanted: Vec<_> = output
-            .iter()
-            .map(|line| substitute_names(line, &self.names))
-            .collect();
+        let wanted: Vec<_> =
+            output.iter().map(|line| substitute_names(line, &self.names)).collect();
         let got: Vec<_> = run.out.lines().map(collapse_whitespace).collect();
         assert_eq!(
             run.code() != Some(0),

@@ -16,10 +16,8 @@ const COMMIT: &str = "cace0272";
 const GIT_ENV_VAR: &str = "NETPIPE_TEST_GIT";
 
 /// Examples whose result has changed, with an upgrade step in the changelog, and today's result.
-const CHANGED_EXAMPLES: &[(&str, &str)] = &[(
-    "netpipe attach -i np0 --mtu 1400 web net:lab 10.1.0.20/24",
-    "updated: web",
-)];
+const CHANGED_EXAMPLES: &[(&str, &str)] =
+    &[("netpipe attach -i np0 --mtu 1400 web net:lab 10.1.0.20/24", "updated: web")];
 
 fn git(arguments: &[&str]) -> String {
     let mut git = Command::new("git");
@@ -33,9 +31,7 @@ fn git(arguments: &[&str]) -> String {
 fn read_pages() -> Vec<ConsoleBlocks> {
     let paths = git(&["ls-tree", "--name-only", COMMIT, "README.md", "docs/"]);
     let pages = paths.lines().filter(|path| path.ends_with(".md"));
-    pages
-        .map(|page| ConsoleBlocks::parse(&git(&["show", &format!("{COMMIT}:{page}")])))
-        .collect()
+    pages.map(|page| ConsoleBlocks::parse(&git(&["show", &format!("{COMMIT}:{page}")]))).collect()
 }
 
 /// The pattern for what scripts can rely on in a line that a page shows.
@@ -52,10 +48,7 @@ fn stable_part(line: &str) -> Option<String> {
 fn replay(reader: &ExampleRunner, block: &[ExampleCommand]) {
     for shown in block.iter().filter(|shown| is_runnable_example(shown)) {
         let mut output = vec!["…".to_owned()];
-        let lines = match CHANGED_EXAMPLES
-            .iter()
-            .find(|(command, _)| *command == shown.command)
-        {
+        let lines = match CHANGED_EXAMPLES.iter().find(|(command, _)| *command == shown.command) {
             Some((_, result)) => vec![result.to_string()],
             None => shown.output.clone(),
         };
@@ -120,9 +113,7 @@ fn run_site(function: &str, downloads: &'static [&'static str]) {
         downloads,
     };
     if needs("vlan_filtering") && needs("gretap") {
-        programs
-            .run_script("tests/hooks/old_site.sh", &[function.into()])
-            .status(0);
+        programs.run_script("tests/hooks/old_site.sh", &[function.into()]).status(0);
     }
 }
 

@@ -51,13 +51,9 @@ pub fn run_page_script_with(name: &str, args: &[String]) {
         "NETPIPE_TEST_SEED",
         "NETPIPE_TEST_ROUNDS",
     ];
-    let settings = names
-        .into_iter()
-        .filter_map(|name| Some((name, std::env::var_os(name)?)));
-    let call = reader
-        .call("unshare", words.as_slice())
-        .envs(settings)
-        .env("DISPOSABLE_HOST", "yes");
+    let settings = names.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+    let call =
+        reader.call("unshare", words.as_slice()).envs(settings).env("DISPOSABLE_HOST", "yes");
     RunOutput::wait(call.spawn_piped(), name, LONGEST).status(0);
 }
 
@@ -127,9 +123,7 @@ fn faults(blocks: &[Block], references: &[Block]) -> Vec<String> {
 #[test]
 fn every_sh_block_is_run_or_listed() {
     let list = read("tests/pages/elsewhere.txt");
-    let entries = list
-        .lines()
-        .filter(|it| !it.is_empty() && !it.starts_with('#'));
+    let entries = list.lines().filter(|it| !it.is_empty() && !it.starts_with('#'));
     let mut references: Vec<_> = entries.map(of_list).collect();
     let runners = RUNNERS.map(read).concat();
     for entry in fs::read_dir(repo_root().join("tests/pages")).unwrap() {
@@ -156,9 +150,6 @@ fn a_block_without_a_test_and_a_test_without_a_block_are_found() {
     let scene = "retry block a.md 'run' 1d\n# block a.md 'new'\nblock a.md \"old 'one'\"\n";
     assert_eq!(
         faults(&sh_blocks("a.md", page), &of_scene(scene)),
-        [
-            "a.md: no test runs:\nnew",
-            "a.md: 0 blocks begin with `old 'one'`"
-        ]
+        ["a.md: no test runs:\nnew", "a.md: 0 blocks begin with `old 'one'`"]
     );
 }

@@ -21,13 +21,8 @@ pub(super) fn back_up(scene: &FabricFixture, number: usize) -> String {
 
 pub(super) fn list_daily_backups(scene: &FabricFixture, number: usize) -> Vec<PathBuf> {
     let all = fs::read_dir(scene.host(number).state_dir().join("backups"));
-    let all = all
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    all.filter(|path| path.extension().is_some_and(|ending| ending == "backup"))
-        .collect()
+    let all = all.into_iter().flatten().flatten().map(|entry| entry.path());
+    all.filter(|path| path.extension().is_some_and(|ending| ending == "backup")).collect()
 }
 
 /// Waits until a host would tell a restoring host of this text.
@@ -71,35 +66,24 @@ fn a_new_machine_restores_the_fabric_and_no_packet_is_lost() {
     knows(&scene, 2, ("mesh.json", "10.1.0.8"));
     let pairs = [(0, 1), (1, 0), (2, 3), (3, 2)].map(|(from, to)| (&all[from], &all[to]));
     let traffic = BackgroundTraffic::start(
-        pairs
-            .map(|(from, to)| NumberedUdpStream::open(from, to, to.ips[0], 0))
-            .into(),
+        pairs.map(|(from, to)| NumberedUdpStream::open(from, to, to.ips[0], 0)).into(),
     );
 
     destroy_store(&scene, &[1, 2, 4]);
     scene.start_agent(2);
     scene.start_agent(4);
-    let restored = scene
-        .netpipe(5, format!("fabric restore {file} --json"))
-        .status(0)
-        .json();
+    let restored = scene.netpipe(5, format!("fabric restore {file} --json")).status(0).json();
     assert_eq!(restored["missing"], serde_json::json!(["h1"]));
     scene.start_agent(5);
     scene.run_until_ok(5, "host del h1");
     scene.await_healthy_with_voters(4, "h2 h4 h5");
     let addresses = scene.run_until_ok(5, "ip list");
-    addresses
-        .stdout_has("printer")
-        .stdout_has("h4/netns:emca-8")
-        .stdout_lacks("h3/");
+    addresses.stdout_has("printer").stdout_has("h4/netns:emca-8").stdout_lacks("h3/");
     all.push(scene.start_container(5, "emca", 10));
     assert_reachability_matrix(&all);
     traffic.stop_and_assert_no_loss();
     assert_eq!(leaver.query_responder_name(all[0].ips[0]), None);
-    scene
-        .netpipe(3, format!("fabric join {token}"))
-        .status(1)
-        .stderr_has("the token");
+    scene.netpipe(3, format!("fabric join {token}")).status(1).stderr_has("the token");
 }
 
 #[test]
@@ -110,43 +94,21 @@ fn a_host_of_the_fabric_restores_it_and_the_old_voter_follows() {
     let warning = "the store has one copy";
     scene.run_until_ok(2, "fabric status").stderr_has(warning);
     scene.netpipe(1, "doctor").stdout_has(warning);
-    scene
-        .netpipe(2, "fabric backup /tmp/never")
-        .status(1)
-        .stderr_has("run this on: h1");
+    scene.netpipe(2, "fabric backup /tmp/never").status(1).stderr_has("run this on: h1");
     let file = back_up(&scene, 1);
-    assert_eq!(
-        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
-        0o600
-    );
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(scene.fabric_status(2)["warnings"], serde_json::json!([]));
     let restore = format!("fabric restore {file}");
-    scene
-        .netpipe(2, &*restore)
-        .status(3)
-        .stderr_has("the fabric's store works");
+    scene.netpipe(2, &*restore).status(3).stderr_has("the fabric's store works");
     all.push(scene.start_container(2, "acme", 6));
 
     scene.kill_host_processes(1);
-    scene
-        .netpipe(2, "fabric init --recover")
-        .status(1)
-        .stderr_has("netpipe fabric restore");
-    scene
-        .netpipe(2, &*restore)
-        .status(0)
-        .stdout_has("restored: ")
-        .stderr_has("h1");
+    scene.netpipe(2, "fabric init --recover").status(1).stderr_has("netpipe fabric restore");
+    scene.netpipe(2, &*restore).status(0).stdout_has("restored: ").stderr_has("h1");
     all.push(scene.start_container(2, "acme", 7));
     scene.start_agent(1);
     scene.await_healthy_with_voters(1, "h2");
-    assert_eq!(
-        (
-            count_member_backups(&scene, 1),
-            list_daily_backups(&scene, 1).len()
-        ),
-        (1, 0)
-    );
+    assert_eq!((count_member_backups(&scene, 1), list_daily_backups(&scene, 1).len()), (1, 0));
     assert_reachability_matrix(&all);
 }
 
@@ -166,9 +128,7 @@ fn a_daily_backup_restores_a_reinstalled_manager_and_a_later_host_returns() {
     knows(&scene, 2, ("mesh.json", "h2"));
     scene.cut_power(1);
     fs::remove_dir_all(scene.host(1).state_dir()).unwrap();
-    scene
-        .netpipe(1, format!("fabric restore {}", file.display()))
-        .status(0);
+    scene.netpipe(1, format!("fabric restore {}", file.display())).status(0);
     scene.start_agent(1);
     scene.await_healthy_with_voters(2, "h1");
     scene.start_container(1, "acme", 5).assert_reaches(&later);
@@ -182,42 +142,26 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
     let whole = fs::read(&file).unwrap();
     let mut changed = whole.clone();
     changed[whole.len() / 2] ^= 1;
-    for (bytes, cause) in [
-        (&whole[..whole.len() / 2], "damaged"),
-        (&changed, "damaged"),
-        (b"text", "not a backup"),
-    ] {
+    for (bytes, cause) in
+        [(&whole[..whole.len() / 2], "damaged"), (&changed, "damaged"), (b"text", "not a backup")]
+    {
         fs::write(&other, bytes).unwrap();
         let refused = scene.netpipe(3, format!("fabric restore {}", other.display()));
-        refused
-            .status(1)
-            .stderr_has(cause)
-            .stderr_has("nothing has changed");
+        refused.status(1).stderr_has(cause).stderr_has("nothing has changed");
     }
     let kept = scene.netpipe(1, format!("fabric backup {}", other.display()));
     kept.status(3).stderr_has("is not a backup");
     assert_eq!(fs::read(&other).unwrap(), b"text");
 
     let restore = format!("fabric restore {file}");
-    scene
-        .netpipe(3, &*restore)
-        .status(3)
-        .stderr_has("the fabric's store works");
+    scene.netpipe(3, &*restore).status(3).stderr_has("the fabric's store works");
     scene.run_until_ok(4, "fabric init --transport vxlan");
-    scene
-        .netpipe(4, &*restore)
-        .status(3)
-        .stderr_has("a different fabric");
+    scene.netpipe(4, &*restore).status(3).stderr_has("a different fabric");
     scene.run_until_ok(1, "fabric rotate-ca");
-    scene
-        .run_until_ok(2, "fabric status")
-        .stderr_has("no usable backup");
+    scene.run_until_ok(2, "fabric status").stderr_has("no usable backup");
     scene.kill_host_processes(1);
     for number in [2, 3] {
-        scene
-            .netpipe(number, &*restore)
-            .status(3)
-            .stderr_has("CA was replaced");
+        scene.netpipe(number, &*restore).status(3).stderr_has("CA was replaced");
     }
     let left = ["fabric", "restore"].map(|name| scene.host(3).state_dir().join(name).exists());
     assert_eq!((left, scene.host_pids(3)), ([false; 2], Vec::new()));
@@ -257,10 +201,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
     scene.run_until_ok(1, "ip reserve acme 10.1.0.200 --note printer");
     let restore = format!("fabric restore {}", back_up(&scene, 1));
     let mut all = vec![scene.start_container(2, "acme", 6)];
-    scene
-        .netpipe(2, &*restore)
-        .status(3)
-        .stderr_has("the fabric's store works");
+    scene.netpipe(2, &*restore).status(3).stderr_has("the fabric's store works");
 
     // The etcd has everything but the CA's key.
     scene.kill_host_processes(1);
@@ -276,10 +217,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
     scene.await_healthy_with_voters(2, "");
     all.push(scene.start_container(3, "acme", 7));
     assert_reachability_matrix(&all);
-    scene
-        .run_until_ok(3, "ip list")
-        .stdout_has("printer")
-        .stdout_has("h2/netns:acme-6");
+    scene.run_until_ok(3, "ip list").stdout_has("printer").stdout_has("h2/netns:acme-6");
     etcd.kill();
 }
 
@@ -324,10 +262,7 @@ fn an_etcd_gets_no_attachment_back_that_a_running_host_has_removed() {
     assert_import_lacks_attachment();
 
     scene.await_healthy_with_voters(2, "");
-    scene
-        .run_until_ok(2, "ip list")
-        .stdout_has("acme-6")
-        .stdout_lacks("acme-7");
+    scene.run_until_ok(2, "ip list").stdout_has("acme-6").stdout_lacks("acme-7");
     etcd.kill();
 }
 
@@ -336,10 +271,7 @@ fn a_removal_that_the_restore_could_not_learn_of_still_holds() {
     let scene = FabricFixture::with_joined_hosts(4, 3, "");
     scene.await_healthy_with_voters(1, "h1 h2 h3");
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(2, "acme", 5),
-        scene.start_container(3, "acme", 6),
-    ];
+    let all = [scene.start_container(2, "acme", 5), scene.start_container(3, "acme", 6)];
     assert_reachability_matrix(&all);
     let file = back_up(&scene, 1);
     scene.kill_host_processes(3);

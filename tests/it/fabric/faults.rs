@@ -51,14 +51,11 @@ impl Run {
         };
         let (from, old) = (self.places.remove(nth), self.guests.remove(nth));
         until_within(FAILOVER_TIMEOUT, "it is not detached", || {
-            let run = self
-                .scene
-                .netpipe(from, format!("detach netns:{}", old.name));
+            let run = self.scene.netpipe(from, format!("detach netns:{}", old.name));
             matches!(run.code(), Some(0 | 4)).ok_or(run)
         });
         let last = old.name.rsplit('-').next().unwrap().parse().unwrap();
-        self.guests
-            .push(self.scene.start_container(to, &old.tenant, last));
+        self.guests.push(self.scene.start_container(to, &old.tenant, last));
         self.places.push(to);
     }
 
@@ -68,9 +65,7 @@ impl Run {
             let mut all = all.map(|it| (it, self.scene.netpipe(it, "kv endpoint status")));
             let is_leader =
                 |line: &str| line.contains("127.0.0.1") && line.split(", ").nth(4) == Some("true");
-            all.find(|(_, run)| run.out.lines().any(is_leader))
-                .map(|it| it.0)
-                .ok_or("none")
+            all.find(|(_, run)| run.out.lines().any(is_leader)).map(|it| it.0).ok_or("none")
         })
     }
 
@@ -83,13 +78,9 @@ impl Run {
                 self.scene.start_agent(host);
             }
             Fault::Partition => {
-                self.scene
-                    .wan
-                    .router_sh(&format!("ip route add blackhole 192.0.{host}.0/25"));
+                self.scene.wan.router_sh(&format!("ip route add blackhole 192.0.{host}.0/25"));
                 self.move_one(other, Some(host));
-                self.scene
-                    .wan
-                    .router_sh(&format!("ip route del blackhole 192.0.{host}.0/25"));
+                self.scene.wan.router_sh(&format!("ip route del blackhole 192.0.{host}.0/25"));
             }
             Fault::KilledLeader => {
                 let leader = self.leader();
@@ -103,8 +94,7 @@ impl Run {
             Fault::Move => self.move_one(host, None),
             Fault::LeaveAndJoin => {
                 self.scene.run_until_ok(host, "fabric leave");
-                self.scene
-                    .join_fabric(host, &self.scene.create_join_token(""));
+                self.scene.join_fabric(host, &self.scene.create_join_token(""));
             }
         }
     }
@@ -124,15 +114,9 @@ impl Run {
             let run = self.scene.netpipe(1, "ip list --json");
             serde_json::from_str::<Vec<serde_json::Value>>(&run.out).map_err(|_| run)
         });
-        let distinct: BTreeSet<_> = listed
-            .iter()
-            .map(|it| format!("{} {}", it["network"], it["address"]))
-            .collect();
-        assert_eq!(
-            [listed.len(), distinct.len()],
-            [2 * self.guests.len(); 2],
-            "{listed:#?}"
-        );
+        let distinct: BTreeSet<_> =
+            listed.iter().map(|it| format!("{} {}", it["network"], it["address"])).collect();
+        assert_eq!([listed.len(), distinct.len()], [2 * self.guests.len(); 2], "{listed:#?}");
     }
 }
 
@@ -143,13 +127,7 @@ fn each_fault_ends_with_all_tenants_whole_and_apart() {
     for tenant in ["acme", "emca"] {
         scene.add_tenant_network(1, tenant, "");
     }
-    let all = [
-        (1, "acme", 5),
-        (2, "acme", 6),
-        (3, "acme", 7),
-        (4, "emca", 5),
-        (1, "emca", 8),
-    ];
+    let all = [(1, "acme", 5), (2, "acme", 6), (3, "acme", 7), (4, "emca", 5), (1, "emca", 8)];
     let mut run = Run {
         guests: all
             .iter()

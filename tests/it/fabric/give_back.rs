@@ -20,27 +20,18 @@ pub fn start_etcd(scene: &FabricFixture) -> TestKvServer {
 }
 
 fn kv(scene: &FabricFixture, line: &str) -> String {
-    scene
-        .run_until_ok(STORE_HOST, &format!("kv {line} --endpoints {ETCD_URL}"))
-        .out
+    scene.run_until_ok(STORE_HOST, &format!("kv {line} --endpoints {ETCD_URL}")).out
 }
 
 /// The records, without those that come and go by themselves.
 fn records(scene: &FabricFixture) -> Vec<(String, String)> {
     let all = kv(scene, "get --prefix /netpipe/");
     let lines = Vec::from_iter(all.lines());
-    let pairs = lines.chunks(2).map(|pair| {
-        (
-            pair[0].to_owned(),
-            pair.get(1).map_or("", |it| it).to_owned(),
-        )
-    });
+    let pairs = lines
+        .chunks(2)
+        .map(|pair| (pair[0].to_owned(), pair.get(1).map_or("", |it| it).to_owned()));
     pairs
-        .filter(|(key, _)| {
-            !["/marks/", "/agents/", "/~freed/"]
-                .iter()
-                .any(|it| key.contains(it))
-        })
+        .filter(|(key, _)| !["/marks/", "/agents/", "/~freed/"].iter().any(|it| key.contains(it)))
         .collect()
 }
 
@@ -67,10 +58,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     (2..=3).for_each(|number| scene.join_fabric(number, &token));
     scene.add_tenant_network(1, "acme", "");
     let mut all = vec![scene.start_container(1, "acme", 5)];
-    let _old = [
-        scene.start_container(2, "acme", 6),
-        scene.start_container(2, "acme", 7),
-    ];
+    let _old = [scene.start_container(2, "acme", 6), scene.start_container(2, "acme", 7)];
     let backup = records(&scene);
     let header: Value = serde_json::from_str(&kv(&scene, "get any -w json")).unwrap();
 
@@ -79,12 +67,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     scene.run_until_ok(2, "detach netns:acme-7");
     scene.add_tenant_network(3, "emca", "");
     scene.add_tenant_network(3, "idle", "");
-    let later = [
-        (3, "acme", 7),
-        (2, "acme", 8),
-        (1, "emca", 5),
-        (3, "emca", 6),
-    ];
+    let later = [(3, "acme", 7), (2, "acme", 8), (1, "emca", 5), (3, "emca", 6)];
     all.extend(later.map(|(host, tenant, last)| scene.start_container(host, tenant, last)));
     assert_reachability_matrix(&all);
     until_within(FAILOVER_TIMEOUT, "h1 saves no mesh", || {
@@ -96,10 +79,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     let log = scene.host(1).directory().join("deleted");
     let monitors = ["acme", "emca"].map(|tenant| {
         let router = scene.find_router_netns(1, tenant).unwrap();
-        let line = format!(
-            "exec ip -n {router} monitor route link >> {}",
-            log.display()
-        );
+        let line = format!("exec ip -n {router} monitor route link >> {}", log.display());
         scene.host(1).command_as("sh", ["-c", &line]).spawn()
     });
 
@@ -173,9 +153,7 @@ fn a_wiped_store_takes_no_name_from_the_access_lists() {
     kv(&scene, "del --prefix /netpipe/");
     // Events are followed in their order, so this one shows that the deletions are past.
     put(&scene, &key, &value);
-    until_within(FAILOVER_TIMEOUT, "no name is added", || {
-        is_named("10.1.0.7")
-    });
+    until_within(FAILOVER_TIMEOUT, "no name is added", || is_named("10.1.0.7"));
     assert!(is_named("10.1.0.6"));
     api.assert_reaches(&db);
 }

@@ -24,10 +24,7 @@ fn refused(scene: &FabricFixture, number: usize, line: &str, status: i32) -> Run
 fn each_refusal_names_its_cause_and_leaves_nothing() {
     let scene = FabricFixture::with_joined_hosts(4, 1, "");
     let brief = scene.create_join_token("--ttl 1");
-    let (once, good) = (
-        scene.create_join_token("--uses 1"),
-        scene.create_join_token(""),
-    );
+    let (once, good) = (scene.create_join_token("--uses 1"), scene.create_join_token(""));
     scene.join_fabric(2, &once);
     let keys = scene.list_store_keys(1, "fabric/");
     scene.netpipe(4, "fabric init --transport vxlan").status(0);
@@ -40,48 +37,16 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
         (crate::support::unix_now() > DecodedJoinToken::parse(&brief).expires).ok_or("not yet")
     });
     for (words, status, cause) in [
-        (
-            good[..good.len() - 9].to_owned(),
-            2,
-            "incomplete or mistyped",
-        ),
+        (good[..good.len() - 9].to_owned(), 2, "incomplete or mistyped"),
         (brief, 1, "the token has expired"),
         (once, 1, "the token has no uses left"),
-        (
-            changed(&|token| token.secret[0] ^= 1),
-            1,
-            "does not belong to this fabric",
-        ),
-        (
-            changed(&|token| token.managers = vec![4, 192, 0, 4, 2]),
-            3,
-            "another fabric",
-        ),
-        (
-            changed(&|token| token.managers = vec![4, 192, 0, 2, 2]),
-            1,
-            "manager of the fabric",
-        ),
-        (
-            changed(&|token| token.port = 9),
-            1,
-            "open TCP port 9 on the managers",
-        ),
-        (
-            format!("{good} --host-name h2"),
-            3,
-            "another host with the name `h2`",
-        ),
-        (
-            format!("{good} --advertise 192.0.2.2"),
-            3,
-            "`h2` has the address 192.0.2.2 too",
-        ),
-        (
-            format!("{good} --advertise 127.0.0.1"),
-            2,
-            "cannot reach 127.0.0.1",
-        ),
+        (changed(&|token| token.secret[0] ^= 1), 1, "does not belong to this fabric"),
+        (changed(&|token| token.managers = vec![4, 192, 0, 4, 2]), 3, "another fabric"),
+        (changed(&|token| token.managers = vec![4, 192, 0, 2, 2]), 1, "manager of the fabric"),
+        (changed(&|token| token.port = 9), 1, "open TCP port 9 on the managers"),
+        (format!("{good} --host-name h2"), 3, "another host with the name `h2`"),
+        (format!("{good} --advertise 192.0.2.2"), 3, "`h2` has the address 192.0.2.2 too"),
+        (format!("{good} --advertise 127.0.0.1"), 2, "cannot reach 127.0.0.1"),
     ] {
         refused(&scene, 3, &format!("fabric join {words}"), status).stderr_has(cause);
     }
@@ -99,56 +64,32 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
 #[test]
 fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
     let scene = FabricFixture::with_joined_hosts(4, 1, "");
-    let (once, good) = (
-        scene.create_join_token("--uses 1"),
-        scene.create_join_token(""),
-    );
+    let (once, good) = (scene.create_join_token("--uses 1"), scene.create_join_token(""));
     scene.join_fabric(2, &once);
-    let other = scene
-        .netpipe(4, "fabric init --json --transport vxlan")
-        .status(0)
-        .json();
-    scene
-        .netpipe(4, format!("fabric join {good}"))
-        .status(3)
-        .stderr_has("in another fabric");
-    scene
-        .netpipe(
-            2,
-            format!("fabric join {}", other["token"].as_str().unwrap()),
-        )
-        .status(3);
+    let other = scene.netpipe(4, "fabric init --json --transport vxlan").status(0).json();
+    scene.netpipe(4, format!("fabric join {good}")).status(3).stderr_has("in another fabric");
+    scene.netpipe(2, format!("fabric join {}", other["token"].as_str().unwrap())).status(3);
     until_within(FAILOVER_TIMEOUT, "it does not name the manager", || {
         let run = scene.netpipe(2, "fabric token").status(1);
         run.err.contains("run this on: h1").ok_or(run)
     });
     // Both may be repeated, also with a token that is used up.
-    scene
-        .run_until_ok(2, &format!("fabric join {once}"))
-        .stdout_has("there already");
+    scene.run_until_ok(2, &format!("fabric join {once}")).stdout_has("there already");
     scene
         .netpipe(1, "fabric init")
         .status(0)
         .stdout_has("there already")
         .stdout_has("netpipe fabric join npf1-");
     scene.netpipe(1, "fabric init --port 4790").status(3);
-    scene
-        .netpipe(3, "fabric status")
-        .status(4)
-        .stderr_has("fabric init");
+    scene.netpipe(3, "fabric status").status(4).stderr_has("fabric init");
 }
 
 #[test]
 fn hosts_join_at_once_also_while_the_port_is_full() {
     let scene = FabricFixture::with_joined_hosts(6, 1, "");
     let token = scene.create_join_token("--uses 5");
-    let connect = || {
-        scene
-            .host(2)
-            .namespaces()
-            .run(|| TcpStream::connect("192.0.1.2:7471"))
-            .unwrap()
-    };
+    let connect =
+        || scene.host(2).namespaces().run(|| TcpStream::connect("192.0.1.2:7471")).unwrap();
     let _silent: Vec<_> = (0..8).map(|_| connect()).collect();
     let all = (2..=6).map(|number| scene.call(number, format!("fabric join {token}")).spawn());
     for mut join in all.collect::<Vec<_>>() {
@@ -162,24 +103,16 @@ fn the_port_for_joins_takes_little_from_strangers() {
     let scene = FabricFixture::with_joined_hosts(3, 1, "");
     let token = scene.create_join_token("");
     let connect = || {
-        let stream = scene
-            .host(3)
-            .namespaces()
-            .run(|| TcpStream::connect("192.0.1.2:7471"))
-            .unwrap();
-        stream
-            .set_read_timeout(Some(Duration::from_mins(1)))
-            .unwrap();
+        let stream =
+            scene.host(3).namespaces().run(|| TcpStream::connect("192.0.1.2:7471")).unwrap();
+        stream.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
         stream
     };
     // Records of TLS that begin a handshake message and never end it.
     let (mut endless, mut sent) = (connect(), 0);
     let first = [&[22, 3, 1, 16, 0, 1, 0, 0xff, 0][..], &[0; 4092]].concat();
     let more = [&[22, 3, 1, 16, 0][..], &[0; 4096]].concat();
-    while endless
-        .write_all(if sent == 0 { &first } else { &more })
-        .is_ok()
-    {
+    while endless.write_all(if sent == 0 { &first } else { &more }).is_ok() {
         sent += more.len();
         assert!(sent < 64 << 20, "it reads on");
     }
@@ -214,20 +147,13 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     told.stderr_has("network `lab`: the fabric has a different one")
         .stderr_has("10.1.0.5 of `acme`");
     assert_eq!(
-        (
-            scene.list_store_keys(1, "networks"),
-            scene.list_store_keys(1, "fabric/nodes").len()
-        ),
+        (scene.list_store_keys(1, "networks"), scene.list_store_keys(1, "fabric/nodes").len()),
         (keys, 1)
     );
     scene.run_until_ok(2, "network del lab");
     scene.run_until_ok(2, &format!("detach netns:{}", clash.name));
     all.push(scene.start_container(2, "acme", 7));
-    scene
-        .netpipe(2, format!("fabric join {token}"))
-        .status(0)
-        .stderr("")
-        .stdout_has("imported: 5");
+    scene.netpipe(2, format!("fabric join {token}")).status(0).stderr("").stdout_has("imported: 5");
     scene.start_agent(2);
     all.push(scene.start_container(1, "emca", 8));
     assert_reachability_matrix(&all);
@@ -239,10 +165,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     // The question of `check` and its answer expire by themselves.
     let expires = |key: &str| key.ends_with("/question") || key.ends_with("/health");
     assert!(
-        scene
-            .list_store_keys(1, "")
-            .iter()
-            .all(|key| !key.contains("/h2") || expires(key)),
+        scene.list_store_keys(1, "").iter().all(|key| !key.contains("/h2") || expires(key)),
         "{:?}",
         scene.list_store_keys(1, "")
     );
@@ -250,28 +173,19 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     scene.run_until_ok(2, "check");
     all[1].assert_reaches(&all[2]);
     assert_eq!(all[0].query_responder_name(all[3].ips[0]), None);
-    scene
-        .netpipe(2, "fabric leave")
-        .status(0)
-        .stdout_has("unchanged");
+    scene.netpipe(2, "fabric leave").status(0).stdout_has("unchanged");
     // The last one ends the fabric.
     scene.netpipe(1, "fabric leave").status(0).stderr("");
     for number in [1, 2] {
         until_within(FAILOVER_TIMEOUT, "something of the fabric is left", || {
-            let left = scene
-                .host(number)
-                .sh("ls /run/netns; nft list tables; ss -ltun");
+            let left = scene.host(number).sh("ls /run/netns; nft list tables; ss -ltun");
             let is_gone = ["netpipe.fabric", "netpipe-fabric", ":747", ":4789"]
                 .iter()
                 .all(|it| !left.contains(it));
             (is_gone && !scene.fabric_file_path(number, "").exists()).ok_or(left)
         });
     }
-    scene
-        .netpipe(1, "network list")
-        .status(0)
-        .stdout_has("lab")
-        .stdout_has("emca");
+    scene.netpipe(1, "network list").status(0).stdout_has("lab").stdout_has("emca");
     scene.run_until_ok(1, "check");
 }
 
@@ -288,16 +202,9 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
             // A controller that was still starting finds no membership, and ends.
             scene.await_no_process(number);
             assert!(!scene.fabric_file_path(number, "").exists());
-            scene
-                .netpipe(number, "network list")
-                .status(0)
-                .stdout_has(&format!("own{number}"));
+            scene.netpipe(number, "network list").status(0).stdout_has(&format!("own{number}"));
         }
-        scene
-            .call(number, line)
-            .inject_fault("kill:1")
-            .run()
-            .assert_killed();
+        scene.call(number, line).inject_fault("kill:1").run().assert_killed();
         scene.netpipe(number, line).status(0);
         scene.start_agent(number);
     };
@@ -309,10 +216,7 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
     }
     twice(1, "fabric init --transport vxlan");
     // Its one use is given back each time.
-    twice(
-        2,
-        &format!("fabric join {}", scene.create_join_token("--uses 1")),
-    );
+    twice(2, &format!("fabric join {}", scene.create_join_token("--uses 1")));
     scene.await_healthy_with_voters(1, "h1");
     assert_eq!(scene.list_store_keys(1, "networks").len(), 2);
 }

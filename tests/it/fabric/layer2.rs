@@ -13,19 +13,13 @@ use crate::support::wan::assert_tcp_transfer;
 pub(super) fn floods(from: &TenantContainer, to: &[&TenantContainer]) {
     let (group, any) = (Ipv4Addr::new(239, 1, 1, 1), Ipv4Addr::UNSPECIFIED);
     let bind = |guest: &TenantContainer| {
-        guest
-            .container
-            .namespaces()
-            .run(|| UdpSocket::bind((any, 5000)))
-            .unwrap()
+        guest.container.namespaces().run(|| UdpSocket::bind((any, 5000))).unwrap()
     };
     let (sender, sockets) = (bind(from), Vec::from_iter(to.iter().map(|it| bind(it))));
     sender.set_broadcast(true).unwrap();
     for socket in &sockets {
         socket.join_multicast_v4(&group, &any).unwrap();
-        socket
-            .set_read_timeout(Some(Duration::from_millis(200)))
-            .unwrap();
+        socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     }
     for address in [Ipv4Addr::new(10, 1, 0, 255), group] {
         for (guest, socket) in to.iter().zip(&sockets) {
@@ -55,9 +49,7 @@ fn a_networks_mtu_fits_the_fabric_and_reaches_all_hosts() {
     let guests =
         [1, 2].map(|number| scene.start_container(number, "acme", 5 + u8::from(number == 2)));
     let set_mtu = |mtu| scene.call(1, format!("network add acme --mtu {mtu}")).run();
-    set_mtu(1500)
-        .status(3)
-        .stderr_has("more than the fabric carries");
+    set_mtu(1500).status(3).stderr_has("more than the fabric carries");
 
     set_mtu(1300).status(0);
     for guest in &guests {
@@ -75,13 +67,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
     for tenant in ["acme", "emca"] {
         scene.add_tenant_network(1, tenant, "--layer2");
     }
-    let all = [
-        (1, "acme", 5),
-        (1, "acme", 7),
-        (2, "acme", 6),
-        (2, "emca", 6),
-        (1, "emca", 8),
-    ];
+    let all = [(1, "acme", 5), (1, "acme", 7), (2, "acme", 6), (2, "emca", 6), (1, "emca", 8)];
     let all = all.map(|(number, tenant, last)| scene.start_container(number, tenant, last));
     assert_reachability_matrix(&all);
     floods(&all[0], &[&all[1], &all[2], &all[3], &all[4]]);
@@ -100,10 +86,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
     all[2].container.sh("ip address add 10.1.0.200/24 dev eth1");
     assert!(all[0].container.eventually_reaches("10.1.0.200"));
     for guest in &all[1..3] {
-        assert!(
-            guest.container.eventually_reaches("192.0.1.1"),
-            "no way out"
-        );
+        assert!(guest.container.eventually_reaches("192.0.1.1"), "no way out");
     }
     // A routed network of the same tenant, on either host.
     scene.run_until_ok(1, "network add back --tenant acme --subnet 10.2.0.0/24");
@@ -122,10 +105,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
     // It moves, and has another MAC there.
     scene.run_until_ok(1, "detach netns:acme-7");
     all[0].assert_reaches(&scene.start_container(2, "acme", 7));
-    scene
-        .run_until_store_responds(1, "export")
-        .status(0)
-        .stdout_has("layer2: true");
+    scene.run_until_store_responds(1, "export").status(0).stdout_has("layer2: true");
 }
 
 #[test]
@@ -138,30 +118,17 @@ fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
     // A bridge of somebody's choice may have a trunk, so its VLAN has to ask.
     scene.run_until_ok(2, "bridge add br1 --vlan-filtering");
     let unasked = "network add plain --tenant mace --bridge br1 --vlan 12";
-    scene
-        .run_until_store_responds(2, unasked)
-        .status(0)
-        .stdout_has("carried by a trunk");
+    scene.run_until_store_responds(2, unasked).status(0).stdout_has("carried by a trunk");
     scene.add_tenant_network(1, "emca", "--bridge br1 --vlan 11 --layer2");
-    let all = [
-        (1, "acme", 5),
-        (2, "acme", 6),
-        (2, "emca", 7),
-        (1, "emca", 8),
-    ];
+    let all = [(1, "acme", 5), (2, "acme", 6), (2, "emca", 7), (1, "emca", 8)];
     let all = all.map(|(number, tenant, last)| scene.start_container(number, tenant, last));
     assert_reachability_matrix(&all);
     floods(&all[0], &[&all[1], &all[2]]);
     assert_tcp_transfer(&all[0].container, &all[1].container, "10.1.0.6");
-    let links = format!(
-        "ip -n {} -br link show type vxlan",
-        scene.find_router_netns(2, "mace").unwrap()
-    );
+    let links =
+        format!("ip -n {} -br link show type vxlan", scene.find_router_netns(2, "mace").unwrap());
     assert_eq!(scene.host(2).sh(&links).lines().count(), 1);
-    assert!(
-        all[1].container.eventually_reaches("192.0.1.1"),
-        "no way out"
-    );
+    assert!(all[1].container.eventually_reaches("192.0.1.1"), "no way out");
     scene.run_until_ok(2, "check");
 }
 

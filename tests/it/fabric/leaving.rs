@@ -21,56 +21,36 @@ use crate::support::poll::until_within;
 fn a_killed_leave_is_finished_by_the_next_command() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
-    let (far, near) = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
+    let (far, near) = (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
     let join = format!("fabric join {}", scene.create_join_token(""));
     let hosts = || scene.list_store_keys(1, "fabric/nodes").len();
 
     for (options, cause) in [
-        (
-            "--advertise 192.0.1.2",
-            "`h1` has the address 192.0.1.2 too",
-        ),
+        ("--advertise 192.0.1.2", "`h1` has the address 192.0.1.2 too"),
         ("--host-name h1", "in the fabric as `h2`"),
     ] {
         let repeated = scene.netpipe(2, format!("{join} {options}"));
         repeated.status(3).stderr_has(cause);
     }
     let leave = format!("{} fabric leave", checkout::netpipe_binary());
-    let at_terminal = scene
-        .host(2)
-        .command_as("script", ["-qec", &leave, "/dev/null"]);
+    let at_terminal = scene.host(2).command_as("script", ["-qec", &leave, "/dev/null"]);
     let declined = at_terminal.stdin_text("n\n").run().status(1);
     declined.stdout_has("Containers on this host (1) will no longer reach");
     near.assert_reaches(&far);
 
-    let kill = || {
-        scene
-            .call(2, "fabric leave")
-            .inject_fault("kill:1")
-            .run()
-            .assert_killed()
-    };
+    let kill = || scene.call(2, "fabric leave").inject_fault("kill:1").run().assert_killed();
     kill();
     assert_eq!(hosts(), 2);
     scene.run_until_ok(2, &join).stdout_has("joined");
     near.assert_reaches(&far);
 
     kill();
-    scene
-        .netpipe(2, "fabric leave")
-        .status(0)
-        .stdout_has("left");
+    scene.netpipe(2, "fabric leave").status(0).stdout_has("left");
     assert_eq!(hosts(), 1);
     scene.netpipe(1, "ip list").stdout_lacks("10.1.0.6");
     scene.netpipe(2, "ip list").stdout_has("10.1.0.6");
     let left = scene.host(2).sh("ls /run/netns; nft list tables");
-    assert!(
-        !left.contains("netpipe.fabric") && !left.contains("netpipe-fabric"),
-        "{left}"
-    );
+    assert!(!left.contains("netpipe.fabric") && !left.contains("netpipe-fabric"), "{left}");
     assert!(!scene.fabric_file_path(2, "").exists());
 }
 
@@ -104,10 +84,7 @@ fn a_host_that_returns_during_its_removal_is_not_left_half_removed() {
     until_within(FAILOVER_TIMEOUT, "the agent's lease has not ended", || {
         scene.list_store_keys(1, "agents/h2").is_empty()
     });
-    let remove = scene
-        .call(1, "host del h2")
-        .inject_fault("stop:1")
-        .spawn_piped();
+    let remove = scene.call(1, "host del h2").inject_fault("stop:1").spawn_piped();
     let pid = Pid::from_raw(remove.id().cast_signed());
     let stopped = waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
     assert_eq!(stopped, WaitStatus::Stopped(pid, Signal::SIGSTOP));
@@ -143,17 +120,13 @@ fn an_agent_that_starts_during_a_leave_follows_the_next_join() {
     std::fs::create_dir_all(&directory).unwrap();
     scene.start_agent(2);
     let watch = format!(" ino:{:x} ", directory.metadata().unwrap().ino());
-    until_within(
-        FAILOVER_TIMEOUT,
-        "the agent does not watch the directory",
-        || {
-            let all = scene.host_pids(2).into_iter();
-            let all = all.map(|pid| format!("cat /proc/{pid}/fdinfo/*;"));
-            let mut cat = std::process::Command::new("sh");
-            let watches = cat.args(["-c", &String::from_iter(all)]).output().unwrap();
-            String::from_utf8_lossy(&watches.stdout).contains(&watch)
-        },
-    );
+    until_within(FAILOVER_TIMEOUT, "the agent does not watch the directory", || {
+        let all = scene.host_pids(2).into_iter();
+        let all = all.map(|pid| format!("cat /proc/{pid}/fdinfo/*;"));
+        let mut cat = std::process::Command::new("sh");
+        let watches = cat.args(["-c", &String::from_iter(all)]).output().unwrap();
+        String::from_utf8_lossy(&watches.stdout).contains(&watch)
+    });
     std::fs::remove_dir(&directory).unwrap();
     scene.run_until_ok(2, &format!("fabric join {}", scene.create_join_token("")));
     until_within(FAILOVER_TIMEOUT, "the agent has not followed", || {

@@ -26,9 +26,7 @@ impl Site {
                 scene.host(number).start_ovs();
                 option = "--ovs --datapath netdev";
             }
-            scene
-                .netpipe(number, format!("bridge add br0 {option}"))
-                .status(0);
+            scene.netpipe(number, format!("bridge add br0 {option}")).status(0);
         }
         scene.init_fabric("");
         scene.start_agent(1);
@@ -46,18 +44,12 @@ impl Site {
 
     fn add_network(&self, carrier: &str) -> RunOutput {
         let options = "--tenant acme --bridge br0 --vlan 10 --subnet 10.1.0.0/24";
-        self.run(
-            1,
-            &format!("network add acme {options} --carried-by {carrier}"),
-        )
+        self.run(1, &format!("network add acme {options} --carried-by {carrier}"))
     }
 
     fn add_tunnel(&self, number: usize, options: &str) -> RunOutput {
         let ends = format!("--remote 192.0.{}.2 --vni 7", 3 - number);
-        self.run(
-            number,
-            &format!("tunnel add vxlan wan {ends} --bridge br0 {options}"),
-        )
+        self.run(number, &format!("tunnel add vxlan wan {ends} --bridge br0 {options}"))
     }
 
     /// Leads VLAN 10 out of a host's `eth1`, and returns the last command that has run.
@@ -86,10 +78,7 @@ impl Site {
     #[track_caller]
     fn await_fabric_link(&self, number: usize, exists: bool) {
         until_within(FAILOVER_TIMEOUT, "the router does not follow", || {
-            let router = self
-                .scene
-                .find_router_netns(number, "acme")
-                .ok_or(0_usize)?;
+            let router = self.scene.find_router_netns(number, "acme").ok_or(0_usize)?;
             let links = format!("ip -n {router} -br link show type vxlan");
             // One link carries the routed networks.
             let count = self.scene.host(number).sh(&links).lines().count();
@@ -109,10 +98,7 @@ impl Site {
 
 #[track_caller]
 fn assert_loop(run: RunOutput, path: &str, remedy: &str) {
-    let run = run
-        .status(3)
-        .stderr_has("would close a loop")
-        .stderr_has(FABRIC);
+    let run = run.status(3).stderr_has("would close a loop").stderr_has(FABRIC);
     run.stderr_has(path).stderr_has(remedy);
 }
 
@@ -124,10 +110,7 @@ fn two_hosts_never_run_stp_across_two_vlans() {
     let add_stp = |number| site.run(number, &format!("bridge add {bridge} --stp"));
     let add_second = |carrier| {
         let options = "--tenant emca --bridge br0 --vlan 20 --subnet 10.2.0.0/24";
-        site.run(
-            1,
-            &format!("network add emca {options} --carried-by {carrier}"),
-        )
+        site.run(1, &format!("network add emca {options} --carried-by {carrier}"))
     };
 
     site.add_network("fabric").status(0);
@@ -168,10 +151,7 @@ fn a_tunnel_and_the_fabric_never_share_a_vlan() {
         site.run(2, "vlan add br0 wan 10 --dry-run"),
         site.add_tunnel(2, "--trunk 10,20"),
         site.add_tunnel(2, "--vlan 10 --exact"),
-        site.run(
-            2,
-            "tunnel add vxlan more --vni 8 --remote 192.0.1.2 --bridge br0 --vlan 10",
-        ),
+        site.run(2, "tunnel add vxlan more --vni 8 --remote 192.0.1.2 --bridge br0 --vlan 10"),
     ] {
         assert_loop(run, "the tunnel `", "--carried-by trunk");
     }
@@ -185,16 +165,8 @@ tunnels: {more: {kind: vxlan, vni: 8, remote: 192.0.1.2, bridge: br0, vlan: 30}}
         run.stderr_has("the tunnel `more` and the fabric (network `emca`)");
     }
     assert_eq!(site.run(2, "export").out, before);
-    site.run(
-        2,
-        "tunnel add vxlan far --vni 9 --remote 192.0.2.1 --bridge br0 --vlan 10",
-    )
-    .status(0);
-    assert_loop(
-        site.run(2, "tunnel peer add far 192.0.1.2"),
-        "`far`",
-        "--trunk",
-    );
+    site.run(2, "tunnel add vxlan far --vni 9 --remote 192.0.2.1 --bridge br0 --vlan 10").status(0);
+    assert_loop(site.run(2, "tunnel peer add far 192.0.1.2"), "`far`", "--trunk");
     site.run(2, "tunnel del far").status(0);
 
     // An old backup can bring what no command would.
@@ -205,9 +177,7 @@ tunnels: {more: {kind: vxlan, vni: 8, remote: 192.0.1.2, bridge: br0, vlan: 30}}
     for number in [1, 2] {
         site.run(number, "vlan add br0 wan 10").status(0);
     }
-    scene
-        .netpipe(1, ["kv", "put", key, record.trim()])
-        .status(0);
+    scene.netpipe(1, ["kv", "put", key, record.trim()]).status(0);
     site.await_problem(1, &[wan, FABRIC, "the fabric does not carry it here"]);
     for number in [1, 2] {
         site.run(number, "check --repair");
@@ -226,14 +196,9 @@ fn of_two_racing_commands_at_most_one_succeeds() {
     site.add_network("trunk").status(0);
     site.add_tunnel(2, "--trunk 20").status(0);
     for _ in 0..5 {
-        let mut racers = [
-            (1, "network add acme --carried-by fabric"),
-            (2, "vlan add br0 wan 10"),
-        ]
-        .map(|(number, line)| site.scene.call(number, line).spawn());
-        let results = racers
-            .each_mut()
-            .map(|racer| racer.wait().unwrap().success());
+        let mut racers = [(1, "network add acme --carried-by fabric"), (2, "vlan add br0 wan 10")]
+            .map(|(number, line)| site.scene.call(number, line).spawn());
+        let results = racers.each_mut().map(|racer| racer.wait().unwrap().success());
         assert_ne!(results, [true, true]);
         site.add_network("trunk").status(0);
         site.run(2, "vlan del br0 wan 10").status(0);
@@ -243,11 +208,7 @@ fn of_two_racing_commands_at_most_one_succeeds() {
 #[test]
 fn one_switch_on_two_hosts_is_a_loop_and_two_machines_are_none() {
     let site = Site::new();
-    let plug = |master| {
-        site.scene
-            .wan
-            .router_sh(&format!("ip link set sw2 {master}"))
-    };
+    let plug = |master| site.scene.wan.router_sh(&format!("ip link set sw2 {master}"));
     site.join();
     site.add_cables();
     site.add_network("fabric").status(0);
@@ -287,27 +248,19 @@ fn the_fabric_takes_no_vlan_that_leaves_through_two_other_hosts() {
     site.add_network("fabric")
         .status(3)
         .stderr_has("VLAN 10 of `br0` leaves through `eth1` on `h2`, `eth1` on `h3`");
-    site.run(2, "network add acme --carried-by fabric")
-        .status(0);
+    site.run(2, "network add acme --carried-by fabric").status(0);
 }
 
 #[test]
 fn a_vlan_that_all_trunks_lack_is_a_problem() {
     let site = Site::new();
     site.join();
-    site.run(
-        1,
-        "network add late --bridge br0 --vlan 30 --subnet 10.0.0.0/24",
-    )
-    .status(0);
+    site.run(1, "network add late --bridge br0 --vlan 30 --subnet 10.0.0.0/24").status(0);
     let _containers = [1, 2].map(|number| {
         site.add_tunnel(number, "--trunk 10,20").status(0);
         let container = site.scene.host(number).add_container("web");
         site.run(number, "attach netns:web net:late").status(0);
         container
     });
-    site.await_problem(
-        1,
-        &["VLAN 30 does not cross", "netpipe vlan add br0 wan 30"],
-    );
+    site.await_problem(1, &["VLAN 30 does not cross", "netpipe vlan add br0 wan 30"]);
 }

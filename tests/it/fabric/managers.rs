@@ -23,9 +23,8 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     scene.join_fabric(4, &token);
     scene.await_healthy_with_voters(4, "h1 h2 h3");
     scene.add_tenant_network(4, "acme", "");
-    let all: Vec<_> = (1..=4)
-        .map(|number| scene.start_container(number, "acme", 10 + number as u8))
-        .collect();
+    let all: Vec<_> =
+        (1..=4).map(|number| scene.start_container(number, "acme", 10 + number as u8)).collect();
     assert_reachability_matrix(&all);
     scene.kill_host_processes(1);
     until_within(FAILOVER_TIMEOUT, "the voter is not replaced", || {
@@ -34,9 +33,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     });
     // It is merely silent, so it keeps its addresses and its traffic.
     assert_reachability_matrix(&all);
-    scene
-        .run_until_ok(2, "ip list")
-        .stdout_has("h1/netns:acme-11");
+    scene.run_until_ok(2, "ip list").stdout_has("h1/netns:acme-11");
     scene.start_agent(1);
     scene.await_healthy_with_voters(1, "h2 h3 h4");
     until_within(FAILOVER_TIMEOUT, "it keeps what a manager has", || {
@@ -50,10 +47,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
     scene.await_healthy_with_voters(4, "h1");
     scene.run_until_ok(1, "fabric leave");
     scene.await_healthy_with_voters(4, "h4");
-    scene
-        .run_until_ok(4, "ip list")
-        .stdout_has("h4/")
-        .stdout_lacks("h1/");
+    scene.run_until_ok(4, "ip list").stdout_has("h4/").stdout_lacks("h1/");
 }
 
 #[test]
@@ -61,26 +55,14 @@ fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     (1..=3).for_each(|number| scene.await_healthy_with_voters(number, "h1 h2 h3"));
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(3, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(3, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
-    scene
-        .netpipe(2, "fabric init --recover")
-        .status(3)
-        .stderr_has("has its majority");
+    scene.netpipe(2, "fabric init --recover").status(3).stderr_has("has its majority");
     for number in [1, 3] {
         scene.kill_host_processes(number);
     }
-    scene
-        .netpipe(2, "fabric status")
-        .status(1)
-        .stdout_has("fabric init --recover");
-    scene
-        .netpipe(2, "fabric init --recover")
-        .status(0)
-        .stdout_has("recovered: ");
+    scene.netpipe(2, "fabric status").status(1).stdout_has("fabric init --recover");
+    scene.netpipe(2, "fabric init --recover").status(0).stdout_has("recovered: ");
     assert_reachability_matrix(&all);
     scene.start_container(2, "acme", 7).assert_reaches(&all[1]);
     scene.run_until_ok(2, "host del h1");
@@ -94,22 +76,14 @@ fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
 #[test]
 fn a_voter_hands_over_only_to_a_host_that_it_reaches() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
-    scene.host(2).sh(
-        "nft 'add table inet t; add chain inet t i { type filter hook input priority 0; }; \
-         add rule inet t i iifname up0 tcp dport 7472 drop'",
-    );
     scene
-        .run_until_ok(2, "fabric init")
-        .stderr_has("TCP port 7472");
-    scene
-        .netpipe(1, "fabric leave")
-        .status(1)
-        .stderr_has("no other host takes");
+        .host(2)
+        .sh("nft 'add table inet t; add chain inet t i { type filter hook input priority 0; }; \
+         add rule inet t i iifname up0 tcp dport 7472 drop'");
+    scene.run_until_ok(2, "fabric init").stderr_has("TCP port 7472");
+    scene.netpipe(1, "fabric leave").status(1).stderr_has("no other host takes");
     scene.await_healthy_with_voters(1, "h1");
-    scene
-        .netpipe(2, "doctor")
-        .stdout_has("revision")
-        .stdout_lacks("permission denied");
+    scene.netpipe(2, "doctor").stdout_has("revision").stdout_lacks("permission denied");
 }
 
 #[test]
@@ -123,9 +97,7 @@ fn a_running_command_follows_the_store_to_another_host() {
     assert_eq!(stopped, WaitStatus::Stopped(pid, Signal::SIGSTOP));
     scene.run_until_ok(1, "fabric leave");
     kill(pid, Signal::SIGCONT).unwrap();
-    RunOutput::wait(attach, "attach", FAILOVER_TIMEOUT)
-        .status(0)
-        .stderr("");
+    RunOutput::wait(attach, "attach", FAILOVER_TIMEOUT).status(0).stderr("");
     scene.run_until_ok(2, "check netns:web");
 }
 
@@ -163,10 +135,7 @@ fn as_host(scene: &FabricFixture, number: usize, line: &str) -> RunOutput {
 fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(2, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     as_host(&scene, 2, "put /netpipe/v1/marks/h2/any 1").status(0);
     for key in [
@@ -182,14 +151,8 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
             .status(1)
             .stderr_has("permission denied");
     }
-    for line in [
-        "user list",
-        "member add x --peer-urls https://192.0.2.2:9",
-        "auth disable",
-    ] {
-        as_host(&scene, 2, line)
-            .status(1)
-            .stderr_has("permission denied");
+    for line in ["user list", "member add x --peer-urls https://192.0.2.2:9", "auth disable"] {
+        as_host(&scene, 2, line).status(1).stderr_has("permission denied");
     }
     until_within(FAILOVER_TIMEOUT, "its agent is not seen", || {
         let run = scene.netpipe(1, "host del h2 --dry-run");
@@ -199,19 +162,11 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
     scene.await_no_process(2);
     scene.run_until_ok(1, "host del h2");
     as_host(&scene, 2, "put /netpipe/v1/marks/h2/any 1").status(1);
-    scene
-        .netpipe(1, "ip list")
-        .status(0)
-        .stdout_lacks("10.1.0.6");
+    scene.netpipe(1, "ip list").status(0).stdout_lacks("10.1.0.6");
     until_within(FAILOVER_TIMEOUT, "it still gets in", || {
-        all[1]
-            .query_responder_name(all[0].ips[0])
-            .map_or(Ok(()), Err)
+        all[1].query_responder_name(all[0].ips[0]).map_or(Ok(()), Err)
     });
-    scene
-        .netpipe(2, "fabric status")
-        .status(4)
-        .stderr_has("was removed from the fabric");
+    scene.netpipe(2, "fabric status").status(4).stderr_has("was removed from the fabric");
     // It comes back with its containers, as a new host.
     scene.netpipe(2, "fabric leave").status(0);
     scene.join_fabric(2, &scene.create_join_token(""));
@@ -238,11 +193,7 @@ fn certificates_that_have_expired_are_renewed_by_the_known_key() {
     }
     scene.await_healthy_with_voters(2, "h1");
     scene.add_tenant_network(2, "acme", "");
-    assert!(
-        before
-            .iter()
-            .all(|(number, name, text)| read(*number, name) != *text)
-    );
+    assert!(before.iter().all(|(number, name, text)| read(*number, name) != *text));
 }
 
 #[test]
@@ -255,23 +206,16 @@ fn a_wrong_clock_is_named_and_its_backup_is_not_the_latest() {
         let call = scene.host(2).command_as("faketime", line);
         let run = call.env("NETPIPE_HOST", "h2").run().status(1);
         let told = format!("{}{}", run.out, run.err);
-        assert!(
-            told.contains("clock") && !told.contains("--recover"),
-            "{told}"
-        );
+        assert!(told.contains("clock") && !told.contains("--recover"), "{told}");
     }
 
     let future = scene.host(1).state_dir().join("backups/2999-01-01.backup");
     until_within(FAILOVER_TIMEOUT, "a daily backup", || {
-        super::backups::list_daily_backups(&scene, 1)
-            .pop()
-            .ok_or("none")
+        super::backups::list_daily_backups(&scene, 1).pop().ok_or("none")
     });
     scene.kill_host_processes(1);
     fs::remove_dir_all(scene.fabric_file_path(1, "member")).unwrap();
-    scene
-        .host(1)
-        .sh(&format!("touch -d '400 days' {}", future.display()));
+    scene.host(1).sh(&format!("touch -d '400 days' {}", future.display()));
     let run = scene.netpipe(1, "fabric status").status(1);
     let told = format!("{}{}", run.out, run.err);
     assert!(told.contains(".backup") && !told.contains("2999"), "{told}");

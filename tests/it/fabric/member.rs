@@ -11,10 +11,7 @@ use crate::tenants::sockets::{EchoClient, EchoServers, Protocol, dual_stack_ips}
 #[track_caller]
 fn reaches(scene: &FabricFixture, number: usize, guest: &TenantContainer) {
     for ip in &guest.ips {
-        let (place, to) = (
-            scene.host(number).namespaces(),
-            SocketAddr::new(*ip, NAME_ECHO_PORT),
-        );
+        let (place, to) = (scene.host(number).namespaces(), SocketAddr::new(*ip, NAME_ECHO_PORT));
         let what = format!("h{number} does not reach {} at {ip}", guest.name);
         let (name, _) = until_within(FAILOVER_TIMEOUT, &what, || {
             EchoClient::connect(place, Protocol::Tcp, None, to, Duration::from_secs(1))?
@@ -39,10 +36,7 @@ fn resolves(guest: &TenantContainer, name: &str, address: &str) {
 fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     let mut servers = EchoServers::default();
     let anywhere = format!("[::]:{NAME_ECHO_PORT}").parse().unwrap();
     servers.add("h2", scene.host(2).namespaces(), anywhere);
@@ -69,11 +63,7 @@ fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
         }
     };
     holds();
-    assert_eq!(
-        all[1].query_responder_name(all[0].ips[0]),
-        None,
-        "a container is no host"
-    );
+    assert_eq!(all[1].query_responder_name(all[0].ips[0]), None, "a container is no host");
     accepts_printed_names(&scene);
     // Other hosts must not take the member's address for one of the host's LAN.
     let vteps = scene.run_until_ok(1, "kv get --prefix /netpipe/v1/fabric/vteps/");
@@ -81,14 +71,10 @@ fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
 
     // The host follows a network that another host adds.
     scene.run_until_ok(1, "network add back --tenant acme --subnet 10.2.0.0/24");
-    until_within(
-        FAILOVER_TIMEOUT,
-        "h2 has no route to the new network",
-        || {
-            let asked = "ip route get 10.2.0.5 | grep nph";
-            scene.host(2).try_sh(asked).into_result()
-        },
-    );
+    until_within(FAILOVER_TIMEOUT, "h2 has no route to the new network", || {
+        let asked = "ip route get 10.2.0.5 | grep nph";
+        scene.host(2).try_sh(asked).into_result()
+    });
     until_within(FAILOVER_TIMEOUT, "the agent saves no mesh", || {
         let saved =
             std::fs::read_to_string(scene.fabric_file_path(2, "mesh.json")).unwrap_or_default();
@@ -105,16 +91,12 @@ fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
     scene.await_healthy_with_voters(2, "h1");
     scene.run_until_ok(2, "fabric leave");
     reaches(&scene, 2, &all[1]);
-    until_within(FAILOVER_TIMEOUT, "h2 has drift", || {
-        scene.netpipe(2, "check").into_result()
-    });
+    until_within(FAILOVER_TIMEOUT, "h2 has drift", || scene.netpipe(2, "check").into_result());
 }
 
 /// `denied` calls a member `host@NAME`, and `trace` calls its own host `NAME`.
 fn accepts_printed_names(scene: &FabricFixture) {
-    scene
-        .run_until_ok(1, "denied host@h2")
-        .stdout_has("in of host@h2");
+    scene.run_until_ok(1, "denied host@h2").stdout_has("in of host@h2");
     for command in ["show", "list --all-hosts"] {
         for (name, own, other) in [("h1", ".0.201", ".0.202"), ("h2", ".0.202", ".0.201")] {
             let run = scene.run_until_ok(1, &format!("{command} host@{name}"));
@@ -127,14 +109,9 @@ fn accepts_printed_names(scene: &FabricFixture) {
         let denied = scene.netpipe(2, format!("trace netns:acme-6 {own}:{NAME_ECHO_PORT}"));
         denied.status(1).stdout_has("from acme-6");
     }
-    scene
-        .run_until_ok(1, "attach host@h1 net:acme")
-        .stdout_has("unchanged");
+    scene.run_until_ok(1, "attach host@h1 net:acme").stdout_has("unchanged");
     for line in ["check host@h2", "trace host@h2 netns:acme-5"] {
-        scene
-            .netpipe(1, line)
-            .status(4)
-            .stderr_has("run the command there");
+        scene.netpipe(1, line).status(4).stderr_has("run the command there");
     }
     scene.netpipe(1, "denied host@h3").status(4);
 }

@@ -50,9 +50,7 @@ fn a_mesh_follows_a_renumbered_host_and_goes_with_it() {
     });
     let assert_first_contact = |from: usize, to: usize| {
         let ping = format!("ip neigh flush all; ping -n -c 1 -W 1 10.0.0.{to}");
-        until_within(FAILOVER_TIMEOUT, &ping, || {
-            containers[from - 1].try_sh(&ping).into_result()
-        });
+        until_within(FAILOVER_TIMEOUT, &ping, || containers[from - 1].try_sh(&ping).into_result());
     };
     let tunnel = "bridge fdb show dev wan; nft list ruleset | sed -n '/netpipe-tunnels/,/^}/p'";
     assert_first_contact(1, 2);
@@ -88,9 +86,7 @@ fn a_layer_2_network_follows(transport: &str, kind: &str) {
 
     // Neighbour entries that never expire leave it to the router to find the MAC again.
     for (container, other) in containers.iter().zip(containers.iter().rev()) {
-        let mac = other
-            .container
-            .sh("ip -br link show eth1 | awk '{print $3}'");
+        let mac = other.container.sh("ip -br link show eth1 | awk '{print $3}'");
         for ip in &other.ips {
             let pin = format!("ip neigh replace {ip} dev eth1 lladdr {}", mac.trim());
             container.container.sh(&pin);
@@ -103,13 +99,7 @@ fn a_layer_2_network_follows(transport: &str, kind: &str) {
     scene.cut_power(2);
     scene.run_until_ok(1, "host del h2");
     let router = scene.find_router_netns(1, "acme").unwrap();
-    await_output(
-        &scene,
-        1,
-        &format!("bridge -n {router} fdb"),
-        &["self"],
-        &["dst"],
-    );
+    await_output(&scene, 1, &format!("bridge -n {router} fdb"), &["self"], &["dst"]);
 }
 
 #[test]

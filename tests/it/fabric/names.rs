@@ -43,9 +43,7 @@ fn a_name_loses_the_replicas_of_a_lost_host() {
     assert_eq!(addresses(&first, "app2"), "10.1.0.12");
     assert_eq!(addresses(&second, "app"), both);
 
-    scene
-        .host(2)
-        .sh("ip route del blackhole 192.0.1.2 && ip route del blackhole fd00:1::2");
+    scene.host(2).sh("ip route del blackhole 192.0.1.2 && ip route del blackhole fd00:1::2");
     finds(&first, both);
 
     // The DNS server of h2 follows the store again.

@@ -24,9 +24,7 @@ fn note(scene: &FabricFixture, guest: &TenantContainer, state: &str) {
     for ip in &guest.ips {
         let key = format!("/netpipe/v1/addresses/{}/{ip}", guest.tenant);
         let held = json!({ "version": 1, "note": format!("netpipe:h2/{state}/web/4f/7f") });
-        scene
-            .netpipe(1, ["kv", "put", &key, &held.to_string()])
-            .status(0);
+        scene.netpipe(1, ["kv", "put", &key, &held.to_string()]).status(0);
     }
 }
 
@@ -42,9 +40,7 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
 
     note(&scene, &old[0], "docker");
     let refused = scene.netpipe(1, "tenant del alpha").status(3);
-    refused
-        .stderr_has("`web` runs with")
-        .stderr_has("on host `h2`");
+    refused.stderr_has("`web` runs with").stderr_has("on host `h2`");
     for guest in &old {
         note(&scene, guest, "docker-stopped");
     }
@@ -64,10 +60,7 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
     unblock_tcp_ports(&scene);
     for guest in &old {
         until_within(FAILOVER_TIMEOUT, "a container keeps its address", || {
-            assert_ne!(
-                guest.query_responder_name(secrets[1].ips[0]).as_deref(),
-                Some("again-5")
-            );
+            assert_ne!(guest.query_responder_name(secrets[1].ips[0]).as_deref(), Some("again-5"));
             let addresses = guest.container.sh("ip -o address");
             (!addresses.contains("10.1.0.9")).ok_or(addresses)
         });
@@ -91,9 +84,7 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
     scene.run_until_ok(2, "detach netns:again-9 eth1");
     // A target with the network's name does not make that name a typing mistake.
     scene.run_until_ok(2, "netns add alpha");
-    scene
-        .netpipe(2, "detach netns:alpha-9 alpha --dry-run")
-        .status(0);
+    scene.netpipe(2, "detach netns:alpha-9 alpha --dry-run").status(0);
     scene.netpipe(2, "detach netns:alpha-9 alpha").status(0);
     assert!(old[0].container.sh("ip -o address").contains("10.9.0.9"));
     let status = scene.netpipe(2, "status").out;

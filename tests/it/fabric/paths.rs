@@ -29,10 +29,7 @@ fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
          add rule inet t o icmp type destination-unreachable drop'",
     );
     let token = scene.create_join_token("");
-    scene
-        .netpipe(3, format!("fabric join {token}"))
-        .status(0)
-        .stdout_has("MTU 1350");
+    scene.netpipe(3, format!("fabric join {token}")).status(0).stdout_has("MTU 1350");
     scene.start_agent(3);
     scene.add_tenant_network(1, "acme", "");
     let all = [1, 2, 3].map(|number| scene.start_container(number, "acme", 10 + number as u8));
@@ -50,10 +47,7 @@ fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
 fn the_remedy_for_a_narrow_path_works_and_prints_no_token() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
 
     scene.wan.router_sh(
@@ -80,10 +74,7 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
     for tenant in ["acme", "idle"] {
         scene.add_tenant_network(1, tenant, "");
     }
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     let trace = || scene.netpipe(1, "trace netns:acme-5 netns:acme-6 7");
     let shows = |state: &str, is_up: u8| {
@@ -95,17 +86,12 @@ fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
             is_so.ok_or(graph.clone())
         });
         until_within(FAILOVER_TIMEOUT, "the metrics have another state", || {
-            let run = scene
-                .netpipe(2, "metrics")
-                .status(0)
-                .stdout_lacks("router_up{tenant=\"idle");
+            let run = scene.netpipe(2, "metrics").status(0).stdout_lacks("router_up{tenant=\"idle");
             let line = format!("netpipe_fabric_path_up{{peer=\"h1\",probe=\"full\"}} {is_up}");
             run.out.contains(&line).ok_or(run)
         });
     };
-    until_within(FAILOVER_TIMEOUT, "it is not reached", || {
-        trace().into_result()
-    });
+    until_within(FAILOVER_TIMEOUT, "it is not reached", || trace().into_result());
     trace().stdout_has("over vxlan to h2");
     scene
         .netpipe(1, "graph")
@@ -130,27 +116,14 @@ fn status_names_what_is_blocked_and_what_helps() {
     });
     drop_at_router(&scene, "udp dport 4789");
     let joined = scene.netpipe(2, format!("fabric join {token}")).status(0);
-    joined
-        .stderr_has("host `h1`: no packet passes")
-        .stderr_has("let UDP port 4789 through");
+    joined.stderr_has("host `h1`: no packet passes").stderr_has("let UDP port 4789 through");
     scene.start_agent(2);
     tells(&scene, 2, &["lost", "UDP port 4789"]);
     // The protocol in the inner IP header.
     drop_at_router(&scene, "udp dport 4789 @th,312,8 6");
-    tells(
-        &scene,
-        2,
-        &["pings pass, and TCP does not", "tx-checksum-ip-generic"],
-    );
+    tells(&scene, 2, &["pings pass, and TCP does not", "tx-checksum-ip-generic"]);
     drop_at_router(&scene, "udp dport 4789 meta length > 1300");
-    tells(
-        &scene,
-        2,
-        &[
-            "packets of 1450 bytes are lost, and 1250 pass",
-            "--mtu 1300",
-        ],
-    );
+    tells(&scene, 2, &["packets of 1450 bytes are lost, and 1250 pass", "--mtu 1300"]);
     scene.run_until_ok(2, "fabric init --mtu 1300");
     for number in [1, 2] {
         scene.await_healthy_with_voters(number, "h1");
@@ -162,10 +135,7 @@ fn status_names_what_is_blocked_and_what_helps() {
         let run = scene.netpipe(1, "kv get /netpipe/v1/fabric/vteps/h2");
         run.out.contains("10.64.0.0/22").ok_or(run)
     });
-    scene
-        .netpipe(1, "network add shop --tenant acme")
-        .status(0)
-        .stdout_has("10.64.4.0/22");
+    scene.netpipe(1, "network add shop --tenant acme").status(0).stdout_has("10.64.4.0/22");
     // That is too narrow for IPv6, and a router with both families is whole all the same.
     scene.add_tenant_network(1, "emca", "");
     let _web = scene.host(2).add_container("web");

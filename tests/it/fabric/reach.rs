@@ -41,13 +41,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
     // The agents may be started before the commands, or after all of them.
     scene.start_agent(2);
     let begun = scene.netpipe(1, "fabric init --transport vxlan").status(0);
-    let line = begun
-        .out
-        .lines()
-        .last()
-        .unwrap()
-        .strip_prefix("netpipe ")
-        .unwrap();
+    let line = begun.out.lines().last().unwrap().strip_prefix("netpipe ").unwrap();
     let second = scene.run_until_ok(1, "fabric token").out;
     for (number, line) in [(2, line), (3, &format!("fabric join {second}"))] {
         let joined = scene.netpipe(number, line).status(0);
@@ -80,10 +74,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
     );
     assert_eq!(port.unwrap().round_trip("who").unwrap().0, *name);
     (1..=3).for_each(|number| drop(scene.run_until_ok(number, "check")));
-    let table = scene
-        .netpipe(2, "fabric status")
-        .status(0)
-        .stdout_has("store: members");
+    let table = scene.netpipe(2, "fabric status").status(0).stdout_has("store: members");
     table.stdout_has("h1    192.0.1.2  voter  running  ok     ok    ok");
 }
 
@@ -122,10 +113,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
 fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
     scene.add_tenant_network(1, "acme", "");
-    let (stays, moves) = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
+    let (stays, moves) = (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
     stays.assert_reaches(&moves);
     assert_eq!(scene.find_router_netns(3, "acme"), None);
     scene.run_until_ok(3, "tenant list").stdout_has("elsewhere");
@@ -138,10 +126,8 @@ fn a_router_is_only_where_containers_are_and_peers_follow_a_move() {
     });
     scene.run_until_ok(2, "check");
     scene.run_until_ok(3, "detach netns:acme-6");
-    let routes = format!(
-        "ip -n {} route show dev npx",
-        scene.find_router_netns(1, "acme").unwrap()
-    );
+    let routes =
+        format!("ip -n {} route show dev npx", scene.find_router_netns(1, "acme").unwrap());
     until_within(FAILOVER_TIMEOUT, "the route stays", || {
         let all = scene.host(1).sh(&routes);
         (!all.contains("10.1.0.6")).ok_or(all)
@@ -170,10 +156,7 @@ fn only_hosts_of_the_fabric_get_packets_in() {
     for tenant in ["acme", "emca"] {
         scene.add_tenant_network(1, tenant, "");
     }
-    let (victim, peer) = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
+    let (victim, peer) = (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
     let other = scene.start_container(2, "emca", 6);
     victim.assert_reaches(&peer);
     // A container on a bridge of h1's that writes h2's address as its own.
@@ -184,39 +167,14 @@ fn only_hosts_of_the_fabric_get_packets_in() {
     scene.host(1).sh("ip address add 192.0.1.3/24 dev up0");
     for _ in 0..2 {
         let capture = FrameCapture::start(victim.container.namespaces());
-        send(
-            scene.host(3).namespaces(),
-            "0.0.0.0:0",
-            "192.0.1.2:4789",
-            "stranger",
-        );
-        send(
-            other.container.namespaces(),
-            "0.0.0.0:0",
-            "192.0.1.2:4789",
-            "other tenant",
-        );
-        send(
-            other.container.namespaces(),
-            "0.0.0.0:0",
-            "192.0.1.3:4789",
-            "second address",
-        );
-        send(
-            local.namespaces(),
-            "192.0.2.2:0",
-            "192.0.1.2:4789",
-            "forged source",
-        );
+        send(scene.host(3).namespaces(), "0.0.0.0:0", "192.0.1.2:4789", "stranger");
+        send(other.container.namespaces(), "0.0.0.0:0", "192.0.1.2:4789", "other tenant");
+        send(other.container.namespaces(), "0.0.0.0:0", "192.0.1.3:4789", "second address");
+        send(local.namespaces(), "192.0.2.2:0", "192.0.1.2:4789", "forged source");
         let mut heard = Vec::new();
         // The hosts themselves are trusted, so this shows that the others were well-formed.
         until_within(FAILOVER_TIMEOUT, "not even a host gets in", || {
-            send(
-                scene.host(2).namespaces(),
-                "0.0.0.0:0",
-                "192.0.1.2:4789",
-                "host",
-            );
+            send(scene.host(2).namespaces(), "0.0.0.0:0", "192.0.1.2:4789", "host");
             std::thread::sleep(Duration::from_millis(50));
             let frames = capture.frames().into_iter();
             let datagrams = frames

@@ -6,10 +6,7 @@ use crate::support::poll::until_within;
 fn two_hosts() -> (FabricFixture, [TenantContainer; 2]) {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     (scene, all)
 }
@@ -26,10 +23,7 @@ fn a_host_boots_without_the_store_and_finds_the_others() {
     assert_reachability_matrix(&all);
     // Neither the agent nor a repair takes the silence for the end of the others.
     scene.netpipe(2, "check --repair");
-    scene
-        .netpipe(2, "fabric status")
-        .status(1)
-        .stdout_has("the store does not respond");
+    scene.netpipe(2, "fabric status").status(1).stdout_has("the store does not respond");
     assert_reachability_matrix(&all);
     scene.cut_power(2);
     scene.start_agent(2);
@@ -67,14 +61,11 @@ fn each_damage_to_the_tunnels_is_repaired() {
     }
     scene.await_healthy_with_voters(1, "h1");
     // Others' routes do not stay in the way.
-    scene.host(2).sh(&format!(
-        "ip -n {router} route add 10.1.0.99 via 169.254.128.1 dev npx proto static"
-    ));
+    scene
+        .host(2)
+        .sh(&format!("ip -n {router} route add 10.1.0.99 via 169.254.128.1 dev npx proto static"));
     until_within(FAILOVER_TIMEOUT, "the route stays", || {
-        scene
-            .host(2)
-            .try_sh(&format!("! ip -n {router} route | grep 10.1.0.99"))
-            .into_result()
+        scene.host(2).try_sh(&format!("! ip -n {router} route | grep 10.1.0.99")).into_result()
     });
 }
 
@@ -93,9 +84,7 @@ fn a_new_address_is_followed_also_that_of_the_only_voter() {
         change_host_address(&scene, number, last);
         assert_reachability_matrix(&all);
         scene.await_healthy_with_voters(3 - number, "h1");
-        scene
-            .netpipe(3 - number, "fabric status")
-            .stdout_has(&format!("192.0.{number}.{last}"));
+        scene.netpipe(3 - number, "fabric status").stdout_has(&format!("192.0.{number}.{last}"));
     }
     all[0].assert_reaches(&scene.start_container(2, "acme", 7));
     // It returns to the address that it was given, which may just have been late.
@@ -117,12 +106,7 @@ fn no_command_opens_the_fabric_to_strangers() {
     scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
     scene.host(2).sh("nft flush ruleset");
     let _late = scene.start_container(2, "acme", 7);
-    assert!(
-        scene
-            .host(2)
-            .sh("nft list tables")
-            .contains("netpipe-fabric")
-    );
+    assert!(scene.host(2).sh("nft list tables").contains("netpipe-fabric"));
 }
 
 /// Without its networks' records, a router stays for its containers and cannot be converged.

@@ -71,7 +71,5 @@ fn a_starting_manager_grants_the_prefixes_that_a_host_lacks() {
     for prefix in [shared, own] {
         until_within(FAILOVER_TIMEOUT, prefix, || put(prefix).into_result());
     }
-    put("/netpipe/v1/tunnels/h1/")
-        .status(1)
-        .stderr_has("permission denied");
+    put("/netpipe/v1/tunnels/h1/").status(1).stderr_has("permission denied");
 }

@@ -96,11 +96,7 @@ impl Login {
             .with_options("--log-level error --bcrypt-cost 4");
 
         if let Password(password) | PrefixUser(password) = self.without_url() {
-            let role = if self.without_url() == Password(password) {
-                "root"
-            } else {
-                "site"
-            };
+            let role = if self.without_url() == Password(password) { "root" } else { "site" };
             etcd.spawn();
             for line in [
                 "user add root:other",
@@ -187,10 +183,7 @@ fn restore_after_disaster(logins: Option<(Login, Login)>, place: Place) {
         containers.push(scene.start_container(number, "acme", last));
     }
     assert_reachability_matrix(&containers);
-    scene
-        .run_until_ok(FURTHER_HOST, "ip list")
-        .stdout_has("printer")
-        .stdout_has("h2/netns:acme-6");
+    scene.run_until_ok(FURTHER_HOST, "ip list").stdout_has("printer").stdout_has("h2/netns:acme-6");
     scene.run_until_ok(other, "status");
     drop(etcd);
 }
@@ -263,9 +256,7 @@ fn new_urls_overrule_the_settings_once_the_former_etcd_is_down() {
     scene.start_agent(2);
     knows(&scene, 2, ("membership.json", new_url));
 
-    scene
-        .start_container(1, "acme", 5)
-        .assert_reaches(&container);
+    scene.start_container(1, "acme", 5).assert_reaches(&container);
     scene.run_until_ok(2, "network add later");
     scene.netpipe(1, "network list").stdout_has("later");
     scene.run_until_ok(2, "fabric init");
@@ -291,9 +282,7 @@ fn a_restore_enters_another_etcd_only_if_the_command_names_it() {
         .status(3)
         .stderr_has("a different shared store")
         .stderr_has("nothing has changed");
-    scene
-        .netpipe(2, format!("{restore} --kv {other_url}"))
-        .status(0);
+    scene.netpipe(2, format!("{restore} --kv {other_url}")).status(0);
 }
 
 #[test]
@@ -326,14 +315,10 @@ fn a_new_machine_takes_the_address_of_a_lost_host_that_the_etcd_still_lists() {
         .stderr_has("`h2` is running at 192.0.2.2");
     let _lost_machine = scene.wan.replace_host(0, 1500);
     // The etcd counts as in use until the lost manager's lease ends.
-    scene
-        .run_until_ok(1, &format!("{restore} --host-name h9"))
-        .stderr_has("host del");
+    scene.run_until_ok(1, &format!("{restore} --host-name h9")).stderr_has("host del");
     scene.start_agent(1);
     scene.run_until_ok(1, "host del h1");
-    scene
-        .start_container(1, "acme", 5)
-        .assert_reaches(&container);
+    scene.start_container(1, "acme", 5).assert_reaches(&container);
 }
 
 #[test]
@@ -378,10 +363,7 @@ fn a_removed_host_that_the_restore_reinstates_is_named_and_can_be_shut_out() {
     let _etcd = new.start_etcd(&scene);
     scene.start_agent(2);
     scene
-        .netpipe(
-            3,
-            format!("fabric restore {file} {}", new.prepare_options(&scene)),
-        )
+        .netpipe(3, format!("fabric restore {file} {}", new.prepare_options(&scene)))
         .status(0)
         .stdout_has("and the hosts h1, h2")
         .stderr_has("get the etcd's new credentials: h1, h2");
@@ -389,9 +371,7 @@ fn a_removed_host_that_the_restore_reinstates_is_named_and_can_be_shut_out() {
     knows(&scene, 2, ("etcd.password", "new"));
 
     scene.run_until_ok(3, "host del h1");
-    scene
-        .run_until_ok(3, "host del h2 --force")
-        .stderr_has("change the password");
+    scene.run_until_ok(3, "host del h2 --force").stderr_has("change the password");
     let passwd = "kv user passwd site --interactive=false --user root:other --endpoints";
     let passwd = scene.call(STORE_HOST, format!("{passwd} {}", new.url()));
     passwd.stdin_text("last\n").run().status(0);
@@ -401,9 +381,7 @@ fn a_removed_host_that_the_restore_reinstates_is_named_and_can_be_shut_out() {
     let token = scene.run_until_ok(3, "fabric token").out;
     scene.kill_host_processes(2);
     _ = fs::remove_file(scene.fabric_file_path(2, "removed.json"));
-    scene
-        .netpipe(2, format!("fabric join {}", token.trim()))
-        .stderr_has("removed");
+    scene.netpipe(2, format!("fabric join {}", token.trim())).stderr_has("removed");
     let password = fs::read_to_string(scene.fabric_file_path(2, "etcd.password"));
     assert_eq!(password.unwrap(), "new");
 }
@@ -430,17 +408,9 @@ fn a_record_that_is_deleted_during_a_join_stays_deleted() {
     signal_manager(Signal::SIGCONT);
     RunOutput::wait(child, "fabric join", FAILOVER_TIMEOUT).status(0);
 
-    scene
-        .netpipe(2, "network list")
-        .stdout_has("acme")
-        .stdout_lacks("idle");
+    scene.netpipe(2, "network list").stdout_has("acme").stdout_lacks("idle");
     let keys = scene.list_store_keys(1, "");
-    assert!(
-        !keys
-            .iter()
-            .any(|key| key.contains("acme-6") || key.contains("10.1.0.6")),
-        "{keys:?}"
-    );
+    assert!(!keys.iter().any(|key| key.contains("acme-6") || key.contains("10.1.0.6")), "{keys:?}");
 }
 
 #[test]
@@ -476,9 +446,7 @@ fn new_credentials_overrule_the_settings_and_reach_a_host_that_was_off() {
         .stderr_has("`services/` are left out");
 
     scene.start_agent(2);
-    scene
-        .start_container(1, "acme", 5)
-        .assert_reaches(&container);
+    scene.start_container(1, "acme", 5).assert_reaches(&container);
     scene.run_until_ok(2, "network add later");
     scene.run_until_ok(2, "fabric init");
     scene.run_until_ok(2, "status");
@@ -505,9 +473,7 @@ fn a_removed_host_gets_no_new_credentials() {
     drop(etcd);
     let _etcd = new.start_etcd(&scene);
     let options = new.prepare_options(&scene);
-    scene
-        .netpipe(1, format!("fabric restore {file} {options}"))
-        .status(0);
+    scene.netpipe(1, format!("fabric restore {file} {options}")).status(0);
     scene.start_agent(3);
     knows(&scene, 3, ("removed.json", "h3"));
     knows(&scene, 2, ("etcd.password", "new"));
@@ -551,10 +517,7 @@ fn a_host_that_returns_to_an_etcd_by_a_fabric_gets_nothing_deleted_back() {
     scene.run_until_ok(STORE_HOST, &format!("network list --kv {}", Open.url()));
     scene.init_fabric(&format!("--kv {}", Open.url()));
 
-    scene
-        .run_until_ok(1, "ip list")
-        .stdout_has("acme-5")
-        .stdout_lacks("acme-6");
+    scene.run_until_ok(1, "ip list").stdout_has("acme-5").stdout_lacks("acme-6");
     scene.run_until_ok(1, "network list").stdout_lacks("idle");
     scene.run_until_ok(1, "check");
 }

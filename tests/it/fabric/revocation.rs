@@ -21,10 +21,7 @@ use crate::support::server::TestKvServer;
 /// Whether a datagram gets from one container to another. No answer is needed, so routes back do not count.
 fn arrives(from: &TenantContainer, to: &TenantContainer) -> bool {
     let bind = |guest: &TenantContainer| {
-        let socket = guest
-            .container
-            .namespaces()
-            .run(|| UdpSocket::bind("0.0.0.0:0"));
+        let socket = guest.container.namespaces().run(|| UdpSocket::bind("0.0.0.0:0"));
         socket.unwrap()
     };
     let (sender, receiver) = (bind(from), bind(to));
@@ -38,10 +35,7 @@ fn arrives(from: &TenantContainer, to: &TenantContainer) -> bool {
 /// Does some work while numbered datagrams go from one container to another, and claims that none is lost.
 fn without_loss<T>(from: &TenantContainer, to: &TenantContainer, work: impl FnOnce() -> T) -> T {
     let bind = |guest: &TenantContainer| {
-        let socket = guest
-            .container
-            .namespaces()
-            .run(|| UdpSocket::bind("0.0.0.0:0"));
+        let socket = guest.container.namespaces().run(|| UdpSocket::bind("0.0.0.0:0"));
         socket.unwrap()
     };
     let (sender, receiver) = (bind(from), bind(to));
@@ -79,20 +73,14 @@ fn ca(scene: &FabricFixture, number: usize) -> String {
 
 #[track_caller]
 fn knows_of_its_removal(scene: &FabricFixture, number: usize) {
-    scene
-        .netpipe(number, "fabric status")
-        .status(4)
-        .stderr_has("was removed from the fabric");
+    scene.netpipe(number, "fabric status").status(4).stderr_has("was removed from the fabric");
 }
 
 #[test]
 fn a_running_host_is_shut_out_by_force() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(2, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     assert!(arrives(&all[1], &all[0]));
     let own = access(&scene, 1, &scene.fabric_file_path(2, ""), "host.crt");
@@ -124,16 +112,11 @@ fn a_running_host_is_shut_out_by_force() {
     let before = ca(&scene, 1);
     let report = scene.netpipe(1, "host del h2 --force --json");
     let report = report.status(0).json();
-    assert_eq!(
-        (&report["removed"], &report["ca"]),
-        (&json!(true), &Value::Null)
-    );
+    assert_eq!((&report["removed"], &report["ca"]), (&json!(true), &Value::Null));
     assert_eq!(ca(&scene, 1), before, "it never had the CA's key");
     put("after");
     for line in ["get /netpipe/v1/x", "lease grant 60", "member list"] {
-        scene
-            .netpipe(2, format!("kv {line} {own} --command-timeout 1s"))
-            .status(1);
+        scene.netpipe(2, format!("kv {line} {own} --command-timeout 1s")).status(1);
     }
     until_within(FAILOVER_TIMEOUT, "its packets still get in", || {
         (!arrives(&all[1], &all[0])).ok_or("arrives")
@@ -146,10 +129,7 @@ fn a_running_host_is_shut_out_by_force() {
     assert!(scene.fabric_file_path(1, "removed.json").exists());
 
     scene
-        .netpipe(
-            2,
-            format!("fabric restore {}", super::backups::back_up(&scene, 1)),
-        )
+        .netpipe(2, format!("fabric restore {}", super::backups::back_up(&scene, 1)))
         .status(4)
         .stderr_has("`netpipe fabric leave` here, and then restore again");
 
@@ -163,16 +143,10 @@ fn a_running_host_is_shut_out_by_force() {
 fn tokens_admit_one_host_within_an_hour_by_default() {
     let scene = FabricFixture::new(4);
     let created = scene.netpipe(1, "fabric init --transport vxlan --json");
-    let first = created.status(0).json()["token"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let first = created.status(0).json()["token"].as_str().unwrap().to_owned();
     scene.start_agent(1);
     let second = scene.create_join_token("");
-    let listed = scene
-        .netpipe(1, "fabric token list --json")
-        .status(0)
-        .json();
+    let listed = scene.netpipe(1, "fabric token list --json").status(0).json();
     assert_eq!(listed.as_array().unwrap().len(), 2);
     for token in listed.as_array().unwrap() {
         let seconds_left = token["expires"].as_u64().unwrap() - crate::support::unix_now();
@@ -182,9 +156,7 @@ fn tokens_admit_one_host_within_an_hour_by_default() {
     for (number, token) in [(2, first), (3, second)] {
         let join = format!("fabric join {token}");
         scene.run_until_ok(number, &join).stdout_has("joined");
-        scene
-            .run_until_ok(number, &join)
-            .stdout_has("there already");
+        scene.run_until_ok(number, &join).stdout_has("there already");
         scene.netpipe(4, join).status(1).stderr_has("no uses left");
     }
 }
@@ -194,18 +166,9 @@ fn tokens_are_listed_and_revoked() {
     let scene = FabricFixture::with_joined_hosts(2, 1, "");
     let made = scene.netpipe(1, "fabric token --uses 2 --json");
     let made = made.status(0).json();
-    let (token, id) = (
-        made["token"].as_str().unwrap(),
-        made["id"].as_str().unwrap(),
-    );
-    let (second, third) = (
-        scene.create_join_token(""),
-        scene.create_join_token("--ttl 1h"),
-    );
-    let listed = scene
-        .netpipe(1, "fabric token list --json")
-        .status(0)
-        .json();
+    let (token, id) = (made["token"].as_str().unwrap(), made["id"].as_str().unwrap());
+    let (second, third) = (scene.create_join_token(""), scene.create_join_token("--ttl 1h"));
+    let listed = scene.netpipe(1, "fabric token list --json").status(0).json();
     let entry = json!({ "id": id, "expires": made["expires"], "uses": 2 });
     assert!(listed.as_array().unwrap().contains(&entry), "{listed}");
     let table = scene.netpipe(1, "fabric token ls").status(0);
@@ -240,17 +203,12 @@ fn sign_anew(directory: &Path) {
     let read = |name| fs::read_to_string(directory.join(name)).unwrap();
     let ca = CertificateDer::from_pem_slice(read("ca.crt").as_bytes()).unwrap();
     let name = b"netpipe fabric ";
-    let at = ca
-        .windows(name.len())
-        .position(|part| part == name)
-        .unwrap();
+    let at = ca.windows(name.len()).position(|part| part == name).unwrap();
     let params = |name: &str| {
         let mut params =
             rcgen::CertificateParams::new(["manager.netpipe.internal".into()]).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(rcgen::DnType::CommonName, name);
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params
     };
     let issuer = params(str::from_utf8(&ca[at..at + name.len() + 16]).unwrap());
@@ -271,9 +229,7 @@ fn exchange(
 ) -> String {
     let certificate = |path: PathBuf| CertificateDer::from_pem_file(path).unwrap();
     let mut roots = rustls::RootCertStore::empty();
-    roots
-        .add(certificate(scene.fabric_file_path(voter, "ca.crt")))
-        .unwrap();
+    roots.add(certificate(scene.fabric_file_path(voter, "ca.crt"))).unwrap();
     let chain = ["manager.crt", "ca.crt"].map(|name| certificate(directory.join(name)));
     let key = PrivateKeyDer::from_pem_file(directory.join("host.key")).unwrap();
     let provider = Arc::new(netpipe_store::etcd::crypto_provider());
@@ -303,11 +259,7 @@ fn is_accepted(scene: &FabricFixture, voter: usize, directory: &Path) -> [bool; 
     let body = json!({ "Managers": own["fabric"] }).to_string();
     let frame = [&(body.len() as u32).to_be_bytes(), body.as_bytes()].concat();
     let controller = exchange(scene, (voter, 7471), directory, &frame);
-    [
-        store.code() == Some(0),
-        !peer.contains("AlertReceived"),
-        controller.contains("\"Ok\""),
-    ]
+    [store.code() == Some(0), !peer.contains("AlertReceived"), controller.contains("\"Ok\"")]
 }
 
 #[test]
@@ -324,22 +276,14 @@ fn the_ca_is_replaced_by_a_command_and_when_a_manager_is_removed_by_force() {
         serde_json::from_str::<Value>(&own).unwrap()["fabric"]["id"].clone()
     };
     let (first, first_id) = (ca(&scene, 1), id(1));
-    scene
-        .netpipe(4, "fabric rotate-ca")
-        .status(1)
-        .stderr_has("only a manager");
+    scene.netpipe(4, "fabric rotate-ca").status(1).stderr_has("only a manager");
     scene.stop_agent(4, Signal::SIGTERM);
 
-    let rotated = without_loss(&all[1], &all[0], || {
-        scene.netpipe(2, "fabric rotate-ca --json")
-    });
+    let rotated = without_loss(&all[1], &all[0], || scene.netpipe(2, "fabric rotate-ca --json"));
     assert_eq!(rotated.status(0).json()["behind"], json!(["h4"]));
     let second = ca(&scene, 1);
     assert!(second != first && [2, 3].map(|number| ca(&scene, number)) == [&*second; 2]);
-    scene
-        .netpipe(5, format!("fabric join {token}"))
-        .status(1)
-        .stderr_has("was revoked");
+    scene.netpipe(5, format!("fabric join {token}")).status(1).stderr_has("was revoked");
 
     // h1 is the acting manager. With two hosts left that run, h3 may stop being a manager during its own command.
     let stolen = copy_keys(&scene, 1);
@@ -374,11 +318,9 @@ fn the_ca_is_replaced_by_a_command_and_when_a_manager_is_removed_by_force() {
     scene.await_healthy_with_voters(4, "h2 h3 h4");
     assert_eq!((ca(&scene, 4), id(4)), (ca(&scene, 2), first_id));
     // Its agent starts again with the new certificate, and only then removes h1.
-    until_within(
-        FAILOVER_TIMEOUT,
-        "the removed host's packets still get in",
-        || (!arrives(&all[0], &all[2])).ok_or("arrives"),
-    );
+    until_within(FAILOVER_TIMEOUT, "the removed host's packets still get in", || {
+        (!arrives(&all[0], &all[2])).ok_or("arrives")
+    });
     scene.stop_agent(1, Signal::SIGTERM);
     scene.join_fabric(5, &scene.create_join_token(""));
     scene.start_container(5, "acme", 15).assert_reaches(&all[2]);
@@ -413,10 +355,7 @@ fn removing_a_former_manager_replaces_the_ca() {
         .status(3)
         .stderr_has("no majority without `h4`")
         .stderr_has("start the manager `h2`");
-    scene
-        .netpipe(1, "host del h3 --force")
-        .status(0)
-        .stdout_has("removed: host h3");
+    scene.netpipe(1, "host del h3 --force").status(0).stdout_has("removed: host h3");
     assert_ne!(ca(&scene, 1), before);
     scene.start_agent(2);
     until_within(FAILOVER_TIMEOUT, "the CA is not replaced", || {
@@ -437,18 +376,11 @@ fn removing_a_former_manager_replaces_the_ca() {
 fn in_etcd(scene: &FabricFixture) -> TestKvServer {
     let url = "http://192.0.4.2:2379";
     let etcd = scene.spawn_etcd(4, url);
-    for line in [
-        "user add root:secret",
-        "user grant-role root root",
-        "auth enable",
-    ] {
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
         scene.run_until_ok(4, &format!("kv {line} --endpoints {url}"));
     }
     let init = format!("fabric init --kv {url} --kv-prefix /lab --kv-user root --transport vxlan");
-    let init: RunOutput = scene
-        .call(1, init)
-        .env("NETPIPE_KV_PASSWORD", "secret")
-        .run();
+    let init: RunOutput = scene.call(1, init).env("NETPIPE_KV_PASSWORD", "secret").run();
     init.status(0);
     scene.start_agent(1);
     let token = scene.create_join_token("--uses 3");
@@ -476,10 +408,7 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
         .stderr_has("the password of the user `root`")
         .stderr_has("rotate-ca");
     let new = scene.start_container(1, "acme", 13);
-    scene
-        .netpipe(3, "fabric token")
-        .status(1)
-        .stderr_has("was removed");
+    scene.netpipe(3, "fabric token").status(1).stderr_has("was removed");
     let _more = scene.host(3).add_container("more");
     let is_refused = || {
         let attach = scene.netpipe(3, "attach netns:more net:acme");
@@ -505,17 +434,10 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
     let keys = scene.list_store_keys(1, "");
     let of_removed = |key: &&String| key.split('/').any(|part| ["h2", "h3"].contains(&part));
     assert_eq!(keys.iter().find(of_removed), None);
-    scene
-        .netpipe(1, "ip list")
-        .status(0)
-        .stdout_lacks("h2/")
-        .stdout_lacks("h3/");
+    scene.netpipe(1, "ip list").status(0).stdout_lacks("h2/").stdout_lacks("h3/");
     // It still has its own records.
     scene.netpipe(2, "fabric leave").status(0);
-    scene
-        .netpipe(2, "ip list")
-        .status(0)
-        .stdout_has("10.1.0.12");
+    scene.netpipe(2, "ip list").status(0).stdout_has("10.1.0.12");
     scene.kill_host_processes(4);
     etcd.wait_for_exit();
 }

@@ -104,11 +104,7 @@ impl FabricFixture {
     pub fn run_until_store_responds(&self, number: usize, line: &str) -> RunOutput {
         until_within(FAILOVER_TIMEOUT, line, || {
             let run = self.netpipe(number, line);
-            if run.err.contains("does not respond") {
-                Err(run)
-            } else {
-                Ok(run)
-            }
+            if run.err.contains("does not respond") { Err(run) } else { Ok(run) }
         })
     }
 
@@ -116,13 +112,8 @@ impl FabricFixture {
     /// every kernel has.
     #[track_caller]
     pub fn init_fabric(&self, options: &str) -> String {
-        let transport = if options.contains("--transport") {
-            ""
-        } else {
-            "--transport vxlan"
-        };
-        self.netpipe(1, format!("fabric init {transport} {options}"))
-            .status(0);
+        let transport = if options.contains("--transport") { "" } else { "--transport vxlan" };
+        self.netpipe(1, format!("fabric init {transport} {options}")).status(0);
         let token = self.run_until_ok(1, "fabric token --uses 100");
         token.out.trim().to_owned()
     }
@@ -188,21 +179,13 @@ impl FabricFixture {
 
     /// The processes that were started with a host's state directory, in its namespace or in any other.
     pub fn host_pids(&self, number: usize) -> Vec<Pid> {
-        let own = format!(
-            "NETPIPE_STATE_DIR={}",
-            self.host(number).state_dir().display()
-        );
-        let all = fs::read_dir("/proc")
-            .unwrap()
-            .flatten()
-            .filter_map(|entry| {
-                let pid = entry.file_name().to_str()?.parse().ok()?;
-                let variables = fs::read(entry.path().join("environ")).ok()?;
-                let mut variables = variables.split(|byte| *byte == 0);
-                variables
-                    .any(|one| one == own.as_bytes())
-                    .then(|| Pid::from_raw(pid))
-            });
+        let own = format!("NETPIPE_STATE_DIR={}", self.host(number).state_dir().display());
+        let all = fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| {
+            let pid = entry.file_name().to_str()?.parse().ok()?;
+            let variables = fs::read(entry.path().join("environ")).ok()?;
+            let mut variables = variables.split(|byte| *byte == 0);
+            variables.any(|one| one == own.as_bytes()).then(|| Pid::from_raw(pid))
+        });
         all.collect()
     }
 
@@ -240,9 +223,7 @@ impl FabricFixture {
     pub fn find_router_netns(&self, number: usize, tenant: &str) -> Option<String> {
         let all = self.host(number).sh("ls /run/netns");
         let own = format!("netpipe-{tenant}-");
-        all.lines()
-            .find(|name| name.starts_with(&own))
-            .map(Into::into)
+        all.lines().find(|name| name.starts_with(&own)).map(Into::into)
     }
 
     /// Adds a tenant's network of its name, with 10.1.0.0/24 and its twin.
@@ -258,17 +239,11 @@ impl FabricFixture {
     /// Starts a container `TENANT-LAST` at 10.1.0.LAST and its twin, in the network of that name.
     #[track_caller]
     pub fn start_container(&self, number: usize, tenant: &str, last: u8) -> TenantContainer {
-        let (name, ips) = (
-            format!("{tenant}-{last}"),
-            dual_stack_ips(&format!("10.1.0.{last}")),
-        );
+        let (name, ips) = (format!("{tenant}-{last}"), dual_stack_ips(&format!("10.1.0.{last}")));
         let container = self.host(number).add_container(&name);
         self.run_until_ok(
             number,
-            &format!(
-                "attach netns:{name} net:{tenant} {}/24,{}/64",
-                ips[0], ips[1]
-            ),
+            &format!("attach netns:{name} net:{tenant} {}/24,{}/64", ips[0], ips[1]),
         );
         let mut servers = EchoServers::default();
         servers.add(
@@ -276,13 +251,7 @@ impl FabricFixture {
             container.namespaces(),
             format!("[::]:{NAME_ECHO_PORT}").parse().unwrap(),
         );
-        TenantContainer {
-            name,
-            tenant: tenant.into(),
-            ips,
-            container,
-            _servers: servers,
-        }
+        TenantContainer { name, tenant: tenant.into(), ips, container, _servers: servers }
     }
 
     #[track_caller]
@@ -304,24 +273,15 @@ impl FabricFixture {
     /// The keys of the store, as a manager reads them.
     #[track_caller]
     pub fn list_store_keys(&self, number: usize, prefix: &str) -> Vec<String> {
-        let all = self.netpipe(
-            number,
-            format!("kv get --prefix --keys-only /netpipe/v1/{prefix}"),
-        );
-        all.status(0)
-            .out
-            .split_whitespace()
-            .map(Into::into)
-            .collect()
+        let all = self.netpipe(number, format!("kv get --prefix --keys-only /netpipe/v1/{prefix}"));
+        all.status(0).out.split_whitespace().map(Into::into).collect()
     }
 }
 
 /// The names of the hosts with a role.
 pub fn host_names_with_role(status: &Value, role: &str) -> String {
     let all = status["hosts"].as_array().into_iter().flatten();
-    let names = all
-        .filter(|host| host["role"] == role)
-        .filter_map(|host| host["name"].as_str());
+    let names = all.filter(|host| host["role"] == role).filter_map(|host| host["name"].as_str());
     names.collect::<Vec<_>>().join(" ")
 }
 
@@ -332,11 +292,7 @@ impl TenantContainer {
         let client =
             EchoClient::connect(self.container.namespaces(), Protocol::Tcp, None, to, wait).ok()?;
         let (name, saw) = client.round_trip("who").ok()?;
-        assert!(
-            self.ips.contains(&saw),
-            "{} appears at {ip} as {saw}",
-            self.name
-        );
+        assert!(self.ips.contains(&saw), "{} appears at {ip} as {saw}", self.name);
         Some(name)
     }
 
@@ -363,19 +319,14 @@ pub fn assert_reachability_matrix(all: &[TenantContainer]) {
         let peers = own.iter().filter(|to| to.name != from.name);
         peers.for_each(|to| from.assert_reaches(to));
         let is_own = |ip: &&IpAddr| own.iter().any(|it| it.ips.contains(ip));
-        let foreign: Vec<_> = others
-            .iter()
-            .flat_map(|it| &it.ips)
-            .filter(|ip| !is_own(ip))
-            .collect();
+        let foreign: Vec<_> =
+            others.iter().flat_map(|it| &it.ips).filter(|ip| !is_own(ip)).collect();
         std::thread::scope(|scope| {
             for ip in foreign {
                 let (place, name) = (from.container.namespaces(), &from.name);
                 scope.spawn(move || {
-                    let (to, wait) = (
-                        SocketAddr::new(*ip, NAME_ECHO_PORT),
-                        Duration::from_millis(200),
-                    );
+                    let (to, wait) =
+                        (SocketAddr::new(*ip, NAME_ECHO_PORT), Duration::from_millis(200));
                     assert!(
                         EchoClient::connect(place, Protocol::Tcp, None, to, wait).is_err(),
                         "{name} reaches {ip}"
@@ -390,10 +341,7 @@ impl Drop for FabricFixture {
     fn drop(&mut self) {
         for number in 1..=self.wan.hosts.len() {
             self.kill_host_processes(number);
-            let logs = [
-                self.agents_log(number),
-                self.fabric_file_path(number, "controller.log"),
-            ];
+            let logs = [self.agents_log(number), self.fabric_file_path(number, "controller.log")];
             for log in logs.iter().filter(|log| {
                 std::thread::panicking() && log.metadata().is_ok_and(|it| it.size() > 0)
             }) {

@@ -17,9 +17,7 @@ fn find_remedy(scene: &FabricFixture, number: usize, code: &str) -> String {
         let status: serde_json::Value = serde_json::from_str(&run.out).unwrap();
         let mut all = status["problems"].as_array().unwrap().iter();
         let found = all.find(|it| it["code"] == code && run.code() == Some(1));
-        found
-            .map(|it| it["hint"].as_str().unwrap().to_owned())
-            .ok_or(run)
+        found.map(|it| it["hint"].as_str().unwrap().to_owned()).ok_or(run)
     });
     assert_eq!(hint.contains("restore"), code == "store-damaged", "{hint}");
     hint
@@ -47,10 +45,8 @@ fn a_stopped_agent_a_firewall_and_a_managers_clock_need_no_restore() {
     assert!(find_remedy(&scene, 2, "store-stopped").starts_with("on h1: systemctl start"));
 
     // First the manager refuses the host's certificate, and then the host refuses the manager's.
-    let (program, wrapper) = (
-        crate::checkout::netpipe_binary(),
-        scene.host(1).directory().join("late"),
-    );
+    let (program, wrapper) =
+        (crate::checkout::netpipe_binary(), scene.host(1).directory().join("late"));
     for offset in ["-2d", "+60d"] {
         let line = format!("faketime -m --exclude-monotonic -f {offset} {program}");
         fs::write(&wrapper, format!("#!/bin/sh\nexec {line} \"$@\"\n")).unwrap();
@@ -79,9 +75,7 @@ fn all_is_well_right_after_the_restore_of_a_damaged_log() {
     scene.start_agent(1);
     let remedy = find_remedy(&scene, 1, "store-damaged");
     find_remedy(&scene, 2, "store-stopped");
-    scene
-        .netpipe(1, remedy.split_once(": netpipe ").unwrap().1)
-        .status(0);
+    scene.netpipe(1, remedy.split_once(": netpipe ").unwrap().1).status(0);
     (1..=2).for_each(|number| drop(scene.netpipe(number, "status").status(0)));
 }
 

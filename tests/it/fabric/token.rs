@@ -35,14 +35,7 @@ impl DecodedJoinToken {
 
     pub fn encode(&self) -> String {
         let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
-        let mut bytes = [
-            &self.fabric[..],
-            &self.secret,
-            &expires,
-            &port,
-            &self.managers,
-        ]
-        .concat();
+        let mut bytes = [&self.fabric[..], &self.secret, &expires, &port, &self.managers].concat();
         let digest = Sha256::digest(&bytes);
         bytes.extend(&digest[..CHECKSUM]);
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))

@@ -59,11 +59,7 @@ impl Download {
             }
             Ok(())
         };
-        Self {
-            received_blocks,
-            must_stop,
-            threads: [thread::spawn(receive), thread::spawn(serve)],
-        }
+        Self { received_blocks, must_stop, threads: [thread::spawn(receive), thread::spawn(serve)] }
     }
 
     #[track_caller]
@@ -114,10 +110,7 @@ fn forget_choice_of_transport(scene: &FabricFixture) {
     record.as_object_mut().unwrap().remove("transport_chosen");
     record["generation"] = (record["generation"].as_u64().unwrap() + 1).into();
     let root = access(scene, 1, &scene.fabric_file_path(1, ""), "manager.crt");
-    scene.run_until_ok(
-        1,
-        &format!("kv put /netpipe/v1/fabric/settings {record} {root}"),
-    );
+    scene.run_until_ok(1, &format!("kv put /netpipe/v1/fabric/settings {record} {root}"));
     for number in 1..=scene.wan.hosts.len() {
         until_within(FAILOVER_TIMEOUT, "a host keeps its record", || {
             read_membership(scene, number)["fabric"] == record
@@ -145,19 +138,12 @@ fn status_fails_until_a_manager_confirms_vxlan() {
     scene.await_healthy_with_voters(1, "h1");
 
     let confirm = "fabric init --transport vxlan";
-    scene
-        .netpipe(2, confirm)
-        .status(1)
-        .stderr_has("run this on: h1");
+    scene.netpipe(2, confirm).status(1).stderr_has("run this on: h1");
     let confirmed = scene.netpipe(1, confirm).status(0);
-    confirmed
-        .stdout_has("changed: fabric over vxlan")
-        .stdout_lacks("npf1-");
+    confirmed.stdout_has("changed: fabric over vxlan").stdout_lacks("npf1-");
     for number in [1, 2] {
         scene.run_until_ok(number, "status");
-        scene
-            .run_until_ok(number, confirm)
-            .stdout_has("there already");
+        scene.run_until_ok(number, confirm).stdout_has("there already");
     }
 }
 
@@ -211,10 +197,7 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
         (client, scene.start_container(server, tenant, 6))
     });
     let downloads = Vec::from_iter(pairs.iter().flat_map(|(client, server)| {
-        server
-            .ips
-            .iter()
-            .map(|ip| Download::start(client, server, *ip))
+        server.ips.iter().map(|ip| Download::start(client, server, *ip))
     }));
     assert!(is_readable_between_hosts(&scene, &downloads));
 
@@ -229,9 +212,7 @@ fn an_upgraded_fabric_is_encrypted_while_downloads_run() {
     }
 
     let switched = scene.run_until_store_responds(1, "fabric init --transport wireguard");
-    switched
-        .status(0)
-        .stdout_has("changed: fabric over wireguard");
+    switched.status(0).stdout_has("changed: fabric over wireguard");
     assert!(!is_readable_between_hosts(&scene, &downloads));
     for number in 1..=3 {
         assert!(!scene.host(number).sh("ss -lun").contains(":4789"));
@@ -257,15 +238,11 @@ fn a_failed_probe_or_a_kill_changes_nothing_or_everything() {
         "nft 'add table inet t; add chain inet t f { type filter hook forward priority 0; }; \
          add rule inet t f oifname to2 udp dport 51820 ct state new drop; add rule inet t f meta l4proto gre drop'",
     );
-    for (transport, cause) in [
-        ("wireguard", "on `h2`, no packet arrives from `h1`"),
-        ("gre", "h1: allow IP protocol 47"),
-    ] {
+    for (transport, cause) in
+        [("wireguard", "on `h2`, no packet arrives from `h1`"), ("gre", "h1: allow IP protocol 47")]
+    {
         let refused = scene.run_until_store_responds(1, &switch(transport));
-        refused
-            .status(1)
-            .stderr_has(cause)
-            .stderr_has("nothing has changed");
+        refused.status(1).stderr_has(cause).stderr_has("nothing has changed");
     }
     scene.wan.router_sh("nft delete table inet t");
 
@@ -276,10 +253,7 @@ fn a_failed_probe_or_a_kill_changes_nothing_or_everything() {
     };
     kill_at("1");
     for number in [1, 2] {
-        assert_eq!(
-            read_membership(&scene, number)["fabric"]["transport"],
-            "vxlan"
-        );
+        assert_eq!(read_membership(&scene, number)["fabric"]["transport"], "vxlan");
         assert!(!scene.host(number).sh("ss -lun").contains(":51820"));
     }
 
@@ -294,9 +268,7 @@ fn a_failed_probe_or_a_kill_changes_nothing_or_everything() {
     assert_eq!(scene.fabric_status(1)["hosts"][1]["port"], 51821);
 
     for transport in ["gre", "vxlan"] {
-        scene
-            .run_until_store_responds(1, &switch(transport))
-            .status(0);
+        scene.run_until_store_responds(1, &switch(transport)).status(0);
         assert!(is_readable_between_hosts(&scene, &downloads));
         scene.run_until_ok(2, "check");
         assert!(!scene.host(2).sh("ss -lun").contains(":51821"));
@@ -332,9 +304,7 @@ fn a_restore_of_an_earlier_backup_keeps_the_encryption() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
     let backup = scene.host(3).directory().join("fabric.backup");
     scene.run_until_ok(1, &format!("fabric backup {}", backup.display()));
-    scene
-        .run_until_store_responds(1, "fabric init --transport wireguard")
-        .status(0);
+    scene.run_until_store_responds(1, "fabric init --transport wireguard").status(0);
 
     // No host that knows of the switch answers the new manager.
     scene.cut_power(1);
@@ -343,13 +313,8 @@ fn a_restore_of_an_earlier_backup_keeps_the_encryption() {
     scene.start_agent(3);
     scene.start_agent(2);
     await_status_failure(&scene, 2);
-    assert_eq!(
-        read_membership(&scene, 2)["fabric"]["transport"],
-        "wireguard"
-    );
+    assert_eq!(read_membership(&scene, 2)["fabric"]["transport"], "wireguard");
 
-    scene
-        .run_until_store_responds(3, "fabric init --transport wireguard")
-        .status(0);
+    scene.run_until_store_responds(3, "fabric init --transport wireguard").status(0);
     assert_eq!(scene.fabric_status(3)["hosts"][1]["probe"]["full"], true);
 }

@@ -7,9 +7,7 @@ use crate::support::wan::{assert_path_mtu, assert_tcp_transfer};
 use crate::tenants::sockets::FrameCapture;
 
 fn has(frames: &[Vec<u8>], bytes: &[u8]) -> bool {
-    frames
-        .iter()
-        .any(|frame| frame.windows(bytes.len()).any(|it| it == bytes))
+    frames.iter().any(|frame| frame.windows(bytes.len()).any(|it| it == bytes))
 }
 
 #[test]
@@ -26,10 +24,7 @@ fn gre_needs_no_udp() {
     scene.start_agent(1);
     scene.join_fabric(2, &token);
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     assert_path_mtu(&all[0].container, "10.1.0.6", 1422);
     assert_tcp_transfer(&all[0].container, &all[1].container, "10.1.0.6");
@@ -52,10 +47,7 @@ fn wireguard_passes_nat_and_never_falls_back_to_clear_text() {
     let token = scene.create_join_token("");
     scene.join_fabric(2, &token);
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     assert_path_mtu(&all[0].container, "10.1.0.6", 1390);
     assert_tcp_transfer(&all[0].container, &all[1].container, "10.1.0.6");
@@ -71,9 +63,7 @@ fn wireguard_passes_nat_and_never_falls_back_to_clear_text() {
         format!("ip -n {hub} link del npw; nft flush ruleset"),
     ] {
         scene.host(2).sh(&damage);
-        all[1]
-            .container
-            .try_sh("ping -n -c 1 -W 1 -p 5ec2e75ec2e7 10.1.0.5");
+        all[1].container.try_sh("ping -n -c 1 -W 1 -p 5ec2e75ec2e7 10.1.0.5");
     }
     let frames = capture.frames();
     assert!(
@@ -92,8 +82,7 @@ fn a_transport_that_the_kernel_lacks_is_refused() {
         if crate::support::needs_no(transport) {
             let scene = FabricFixture::new(1);
             let run = scene.netpipe(1, format!("fabric init --transport {transport}"));
-            run.status(1)
-                .stderr_has(&format!("needs the module `{module}`"));
+            run.status(1).stderr_has(&format!("needs the module `{module}`"));
             assert!(!scene.fabric_file_path(1, "").exists());
         }
     }

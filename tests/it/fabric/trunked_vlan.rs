@@ -13,16 +13,11 @@ fn gain_tenant_on(bridge: &str) {
     let token = scene.init_fabric("");
     scene.join_fabric(2, &token);
     let subnets = "--subnet 10.1.0.0/24,fd00:10:1::/64";
-    scene.run_until_ok(
-        1,
-        &format!("network add acme --bridge {bridge} --vlan 10 {subnets}"),
-    );
+    scene.run_until_ok(1, &format!("network add acme --bridge {bridge} --vlan 10 {subnets}"));
     let guests = [(1, 1), (2, 2)].map(|(number, last)| scene.start_container(number, "acme", last));
 
     let far_end = scene.host(2).namespaces().netns_path();
-    scene.host(1).sh(&format!(
-        "ip link add trunk type veth peer name trunk netns {far_end}"
-    ));
+    scene.host(1).sh(&format!("ip link add trunk type veth peer name trunk netns {far_end}"));
     for number in [1, 2] {
         if bridge == "ovs0" {
             scene.host(number).sh("ip link set trunk up");
@@ -37,10 +32,7 @@ fn gain_tenant_on(bridge: &str) {
     scene.run_until_ok(1, "network add acme --tenant acme");
     for guest in &guests {
         until_within(FAILOVER_TIMEOUT, "there is no way out", || {
-            guest
-                .container
-                .try_sh("ping -c 1 -W 1 192.0.1.1")
-                .into_result()
+            guest.container.try_sh("ping -c 1 -W 1 192.0.1.1").into_result()
         });
     }
     for number in [1, 2] {
@@ -50,9 +42,7 @@ fn gain_tenant_on(bridge: &str) {
     // The other host's router has the same MAC, and is the last that the bridge hears.
     for (guest, other) in guests.iter().zip([2, 1]) {
         let router = scene.find_router_netns(other, "acme").unwrap();
-        scene.host(other).sh(&format!(
-            "! ip netns exec {router} ping -c 1 -W 0.2 10.1.0.99"
-        ));
+        scene.host(other).sh(&format!("! ip netns exec {router} ping -c 1 -W 0.2 10.1.0.99"));
         guest.container.sh("ping -c 1 -W 3 192.0.1.1");
     }
     assert_reachability_matrix(&guests);

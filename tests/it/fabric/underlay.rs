@@ -23,27 +23,20 @@ fn shows(
     from.container.try_sh(&ping);
     let pattern = [0x5e, 0xc2, 0xe7, 0x5e, 0xc2, 0xe7];
     let frames = capture.frames();
-    frames
-        .iter()
-        .any(|it| it.windows(6).any(|it| it == pattern))
+    frames.iter().any(|it| it.windows(6).any(|it| it == pattern))
 }
 
 #[track_caller]
 fn waits_for(scene: &FabricFixture, number: usize, address: &str) {
     let line = format!("this host waits for its address {address}");
-    scene
-        .netpipe(number, "fabric status")
-        .status(1)
-        .stdout_has(&line);
+    scene.netpipe(number, "fabric status").status(1).stdout_has(&line);
 }
 
 #[test]
 fn a_fabric_in_a_vpn_stays_in_it() {
     let scene = FabricFixture::new(2);
     let other = scene.host(2).namespaces().netns_path();
-    scene.host(1).sh(&format!(
-        "ip link add vpn0 type veth peer name vpn0 netns {other}"
-    ));
+    scene.host(1).sh(&format!("ip link add vpn0 type veth peer name vpn0 netns {other}"));
     let connect = |number: usize| {
         let line = format!("ip address replace 100.70.0.{number}/24 dev vpn0; ip link set vpn0 up");
         scene.host(number).sh(&line);
@@ -54,10 +47,7 @@ fn a_fabric_in_a_vpn_stays_in_it() {
     scene.start_agent(1);
     scene.join_fabric(2, &token);
     scene.add_tenant_network(1, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     let leaks = |number: usize| {
         let count = "nft list counter inet t clear | grep -c 'packets 0 ' || true";
@@ -75,14 +65,10 @@ fn a_fabric_in_a_vpn_stays_in_it() {
         waits_for(&scene, number, &format!("100.70.0.{number}"));
         assert!(!leaks(number));
         connect(number);
-        until_within(
-            FAILOVER_TIMEOUT,
-            "no rule keeps the packets in the VPN",
-            || {
-                let rules = scene.host(number).sh("nft list table inet netpipe-fabric");
-                rules.contains("vpn0").ok_or(rules)
-            },
-        );
+        until_within(FAILOVER_TIMEOUT, "no rule keeps the packets in the VPN", || {
+            let rules = scene.host(number).sh("nft list table inet netpipe-fabric");
+            rules.contains("vpn0").ok_or(rules)
+        });
         // The address stays, and its route goes.
         scene.host(number).sh("ip link set vpn0 down");
         assert!(!leaks(number));
@@ -101,10 +87,7 @@ fn ipv6_works_on_a_path_that_is_too_narrow_for_it() {
     scene.start_agent(1);
     scene.join_fabric(2, &token);
     scene.add_tenant_network(2, "acme", "");
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     assert_reachability_matrix(&all);
     assert_path_mtu(&all[1].container, &all[0].ips[1].to_string(), 1280);
     for (from, to) in [(&all[0], &all[1]), (&all[1], &all[0])] {
@@ -119,9 +102,7 @@ fn ipv6_works_on_a_path_that_is_too_narrow_for_it() {
 fn ipv6_is_refused_where_the_tunnel_cannot_split_packets() {
     let scene = FabricFixture::with_joined_hosts(1, 1, "--advertise fd00:1::2 --mtu 1280");
     let refused = scene.netpipe(1, "network add shop --tenant acme --ipv6");
-    refused
-        .status(2)
-        .stderr_has("the fabric leaves containers 1210");
+    refused.status(2).stderr_has("the fabric leaves containers 1210");
     scene.run_until_ok(1, "network add shop --tenant acme");
 }
 
@@ -170,14 +151,9 @@ fn server_and_two_homes() -> FabricFixture {
          add rule ip t f iifname to4 ip length > 1400 drop; add rule ip t f oifname to4 ip length > 1400 drop; \
          add rule ip t f iifname lan oifname lan accept; add rule ip t f oifname != to1 ct state new drop'",
     );
-    scene.host(3).sh(
-        "ip -4 address flush dev up0; ip address add 192.0.2.3/24 dev up0; \
-         ip route replace default via 192.0.2.1",
-    );
-    let taken = scene
-        .host(3)
-        .namespaces()
-        .run(|| UdpSocket::bind("0.0.0.0:51820"));
+    scene.host(3).sh("ip -4 address flush dev up0; ip address add 192.0.2.3/24 dev up0; \
+         ip route replace default via 192.0.2.1");
+    let taken = scene.host(3).namespaces().run(|| UdpSocket::bind("0.0.0.0:51820"));
     let token = scene.init_fabric("--transport wireguard");
     scene.start_agent(1);
     let refused = scene.netpipe(3, format!("fabric join {token} --port 51820"));
@@ -246,10 +222,7 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     scene.await_healthy_with_voters(2, "h1");
     scene.run_until_ok(2, "agent pause");
     let wg = |line: &str| scene.host(2).sh(&format!("ip netns exec {HUB} wg {line}"));
-    let (file, first) = (
-        scene.fabric_file_path(2, "wireguard.key"),
-        wg("show npw public-key"),
-    );
+    let (file, first) = (scene.fabric_file_path(2, "wireguard.key"), wg("show npw public-key"));
     let file = file.display();
     for (damage, keeps_key) in [
         (
@@ -263,13 +236,8 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
         (format!("echo > {file}; ip -n {HUB} link del npw"), false),
     ] {
         scene.host(2).sh(&damage);
-        scene
-            .run_until_store_responds(2, "check")
-            .status(1)
-            .stdout_has("key");
-        scene
-            .run_until_store_responds(2, "check --repair")
-            .status(0);
+        scene.run_until_store_responds(2, "check").status(1).stdout_has("key");
+        scene.run_until_store_responds(2, "check --repair").status(0);
         scene.run_until_store_responds(2, "check").status(0);
         assert_eq!(wg("show npw public-key") == first, keeps_key, "{damage}");
     }
@@ -280,9 +248,7 @@ fn a_wrong_or_lost_wireguard_key_is_repaired_and_a_roaming_peer_is_no_drift() {
     roam("192.0.1.3:51820");
     scene.run_until_store_responds(2, "check").status(0);
     roam("192.0.1.4:51820");
-    scene
-        .run_until_store_responds(2, "check --repair")
-        .status(0);
+    scene.run_until_store_responds(2, "check --repair").status(0);
     takes_way(&scene, (2, 1), None);
 }
 
@@ -294,15 +260,10 @@ fn wireguard_leaves_a_published_port_alone() {
     let scene = FabricFixture::new(1);
     scene.add_tenant_network(1, "acme", "");
     let _vpn = scene.host(1).add_container("vpn");
-    scene.run_until_ok(
-        1,
-        "attach netns:vpn net:acme 10.1.0.5/24 --publish 51820:51820/udp",
-    );
+    scene.run_until_ok(1, "attach netns:vpn net:acme 10.1.0.5/24 --publish 51820:51820/udp");
     let refused = scene.netpipe(1, "fabric init --transport wireguard --port 51820");
     refused.status(1).stderr_has("cannot use UDP port 51820");
     if needs("wireguard") {
-        scene
-            .run_until_ok(1, "fabric init --transport wireguard")
-            .stdout_has("UDP port 51821");
+        scene.run_until_ok(1, "fabric init --transport wireguard").stdout_has("UDP port 51821");
     }
 }

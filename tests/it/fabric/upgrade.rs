@@ -29,30 +29,15 @@ fn traffic(scene: &FabricFixture) -> (Vec<TenantContainer>, BackgroundTraffic) {
     let rings = [ring("acme"), ring("emca")];
     let addresses = "10.1.0.12/24,fd00:10:1::12/64";
     let port = format!("--publish {PUBLISHED}:{PUBLISHED}/udp --exact");
-    scene.run_until_ok(
-        2,
-        &format!("attach netns:acme-12 net:acme {addresses} {port}"),
-    );
+    scene.run_until_ok(2, &format!("attach netns:acme-12 net:acme {addresses} {port}"));
     let h2 = "192.0.2.2".parse().unwrap();
-    let mut streams = vec![NumberedUdpStream::open(
-        &rings[1][0],
-        &rings[0][1],
-        h2,
-        PUBLISHED,
-    )];
+    let mut streams = vec![NumberedUdpStream::open(&rings[1][0], &rings[0][1], h2, PUBLISHED)];
     for ring in &rings {
         for (from, to) in ring.iter().zip(ring.iter().cycle().skip(1)) {
-            streams.extend(
-                to.ips
-                    .iter()
-                    .map(|ip| NumberedUdpStream::open(from, to, *ip, 0)),
-            );
+            streams.extend(to.ips.iter().map(|ip| NumberedUdpStream::open(from, to, *ip, 0)));
         }
     }
-    (
-        rings.into_iter().flatten().collect(),
-        BackgroundTraffic::start(streams),
-    )
+    (rings.into_iter().flatten().collect(), BackgroundTraffic::start(streams))
 }
 
 /// Joins a host with a token of one manager, and lets it ask no other.
@@ -82,11 +67,9 @@ fn work_together(scene: &FabricFixture, hosts: usize, tens: u8) -> Vec<TenantCon
             from.assert_reaches(to);
             let (name, ip) = (&to.name, to.ips[0]);
             let asked = format!("busybox nslookup -type=a {name} 10.1.0.1 | grep -w {ip}");
-            until_within(
-                FAILOVER_TIMEOUT,
-                &format!("{} finds no {name}", from.name),
-                || from.container.try_sh(&asked).into_result(),
-            );
+            until_within(FAILOVER_TIMEOUT, &format!("{} finds no {name}", from.name), || {
+                from.container.try_sh(&asked).into_result()
+            });
         }
     }
     all
@@ -145,16 +128,9 @@ fn upgrades(managers_first: bool) {
 
     // The store's roles are still those that the old release has made.
     scene.add_tenant_network(4, "mace", "");
-    scene
-        .start_container(4, "mace", 5)
-        .assert_reaches(&scene.start_container(5, "mace", 6));
+    scene.start_container(4, "mace", 5).assert_reaches(&scene.start_container(5, "mace", 6));
     (1..=6).for_each(|number| drop(scene.run_until_ok(number, "fabric status")));
-    assert_eq!(
-        host_names_with_role(&scene.fabric_status(1), "voter")
-            .split(' ')
-            .count(),
-        3
-    );
+    assert_eq!(host_names_with_role(&scene.fabric_status(1), "voter").split(' ').count(), 3);
     traffic.stop_and_assert_no_loss();
 }
 
@@ -222,20 +198,13 @@ fn no_request_is_lost_on_the_way_there_and_back() {
     let rings = ["acme", "emca"]
         .map(|tenant| hosts.map(|number| scene.start_container(number, tenant, 10 + number as u8)));
     let attach = "attach netns:acme-12 net:acme 10.1.0.12/24,fd00:10:1::12/64";
-    scene.run_until_ok(
-        2,
-        &format!("{attach} --publish {PUBLISHED}:{NAME_ECHO_PORT} --exact"),
-    );
+    scene.run_until_ok(2, &format!("{attach} --publish {PUBLISHED}:{NAME_ECHO_PORT} --exact"));
 
     // The first client leaves its host by NAT.
     let mut clients = vec![(&rings[1][0], SocketAddr::from(([192, 0, 2, 2], PUBLISHED)))];
     for ring in &rings {
         for (from, to) in ring.iter().zip(ring.iter().cycle().skip(1)) {
-            clients.extend(
-                to.ips
-                    .iter()
-                    .map(|ip| (from, SocketAddr::new(*ip, NAME_ECHO_PORT))),
-            );
+            clients.extend(to.ips.iter().map(|ip| (from, SocketAddr::new(*ip, NAME_ECHO_PORT))));
         }
     }
 
@@ -255,22 +224,11 @@ fn no_request_is_lost_on_the_way_there_and_back() {
             install_program(&scene, number, old);
         }
         assert_eq!(read_settings(), written_by_new);
-        scene
-            .run_until_ok(3, "tunnel list")
-            .stdout_has("192.0.2.2")
-            .stdout_lacks("192.0.1.2");
-        for (from, to) in work_together(&scene, 3, 3)
-            .iter()
-            .zip(started_by_new.iter().rev())
-        {
+        scene.run_until_ok(3, "tunnel list").stdout_has("192.0.2.2").stdout_lacks("192.0.1.2");
+        for (from, to) in work_together(&scene, 3, 3).iter().zip(started_by_new.iter().rev()) {
             from.assert_reaches(to);
         }
-        for line in [
-            "detach netns:safe",
-            "tunnel del wan",
-            "network del vault",
-            "check",
-        ] {
+        for line in ["detach netns:safe", "tunnel del wan", "network del vault", "check"] {
             scene.run_until_ok(3, line);
         }
     });
@@ -286,10 +244,7 @@ fn new_commands_beside_the_old_agent_cut_nobody_off() {
     scene.start_agent(1);
     scene.join_fabric(2, &token);
     scene.add_tenant_network(1, "acme", "--layer2");
-    let (near, far) = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
+    let (near, far) = (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
     scene.set_netpipe_binary(1, checkout::netpipe_binary());
     let late = scene.start_container(1, "acme", 7);
     // The agent restores the tables that it knows.
@@ -339,20 +294,12 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         scene.run_until_store_responds(1, line).status(0);
     }
     for number in [1, 2] {
-        until_within(FAILOVER_TIMEOUT, "drift", || {
-            scene.netpipe(number, "check").into_result()
-        });
+        until_within(FAILOVER_TIMEOUT, "drift", || scene.netpipe(number, "check").into_result());
     }
     let read = |options| [1, 2].map(|number| rules(&scene, number, options));
     let (before, with_handles) = (read(""), read("--handle"));
-    for table in [
-        "nat", "router", "fabric", "access", "services", "ingress", "exit",
-    ] {
-        assert!(
-            before[0].contains(&format!("netpipe-{table} {{")),
-            "{table}: {}",
-            before[0]
-        );
+    for table in ["nat", "router", "fabric", "access", "services", "ingress", "exit"] {
+        assert!(before[0].contains(&format!("netpipe-{table} {{")), "{table}: {}", before[0]);
     }
 
     for number in [1, 2] {
@@ -373,9 +320,7 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     let before = read("");
 
     scene.host(1).sh("nft flush ruleset; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name nft flush ruleset; done");
-    scene
-        .run_until_store_responds(1, "check --repair")
-        .status(0);
+    scene.run_until_store_responds(1, "check --repair").status(0);
     // The kernel lists chains and elements in the order of their creation, or of their hashes. Each new table has
     // another generation of allowed connections.
     let parts = |text: &str| {
@@ -389,9 +334,7 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         all
     };
     let [before, after] = [&before[0], &rules(&scene, 1, "")].map(|it| parts(it));
-    let differing = before
-        .iter()
-        .chain(&after)
-        .filter(|it| before.contains(it) != after.contains(it));
+    let differing =
+        before.iter().chain(&after).filter(|it| before.contains(it) != after.contains(it));
     assert!(before == after, "{:#?}", Vec::from_iter(differing));
 }

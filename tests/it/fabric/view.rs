@@ -22,30 +22,20 @@ fn attached(scene: &FabricFixture, number: usize, name: &str, words: &str) -> Co
 /// The fields of the line that begins with a word.
 #[track_caller]
 fn line<'a>(run: &'a RunOutput, first: &str) -> Vec<&'a str> {
-    let mut all = run
-        .out
-        .lines()
-        .map(|it| Vec::from_iter(it.split_whitespace()));
+    let mut all = run.out.lines().map(|it| Vec::from_iter(it.split_whitespace()));
     let found = all.find(|fields| fields.first() == Some(&first));
     found.unwrap_or_else(|| panic!("no line for {first} in\n{}", run.out))
 }
 
 fn lists(scene: &FabricFixture) {
     let (one, two) = (format!("netns:{REPLICA}-1"), format!("netns:{REPLICA}-2"));
-    scene
-        .run_until_ok(1, "ls")
-        .stdout_lacks(&two)
-        .stdout_lacks("HOST");
-    let all = scene
-        .run_until_ok(1, "ls --all-hosts --tenant acme")
-        .stderr("");
+    scene.run_until_ok(1, "ls").stdout_lacks(&two).stdout_lacks("HOST");
+    let all = scene.run_until_ok(1, "ls --all-hosts --tenant acme").stderr("");
     let expected = "h2 eth1 net:acme 10.1.0.7/24 acme active - acme 8081:80/tcp app";
     assert_eq!(line(&all, &two)[1..].join(" "), expected);
     assert_eq!(line(&all, &one)[7], "up");
     all.stdout_lacks("namesake");
-    let only = scene
-        .run_until_ok(3, &format!("ls --all-hosts --json {two}"))
-        .json();
+    let only = scene.run_until_ok(3, &format!("ls --all-hosts --json {two}")).json();
     assert_eq!(only.as_array().unwrap().len(), 1);
     let fields = ["host", "kernel", "publish"].map(|name| &only[0][name]);
     assert_eq!(json!(fields), json!(["h2", "unknown", ["8081:80/tcp"]]));
@@ -55,10 +45,7 @@ fn lists(scene: &FabricFixture) {
     assert_eq!(summary[2..4], ["3", "1"]);
     assert_eq!(summary[6..], ["elsewhere", "h1,h2"]);
     assert_eq!(line(&shown, &two)[4..], ["8081:80/tcp", "h2"]);
-    assert_eq!(
-        line(&scene.run_until_ok(3, "tenant ls"), "unused")[6],
-        "idle"
-    );
+    assert_eq!(line(&scene.run_until_ok(3, "tenant ls"), "unused")[6], "idle");
     let acme = scene.run_until_ok(1, "tenant show acme --json").json();
     assert_eq!(acme["attachments"].as_array().unwrap().len(), 2);
     let other = &acme["other_hosts"][0];
@@ -117,12 +104,9 @@ fn traces(scene: &FabricFixture, replicas: &[Container; 2]) {
     scene.run_until_ok(1, &format!("kv put {key} {record}"));
     for name in ["shop-db-1", "db:5432", "db.acme"] {
         let run = scene.netpipe(1, format!("trace netns:client {name}"));
-        run.status(4)
-            .stderr_has("container `shop-db-1` is stopped, on host `h2`");
+        run.status(4).stderr_has("container `shop-db-1` is stopped, on host `h2`");
     }
-    scene
-        .run_until_ok(3, "ip ls")
-        .stdout_has("h2/shop-db-1 (stopped)");
+    scene.run_until_ok(3, "ip ls").stdout_has("h2/shop-db-1 (stopped)");
 }
 
 fn faults(scene: &FabricFixture) {
@@ -143,8 +127,7 @@ fn faults(scene: &FabricFixture) {
     scene.netpipe(1, "check").status(0).stderr_has(closed);
     scene.netpipe(1, "check --host").status(0).stderr("");
     let half = scene.netpipe(1, "trace netns:client app").status(1);
-    half.stdout_has("ends at fabric to h2")
-        .stdout_has("reached: 1 of 2 addresses");
+    half.stdout_has("ends at fabric to h2").stdout_has("reached: 1 of 2 addresses");
 
     scene.stop_agent(2, Signal::SIGTERM);
     until_within(FAILOVER_TIMEOUT, "h2 still counts as running", || {
@@ -163,11 +146,7 @@ fn every_host_is_in_the_picture() {
     // The second and third voter are still on their way.
     let first = scene.netpipe(3, "fabric status");
     // On a busy machine they may take longer than the command waits, which counts from this file's change.
-    let changed = scene
-        .fabric_file_path(3, "membership.json")
-        .metadata()
-        .unwrap()
-        .modified();
+    let changed = scene.fabric_file_path(3, "membership.json").metadata().unwrap().modified();
     if changed.unwrap().elapsed().unwrap_or_default() < Duration::from_secs(5) {
         first.status(0);
     }

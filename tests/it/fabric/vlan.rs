@@ -90,9 +90,7 @@ fn no_tenant_gets_a_vlan_that_a_container_of_another_host_is_in() {
         .run_until_store_responds(1, "network add acme --vlan 2")
         .status(3)
         .stderr_has(&taken(2, 2));
-    scene
-        .run_until_ok(1, "network add acme --vlan auto")
-        .stdout_has("in VLAN 4");
+    scene.run_until_ok(1, "network add acme --vlan auto").stdout_has("in VLAN 4");
 }
 
 #[test]
@@ -104,18 +102,11 @@ fn one_command_makes_a_vlan_whose_carrier_changes_in_place() {
             .stdout_has(&format!("of tenant {tenant} in VLAN"))
             .stdout_has("carried by the fabric");
     }
-    let guests = [
-        (1, "acme", 5),
-        (2, "acme", 6),
-        (1, "emca", 7),
-        (2, "emca", 6),
-    ]
-    .map(|(number, tenant, last)| scene.start_container(number, tenant, last));
+    let guests = [(1, "acme", 5), (2, "acme", 6), (1, "emca", 7), (2, "emca", 6)]
+        .map(|(number, tenant, last)| scene.start_container(number, tenant, last));
     assert_reachability_matrix(&guests);
     floods(&guests[0], &[&guests[1], &guests[2], &guests[3]]);
-    guests[1]
-        .container
-        .sh("ip address add 10.1.0.200/24 dev eth1");
+    guests[1].container.sh("ip address add 10.1.0.200/24 dev eth1");
     assert!(guests[0].container.eventually_reaches("10.1.0.200"));
 
     let web = scene.host(2).add_container("web");
@@ -157,10 +148,8 @@ fn a_tagged_port_needs_no_container_and_survives_a_reboot() {
     let host = scene.host(2);
     let machine = host.add_container("box");
     host.sh("ip link add eth1 type veth peer name eth0 netns box");
-    machine.sh(
-        "set -e; ip link set eth0 up; ip link add lan link eth0 up type vlan id 10
-        ip address add 10.1.0.200/24 dev lan; ip route add default via 10.1.0.1",
-    );
+    machine.sh("set -e; ip link set eth0 up; ip link add lan link eth0 up type vlan id 10
+        ip address add 10.1.0.200/24 dev lan; ip route add default via 10.1.0.1");
     let assert_connected = || {
         assert!(machine.eventually_reaches("10.1.0.5"));
         assert!(machine.eventually_reaches(OUTSIDE));
@@ -213,13 +202,8 @@ fn bridge_add_cuts_nobody_off_also_in_a_network_of_the_last_release() {
     let scene = start_two_hosts();
     scene.add_tenant_network(1, "acme", "--bridge br0 --vlan 10");
     scene.add_tenant_network(1, "emca", "--bridge br0 --vlan 20");
-    let guests = [
-        (1, "acme", 5),
-        (2, "acme", 6),
-        (1, "emca", 5),
-        (2, "emca", 6),
-    ]
-    .map(|(number, tenant, last)| scene.start_container(number, tenant, last));
+    let guests = [(1, "acme", 5), (2, "acme", 6), (1, "emca", 5), (2, "emca", 6)]
+        .map(|(number, tenant, last)| scene.start_container(number, tenant, last));
     store_as_last_release(&scene, "emca");
 
     for number in [1, 2] {

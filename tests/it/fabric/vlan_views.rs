@@ -33,9 +33,7 @@ fn they_follow_a_vlan_across_hosts() {
     let between_hosts = "trace netns:acme-5 netns:acme-6 7";
     let trace = scene.run_until_ok(1, between_hosts);
     trace.stdout_has("bridged within acme, over vxlan to h2");
-    scene
-        .run_until_ok(1, "trace netns:acme-5 192.0.1.1")
-        .stdout_has("router of acme");
+    scene.run_until_ok(1, "trace netns:acme-5 192.0.1.1").stdout_has("router of acme");
     for line in ["tenant show acme", "network list", "network show acme"] {
         let run = scene.run_until_ok(1, line);
         run.stdout_has("CARRIER").stdout_has("fabric");
@@ -45,10 +43,7 @@ fn they_follow_a_vlan_across_hosts() {
 
     let graph = scene.run_until_ok(1, "graph --json").json();
     for host in ["h1", "h2"] {
-        for from in [
-            format!("tunnel:{host}/fabric"),
-            format!("network:{host}/acme"),
-        ] {
+        for from in [format!("tunnel:{host}/fabric"), format!("network:{host}/acme")] {
             let vlan = format!("vlan:{host}/ovs0/10");
             let mut edges = graph["edges"].as_array().unwrap().iter();
             let has_edge = edges.any(|edge| edge["from"] == *from && edge["to"] == *vlan);

@@ -32,8 +32,7 @@ fn freeze_member(scene: &FabricFixture, number: usize) {
 pub fn count_member_backups(scene: &FabricFixture, number: usize) -> usize {
     let all = fs::read_dir(scene.host(number).state_dir().join("backups"));
     let all = all.into_iter().flatten().flatten();
-    all.filter(|entry| entry.path().join("member.json").exists())
-        .count()
+    all.filter(|entry| entry.path().join("member.json").exists()).count()
 }
 
 #[test]
@@ -43,14 +42,11 @@ fn a_voter_from_an_old_disk_catches_up_and_a_frozen_one_is_replaced() {
     scene.kill_host_processes(3);
     scene.host(3).sh(&format!("cp -a {member} {member}.image"));
     scene.start_agent(3);
-    let all: Vec<_> = (1..=3)
-        .map(|number| scene.start_container(number, "acme", 10 + number as u8))
-        .collect();
+    let all: Vec<_> =
+        (1..=3).map(|number| scene.start_container(number, "acme", 10 + number as u8)).collect();
     scene.await_healthy_with_voters(1, "h1 h2 h3");
     scene.kill_host_processes(3);
-    scene
-        .host(3)
-        .sh(&format!("rm -r {member}; mv {member}.image {member}"));
+    scene.host(3).sh(&format!("rm -r {member}; mv {member}.image {member}"));
     scene.start_agent(3);
     scene.await_healthy_with_voters(1, "h1 h2 h3");
 
@@ -92,9 +88,7 @@ fn voters_that_were_given_up_make_no_second_store() {
     });
     // The host that was not removed uses the recovered store.
     scene.start_container(3, "acme", 6).assert_reaches(&first);
-    scene
-        .run_until_ok(3, "ip list")
-        .stdout_has("h1/netns:acme-5");
+    scene.run_until_ok(3, "ip list").stdout_has("h1/netns:acme-5");
     let refused = scene.netpipe(2, "network add never");
     assert_ne!(refused.code(), Some(0));
 }
@@ -102,28 +96,17 @@ fn voters_that_were_given_up_make_no_second_store() {
 #[test]
 fn a_fabric_whose_voters_all_have_new_addresses_has_a_way_back() {
     let scene = three_voters();
-    let all = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(3, "acme", 6),
-    ];
+    let all = [scene.start_container(1, "acme", 5), scene.start_container(3, "acme", 6)];
     (1..=3).for_each(|number| scene.kill_host_processes(number));
     for number in 1..=3 {
         change_host_address(&scene, number, 30);
         scene.start_agent(number);
     }
-    scene
-        .netpipe(1, "fabric status")
-        .status(1)
-        .stdout_has("have new addresses");
-    let recovered = scene
-        .netpipe(1, "fabric init --recover --json")
-        .status(0)
-        .json();
+    scene.netpipe(1, "fabric status").status(1).stdout_has("have new addresses");
+    let recovered = scene.netpipe(1, "fabric init --recover --json").status(0).json();
     for number in [2, 3] {
-        scene.run_until_ok(
-            number,
-            &format!("fabric join {}", recovered["token"].as_str().unwrap()),
-        );
+        scene
+            .run_until_ok(number, &format!("fabric join {}", recovered["token"].as_str().unwrap()));
     }
     scene.await_healthy_with_voters(2, "h1 h2 h3");
     assert_reachability_matrix(&all);
@@ -133,20 +116,14 @@ fn a_fabric_whose_voters_all_have_new_addresses_has_a_way_back() {
 fn a_snapshot_that_is_restored_in_the_members_place_becomes_the_store() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(2, "acme", "");
-    let file = scene
-        .host(1)
-        .directory()
-        .join("saved.db")
-        .display()
-        .to_string();
+    let file = scene.host(1).directory().join("saved.db").display().to_string();
     scene.run_until_ok(1, &format!("kv snapshot save {file}"));
     scene.kill_host_processes(1);
     let member = scene.fabric_file_path(1, "member");
     fs::remove_dir_all(&member).unwrap();
     scene.start_agent(1);
     let lost = scene.netpipe(1, "fabric init --recover").status(1);
-    lost.stderr_has("has lost its copy")
-        .stderr_has("netpipe fabric restore");
+    lost.stderr_has("has lost its copy").stderr_has("netpipe fabric restore");
     scene.kill_host_processes(1);
     let peer = "https://192.0.1.2:7473";
     scene.run_until_ok(
@@ -158,9 +135,7 @@ fn a_snapshot_that_is_restored_in_the_members_place_becomes_the_store() {
         ),
     );
     scene.start_agent(1);
-    scene
-        .start_container(2, "acme", 6)
-        .assert_reaches(&scene.start_container(1, "acme", 5));
+    scene.start_container(2, "acme", 6).assert_reaches(&scene.start_container(1, "acme", 5));
     scene.await_healthy_with_voters(2, "h1");
     assert_eq!(count_member_backups(&scene, 1), 0);
 }
@@ -171,9 +146,7 @@ fn a_fabric_without_a_manager_gets_one() {
     scene.await_healthy_with_voters(2, "h1");
     scene.netpipe(1, "host del h22 --force").status(4);
     let key = "/netpipe/v1/fabric/nodes/h1";
-    let node = scene
-        .run_until_ok(1, &format!("kv get {key} --print-value-only"))
-        .out;
+    let node = scene.run_until_ok(1, &format!("kv get {key} --print-value-only")).out;
     let dismissed = node.trim().replace("\"manager\":true", "\"manager\":false");
     assert_ne!(dismissed, node.trim());
     scene.netpipe(1, ["kv", "put", key, &dismissed]).status(0);

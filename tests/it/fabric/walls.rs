@@ -22,10 +22,8 @@ fn asks(from: &Namespaces, protocol: Protocol, to: &str, wait: Duration) -> Opti
 /// Claims that a tenant on h2 reaches a published port of h1, and nothing else there.
 fn only_published_ports(scene: &FabricFixture) -> [TenantContainer; 2] {
     scene.add_tenant_network(1, "acme", "");
-    let (server, guest) = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
+    let (server, guest) =
+        (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
     let attach = "attach netns:acme-5 net:acme 10.1.0.5/24,fd00:10:1::5/64";
     scene.run_until_ok(1, &format!("{attach} -p 8007:7 -p 8007:7/udp"));
     let mut servers = EchoServers::default();
@@ -46,13 +44,7 @@ fn only_published_ports(scene: &FabricFixture) -> [TenantContainer; 2] {
             });
             assert_eq!(answer, server.name);
             assert_eq!(
-                asks(
-                    scene.host(2).namespaces(),
-                    protocol,
-                    &service,
-                    REPLY_TIMEOUT
-                )
-                .unwrap(),
+                asks(scene.host(2).namespaces(), protocol, &service, REPLY_TIMEOUT).unwrap(),
                 "h1"
             );
         }
@@ -94,10 +86,7 @@ fn a_nat_network_does_not_reach_the_fabrics_store() {
         });
         for store in ["192.0.1.2:7472", "192.0.1.2:7473"] {
             connect(scene.host(2).namespaces(), store, REPLY_TIMEOUT).unwrap();
-            assert!(
-                connect(guest.namespaces(), store, MOMENT).is_err(),
-                "{store}"
-            );
+            assert!(connect(guest.namespaces(), store, MOMENT).is_err(), "{store}");
         }
     }
 }
@@ -115,80 +104,45 @@ fn forged(segment: u8, to: [u8; 6], text: &str) -> Vec<u8> {
 fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
     let all = only_published_ports(&scene);
-    let traced = scene
-        .run_until_store_responds(2, "trace netns:acme-6 192.0.1.2 81")
-        .status(1);
+    let traced = scene.run_until_store_responds(2, "trace netns:acme-6 192.0.1.2 81").status(1);
     traced.stdout_has("tenants reach only published ports");
 
     // One client takes no more than its share of the store's connections.
     let store: SocketAddr = "192.0.1.2:7472".parse().unwrap();
     let connect = |host, wait| {
-        EchoClient::connect(
-            scene.host(host).namespaces(),
-            Protocol::Tcp,
-            None,
-            store,
-            wait,
-        )
+        EchoClient::connect(scene.host(host).namespaces(), Protocol::Tcp, None, store, wait)
     };
-    let held: Vec<_> = (0..512)
-        .map(|_| connect(3, REPLY_TIMEOUT).unwrap())
-        .collect();
+    let held: Vec<_> = (0..512).map(|_| connect(3, REPLY_TIMEOUT).unwrap()).collect();
     let rules = "nft list chain inet netpipe-fabric input | grep 'dport 7472.*clients4'";
     let more: Vec<_> = (0..2000).map_while(|_| connect(3, MOMENT).ok()).collect();
-    assert!(
-        !scene.host(1).sh(rules).contains("packets 0 "),
-        "{} more",
-        more.len()
-    );
+    assert!(!scene.host(1).sh(rules).contains("packets 0 "), "{} more", more.len());
     connect(2, REPLY_TIMEOUT).unwrap();
     // A saved ruleset loads again.
     scene.stop_agent(1, Signal::SIGTERM);
     drop((held, more));
-    scene
-        .host(1)
-        .sh(r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
+    scene.host(1).sh(r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
     assert_reachability_matrix(&all);
     scene.start_agent(1);
 
-    scene.run_until_ok(
-        1,
-        "network add flat --tenant acme --layer2 --subnet 10.2.0.0/24",
-    );
+    scene.run_until_ok(1, "network add flat --tenant acme --layer2 --subnet 10.2.0.0/24");
     let flat = scene.host(1).add_container("flat");
     scene.run_until_ok(1, "attach netns:flat net:flat");
     scene.stop_agent(1, Signal::SIGTERM);
-    let victims = [
-        (0, [2, 0x6e, 0x70, 0, 0, 1], &all[0].container),
-        (1, [0xff; 6], &flat),
-    ];
+    let victims = [(0, [2, 0x6e, 0x70, 0, 0, 1], &all[0].container), (1, [0xff; 6], &flat)];
     let captures = victims.map(|(.., container)| FrameCapture::start(container.namespaces()));
     let send = |host: usize, text: &str| {
-        let socket = scene
-            .host(host)
-            .namespaces()
-            .run(|| UdpSocket::bind("0.0.0.0:0"))
-            .unwrap();
+        let socket = scene.host(host).namespaces().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
         for (segment, mac, _) in victims {
-            socket
-                .send_to(&forged(segment, mac, text), "192.0.1.2:4789")
-                .unwrap();
+            socket.send_to(&forged(segment, mac, text), "192.0.1.2:4789").unwrap();
         }
     };
     // A stranger at another card of h1 has the address of h2.
     let (host, outside) = (scene.host(1), scene.host(1).add_container("outside"));
-    host.sh(
-        "set -e; ip link add wan0 up type veth peer name eth0 netns outside
-        ip address add 198.51.100.2/24 dev wan0; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter",
-    );
-    outside.sh(
-        "set -e; ip link set eth0 up; ip address add 198.51.100.9/24 dev eth0
-        ip address add 192.0.2.2/32 dev eth0; ping -n -c 1 -w 20 198.51.100.2",
-    );
-    let socket = outside
-        .namespaces()
-        .run(|| UdpSocket::bind("192.0.2.2:0"))
-        .unwrap();
+    host.sh("set -e; ip link add wan0 up type veth peer name eth0 netns outside
+        ip address add 198.51.100.2/24 dev wan0; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
+    outside.sh("set -e; ip link set eth0 up; ip address add 198.51.100.9/24 dev eth0
+        ip address add 192.0.2.2/32 dev eth0; ping -n -c 1 -w 20 198.51.100.2");
+    let socket = outside.namespaces().run(|| UdpSocket::bind("192.0.2.2:0")).unwrap();
     for (segment, mac, _) in victims {
         let packet = forged(segment, mac, "stranger");
         socket.send_to(&packet, "198.51.100.2:4789").unwrap();
@@ -204,10 +158,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
         until_within(FAILOVER_TIMEOUT, "not even a host gets in", || {
             send(2, "host");
             frames.extend(capture.frames());
-            frames
-                .iter()
-                .any(|it| it.ends_with(b"host"))
-                .ok_or("nothing")
+            frames.iter().any(|it| it.ends_with(b"host")).ok_or("nothing")
         });
         assert!(!frames.iter().any(|it| it.ends_with(b"stranger")));
     }
@@ -217,11 +168,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
 #[test]
 fn tenants_reach_no_service_over_wireguard() {
     if needs("wireguard") && needs("nftables") {
-        only_published_ports(&FabricFixture::with_joined_hosts(
-            2,
-            2,
-            "--transport wireguard",
-        ));
+        only_published_ports(&FabricFixture::with_joined_hosts(2, 2, "--transport wireguard"));
     }
 }
 
@@ -252,18 +199,14 @@ fn a_virtual_machine_and_a_second_card_stay_in_the_fabric() {
     scene.wan.router_sh(&format!(
         "ip link add air up type veth peer name wlan0 netns {second} && ip route add 192.0.2.2 dev air"
     ));
+    scene.wan.router_sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
     scene
-        .wan
-        .router_sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
-    scene.host(2).sh(
-        "set -e; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter; ip link set wlan0 up
-        ip address add 192.0.2.11/24 dev wlan0 metric 600",
-    );
+        .host(2)
+        .sh("set -e; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter; ip link set wlan0 up
+        ip address add 192.0.2.11/24 dev wlan0 metric 600");
     assert_reachability_matrix(&all);
-    scene.host(2).sh(
-        "set -e; ip address flush dev wlan0; ip link add lan up type bridge
-        ip link set wlan0 master lan; ip address add 192.0.2.11/24 dev lan metric 600",
-    );
+    scene.host(2).sh("set -e; ip address flush dev wlan0; ip link add lan up type bridge
+        ip link set wlan0 master lan; ip address add 192.0.2.11/24 dev lan metric 600");
     scene.wan.router_sh("ip neighbour flush dev air");
     assert_reachability_matrix(&all);
 }

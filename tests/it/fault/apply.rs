@@ -7,8 +7,7 @@ use crate::support::Host;
 /// Writes a file that commands of the host find in its own /run.
 fn write(host: &Host, name: &str, text: &str) {
     let path = format!("/run/{name}");
-    host.namespaces()
-        .run(|| std::fs::write(path, text).unwrap());
+    host.namespaces().run(|| std::fs::write(path, text).unwrap());
 }
 
 fn scene(host: &Host, file: &str) {
@@ -16,8 +15,7 @@ fn scene(host: &Host, file: &str) {
     write(host, "t.yaml", &format!("version: 1\nname: shop\n{file}"));
     write(host, "none.yaml", "version: 1\nname: shop\n");
     // The store is there before and after.
-    host.netpipe("network add other --subnet 10.99.0.0/24")
-        .status(0);
+    host.netpipe("network add other --subnet 10.99.0.0/24").status(0);
 }
 
 fn prune(host: &Host) {

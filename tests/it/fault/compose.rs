@@ -12,11 +12,9 @@ const OTHER: &str = "compose --project-name=wan up --bridge=br-lamp --tunnel=vx1
                      --vni=10 --remote=192.0.2.2 net";
 
 fn underlay(host: &Host) {
-    host.sh(
-        "ip link add up0 type veth peer name wire0 && ip link set wire0 up && \
+    host.sh("ip link add up0 type veth peer name wire0 && ip link set wire0 up && \
          ip address add 192.0.1.2/24 dev up0 && ip link set up0 up && \
-         ip route add default via 192.0.1.1",
-    );
+         ip route add default via 192.0.1.1");
 }
 
 fn up(host: &Host) {
@@ -168,8 +166,7 @@ fn a_service_hands_on_what_another_one_uses() {
         },
         command: DOWN,
         reset: |host| {
-            host.netpipe("compose --project-name=wan down net")
-                .status(0);
+            host.netpipe("compose --project-name=wan down net").status(0);
             up(host);
             host.netpipe(OTHER).status(0);
         },

@@ -5,11 +5,9 @@ use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
 
 fn underlay(host: &Host) {
-    host.sh(
-        "ip link add up0 type veth peer name wire0 && ip link set wire0 up && \
+    host.sh("ip link add up0 type veth peer name wire0 && ip link set wire0 up && \
          ip address add 192.0.1.2/24 dev up0 && ip link set up0 up && \
-         ip route add default via 192.0.1.1",
-    );
+         ip route add default via 192.0.1.1");
 }
 
 #[test]

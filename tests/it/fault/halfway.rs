@@ -16,9 +16,7 @@ fn forget(host: &Host, piece: &str) {
 
 fn holder(host: &Host, address: &str) -> String {
     let all = host.dump_store();
-    let held = all
-        .iter()
-        .find(|(key, _)| key.contains("/addresses/") && key.ends_with(address));
+    let held = all.iter().find(|(key, _)| key.contains("/addresses/") && key.ends_with(address));
     held.map_or_default(|(_, value)| value.clone())
 }
 
@@ -28,10 +26,8 @@ fn a_record_that_lost_its_addresses_reserves_them_again() {
     host.add_container("blue");
     host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.sh(
-        "ip link del br0; for port in $(ip -br link show type veth | cut -d@ -f1); do \
-        ip link del $port; done",
-    );
+    host.sh("ip link del br0; for port in $(ip -br link show type veth | cut -d@ -f1); do \
+        ip link del $port; done");
     forget(&host, "/addresses/");
     host.netpipe("check --repair").status(0);
     assert!(holder(&host, "10.0.0.5").contains("netns:blue"));
@@ -53,15 +49,13 @@ fn whoever_meets_a_detach_that_was_killed_finishes_it() {
     fixtures::add_default_uplink(&blue);
     let before = host.snapshot();
     for next in ["gc", "check --repair", "detach netns:blue"] {
-        host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
-            .status(0);
+        host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1").status(0);
         let call = host.command("detach netns:blue");
         call.inject_fault("kill:1").run().assert_killed();
         host.netpipe(next).status(0);
         before.assert_same(&host.snapshot());
     }
-    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1").status(0);
     let done = host.snapshot();
     let call = host.command("detach netns:blue");
     call.inject_fault("kill:1").run().assert_killed();
@@ -80,8 +74,7 @@ fn a_repair_that_was_killed_leaves_the_target_a_default_route() {
     fixtures::add_default_uplink(&blue);
     let before = blue.sh("ip route show default");
     for nth in 1.. {
-        host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1")
-            .status(0);
+        host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1").status(0);
         let done = blue.sh("ip route show default");
         host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
         blue.sh(&format!("ip route add {}", before.trim()));
@@ -136,8 +129,7 @@ fn an_interrupted_gc_lists_what_stays_removed() {
     let host = Host::new();
     for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
         let container = host.add_container(name);
-        host.netpipe(format!("attach netns:{name} br0 {address}"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} br0 {address}")).status(0);
         host.remove_container(container);
     }
 
@@ -147,19 +139,15 @@ fn an_interrupted_gc_lists_what_stays_removed() {
         .stdout_has("netns:blue")
         .stdout_lacks("netns:red")
         .stderr_has("the listed changes stay");
-    host.netpipe("list")
-        .stdout_lacks("netns:blue")
-        .stdout_has("netns:red");
+    host.netpipe("list").stdout_lacks("netns:blue").stdout_has("netns:red");
 }
 
 #[test]
 fn a_replacement_may_take_over_the_only_address() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("network add lan --subnet 10.0.0.0/30")
-        .status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1 --network lan")
-        .status(0);
+    host.netpipe("network add lan --subnet 10.0.0.0/30").status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1 --network lan").status(0);
     host.netpipe("ip reserve lan 10.0.0.2").status(0);
     host.netpipe("attach netns:blue br0 auto -i eth1 --network lan --host-ifname b0 --exact")
         .status(0)
@@ -235,8 +223,7 @@ fn a_replacement_after_killed_ones_may_take_over_what_they_reserved() {
 fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
     let host = Host::new();
     let old = host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     host.netpipe("detach netns:blue").status(0);
     let lock = lock::acquire(&host, "target", "netns:blue");
     let call = host.command("attach netns:blue br0 10.0.0.5/24 -i eth1");
@@ -244,11 +231,7 @@ fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
     // proc_locks(5): who waits for a lock is listed behind an arrow.
     let pid = format!(" {} ", waiting.id());
     let waits = |line: &str| line.contains("-> FLOCK") && line.contains(&pid);
-    while !std::fs::read_to_string("/proc/locks")
-        .unwrap()
-        .lines()
-        .any(waits)
-    {
+    while !std::fs::read_to_string("/proc/locks").unwrap().lines().any(waits) {
         assert!(waiting.try_wait().unwrap().is_none());
     }
     let new = host.add_container("blue");

@@ -117,8 +117,7 @@ fn a_port_of_open_vswitch_is_repaired() {
         setup: |host| {
             container_and_switch(host);
             host.netpipe("bridge add ovs0").status(0);
-            host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname wire0")
-                .status(0);
+            host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname wire0").status(0);
             host.vsctl("del-port wire0");
         },
         command: "check --repair",
@@ -138,10 +137,8 @@ fn a_tunnel_of_open_vswitch_is_made() {
     Plan {
         setup: |host| {
             host.start_ovs();
-            host.sh(
-                "ip link add up0 type veth peer name up1 && ip link set up0 up && \
-                 ip address add 192.0.2.1/24 dev up0",
-            );
+            host.sh("ip link add up0 type veth peer name up1 && ip link set up0 up && \
+                 ip address add 192.0.2.1/24 dev up0");
         },
         command: "tunnel add gre gre1 --key 7 --remote 192.0.2.2 --bridge ovs0",
         reset: |host| {
@@ -230,13 +227,11 @@ fn repair_of_a_wire() {
 
 fn container_and_furnished_nic(host: &Host) {
     host.add_container("blue");
-    host.sh(
-        "ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
          ip link set nic0 up alias mine && ip address add 192.168.1.5/24 dev nic0 && \
          ip address add fd07::5/64 dev nic0 nodad && \
          ip route add 10.1.0.0/16 via 192.168.1.1 && \
-         echo 2 > /proc/sys/net/ipv4/conf/nic0/rp_filter",
-    );
+         echo 2 > /proc/sys/net/ipv4/conf/nic0/rp_filter");
 }
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64 --mtu 1400 \

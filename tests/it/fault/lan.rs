@@ -8,8 +8,7 @@ const ADD: &str = "bridge port add br0 eth0 --take-address --confirm 5";
 
 fn lan(host: &Host) {
     fixtures::create_lan(host);
-    host.netpipe("bridge add br0 --address 10.1.0.1/24 --address fd01::1/64")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.1.0.1/24 --address fd01::1/64").status(0);
 }
 
 #[test]

@@ -73,12 +73,7 @@ impl Plan {
         let before = host.snapshot();
         host.netpipe(self.command).status(0);
         let after = host.snapshot();
-        let trial = Trial {
-            plan: self,
-            host,
-            before,
-            after,
-        };
+        let trial = Trial { plan: self, host, before, after };
         trial.reset();
         trial
     }
@@ -100,12 +95,7 @@ impl Plan {
         let trial = self.trial();
         let points = trial.fails();
         eprintln!("{}: {points} points", self.command);
-        assert!(
-            points >= self.least,
-            "{}: only {points} points, not {}",
-            self.command,
-            self.least
-        );
+        assert!(points >= self.least, "{}: only {points} points, not {}", self.command, self.least);
         for nth in 1..=points {
             trial.interrupted(nth, points);
             trial.killed_then_repeated(nth);
@@ -181,9 +171,7 @@ impl Trial<'_> {
 
     fn kill(&self, nth: u32) {
         let call = self.host.command(self.plan.command);
-        call.inject_fault(&format!("kill:{nth}"))
-            .run()
-            .assert_killed();
+        call.inject_fault(&format!("kill:{nth}")).run().assert_killed();
     }
 
     fn killed_then_repeated(&self, nth: u32) {

@@ -6,11 +6,9 @@ use crate::support::{Host, needs};
 
 fn nic(host: &Host) {
     host.add_container("blue");
-    host.sh(
-        "ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
+    host.sh("ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
          ip link set nic0 up && ip address add 10.0.0.2/24 dev nic0 && \
-         ip address add fd00::2/64 dev nic0 nodad",
-    );
+         ip address add fd00::2/64 dev nic0 nodad");
 }
 
 fn detach(host: &Host) {
@@ -89,8 +87,7 @@ fn extend_with_a_shim() {
         return;
     }
     fn first(host: &Host) {
-        host.netpipe("attach netns:blue nic0 10.0.0.5/24 --host-shim")
-            .status(0);
+        host.netpipe("attach netns:blue nic0 10.0.0.5/24 --host-shim").status(0);
     }
     Plan {
         setup: |host| {
@@ -125,8 +122,7 @@ fn repair_of_a_shim_and_a_mode() {
     Plan {
         setup: |host| {
             nic(host);
-            host.netpipe("attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim")
-                .status(0);
+            host.netpipe("attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim").status(0);
             damage(host);
         },
         command: "check --repair",

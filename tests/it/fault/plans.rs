@@ -80,14 +80,12 @@ fn extend_by_further_addresses() {
     Plan {
         setup: |host| {
             container(host);
-            host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-                .status(0);
+            host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
         },
         command: "attach netns:blue br0 10.0.0.6/24 fd00::5/64 -i eth1",
         reset: |host| {
             detach(host);
-            host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-                .status(0);
+            host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
         },
         least: 5,
         failed: Failed::Undone,
@@ -142,10 +140,8 @@ fn detach_the_only_attachment() {
 
 fn attach_three(host: &Host) {
     attach_everything(host);
-    host.netpipe("attach netns:blue br0 10.0.1.5/24 -i eth2")
-        .status(0);
-    host.netpipe("attach netns:blue br1 10.0.2.5/24 -i eth3")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.1.5/24 -i eth2").status(0);
+    host.netpipe("attach netns:blue br1 10.0.2.5/24 -i eth3").status(0);
 }
 
 #[test]
@@ -169,10 +165,8 @@ fn detach_all_attachments() {
 fn damage(host: &Host) {
     host.sh("nsenter --net=/run/netns/blue ip address del 10.0.0.5/24 dev eth1");
     host.sh("nsenter --net=/run/netns/blue ip link set eth1 mtu 1300");
-    host.sh(
-        "for port in $(ip -br link show master br0 | cut -d@ -f1); do \
-         ip link set $port nomaster; done",
-    );
+    host.sh("for port in $(ip -br link show master br0 | cut -d@ -f1); do \
+         ip link set $port nomaster; done");
 }
 
 #[test]
@@ -180,8 +174,7 @@ fn repair_in_place() {
     Plan {
         setup: |host| {
             container(host);
-            host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64")
-                .status(0);
+            host.netpipe("attach netns:blue br0 10.0.0.5/24 fd00::5/64").status(0);
             damage(host);
         },
         command: "check --repair",
@@ -197,10 +190,8 @@ fn repair_in_place() {
 /// Moves the port to a bridge of somebody else's, and takes an address away.
 fn move_port(host: &Host) {
     host.sh("nsenter --net=/run/netns/blue ip address del 10.0.0.5/24 dev eth1");
-    host.sh(
-        "for port in $(ip -br link show master br0 | cut -d@ -f1); do \
-         ip link set $port master br9; done",
-    );
+    host.sh("for port in $(ip -br link show master br0 | cut -d@ -f1); do \
+         ip link set $port master br9; done");
 }
 
 #[test]

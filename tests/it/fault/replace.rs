@@ -7,10 +7,8 @@ use crate::support::{Host, needs};
 fn scene(host: &Host) {
     host.add_container("blue");
     host.add_container("red");
-    host.sh(
-        "ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
-         ip link set nic0 up && ip address add 192.168.1.5/24 dev nic0",
-    );
+    host.sh("ip link add nic0 address 02:00:00:00:00:10 type veth peer name nic1 && \
+         ip link set nic0 up && ip address add 192.168.1.5/24 dev nic0");
 }
 
 const BRIDGE: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1";
@@ -65,10 +63,8 @@ fn a_batch_on_a_nic() {
     Plan {
         setup: |host| {
             scene(host);
-            host.sh(
-                "printf '%s\\n' 'attach netns:blue nic0 10.1.0.5/24 --host-shim' \
-                 'attach netns:red nic0 10.1.0.6/24 --host-shim' >/run/batch",
-            );
+            host.sh("printf '%s\\n' 'attach netns:blue nic0 10.1.0.5/24 --host-shim' \
+                 'attach netns:red nic0 10.1.0.6/24 --host-shim' >/run/batch");
         },
         command: "batch /run/batch",
         reset: |host| {

@@ -108,8 +108,7 @@ fn a_network_with_nat_is_removed() {
 }
 
 fn with_container(host: &Host) {
-    host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
-        .status(0);
+    host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
     host.add_container("blue");
 }
 

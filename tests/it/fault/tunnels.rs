@@ -6,11 +6,9 @@ use crate::support::{Host, needs};
 const ADD: &str = "tunnel add vxlan vx10 --local 192.0.1.2 --remote 192.0.2.2 --vni 10";
 
 fn underlay(host: &Host) {
-    host.sh(
-        "ip link add up0 type veth peer name wire0 && ip link set wire0 up && \
+    host.sh("ip link add up0 type veth peer name wire0 && ip link set wire0 up && \
          ip address add 192.0.1.2/24 dev up0 && ip link set up0 up && \
-         ip route add default via 192.0.1.1",
-    );
+         ip route add default via 192.0.1.1");
 }
 
 fn del(host: &Host) {

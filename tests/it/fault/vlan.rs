@@ -159,10 +159,7 @@ fn bridge_that_tells_vlans_apart() {
     let after = dump_vlans_and_records(&host);
     host.netpipe("bridge del lan0").status(0);
     for nth in 1.. {
-        let run = host
-            .command(COMMAND)
-            .inject_fault(&format!("fail:{nth}"))
-            .run();
+        let run = host.command(COMMAND).inject_fault(&format!("fail:{nth}")).run();
         if run.code() == Some(0) {
             assert!(nth > 6, "only {} points", nth - 1);
             break;
@@ -184,8 +181,7 @@ fn repair_of_vlans() {
     }
     let host = Host::new();
     container(&host);
-    host.netpipe("attach netns:blue br0 none --vlan 10 --host-ifname blue0")
-        .status(0);
+    host.netpipe("attach netns:blue br0 none --vlan 10 --host-ifname blue0").status(0);
     let good = dump_vlans_and_records(&host);
     let damage = || {
         host.sh("bridge vlan add dev blue0 vid 1 pvid untagged && \
@@ -199,10 +195,7 @@ fn repair_of_vlans() {
         assert_eq!(dump_vlans_and_records(&host), damaged, "{fault}");
     }
     for fault in ["kill:1", "kill:2"] {
-        host.command("check --repair")
-            .inject_fault(fault)
-            .run()
-            .assert_killed();
+        host.command("check --repair").inject_fault(fault).run().assert_killed();
         host.netpipe("check --repair").status(0);
         assert_eq!(dump_vlans_and_records(&host), good, "{fault}");
         damage();

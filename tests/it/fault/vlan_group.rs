@@ -83,8 +83,7 @@ fn detach(host: &Host) {
 }
 
 fn on_bridge(host: &Host) {
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --vlan 10").status(0);
 }
 
 #[test]
@@ -202,12 +201,10 @@ fn a_batch_on_one_nic() {
     Plan {
         setup: |host| {
             containers(host);
-            host.sh(
-                "ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
+            host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
                  printf '%s\n' 'attach netns:blue nic0 none --vlan 10' \
                  'attach netns:red nic0 none --vlan 10' 'attach netns:green nic0 none --vlan 20' \
-                 >/run/batch",
-            );
+                 >/run/batch");
         },
         command: "batch /run/batch",
         reset: detach_all,

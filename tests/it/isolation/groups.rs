@@ -28,18 +28,12 @@ pub const NETPIPE_NETWORKS: &[(usize, &str)] = &[
     (1, "network add bank --tenant bank @10.4.0"),
     (3, "network add solo --tenant solo @10.5.0"),
     (1, "network add home --bridge br-home --nat @10.6.0"),
-    (
-        1,
-        "network add office --tenant office --bridge ovs0 --vlan 30 @10.7.0",
-    ),
+    (1, "network add office --tenant office --bridge ovs0 --vlan 30 @10.7.0"),
     (
         2,
         "tunnel add vxlan wire --vni 7 --bridge br-wire --remote 192.168.7.13 --remote 192.168.7.11",
     ),
-    (
-        3,
-        "tunnel add vxlan wire --vni 7 --bridge br-wire --remote 192.168.7.12",
-    ),
+    (3, "tunnel add vxlan wire --vni 7 --bridge br-wire --remote 192.168.7.12"),
     (
         1,
         "tunnel add vxlan wire --vni 7 --bridge br-wire --remote 192.168.7.12 --remote 192.168.7.13",
@@ -80,34 +74,18 @@ const fn group(
     subnet: &'static str,
     entry_points: &'static [EntryPoint],
 ) -> Group {
-    Group {
-        name,
-        hosts,
-        link,
-        subnet: Some(subnet),
-        entry_points,
-        options: &[],
-    }
+    Group { name, hosts, link, subnet: Some(subnet), entry_points, options: &[] }
 }
 
 const fn docker_group(name: &'static str, hosts: &'static [usize], link: &'static str) -> Group {
-    Group {
-        subnet: None,
-        ..group(name, hosts, link, "", &[DockerRun])
-    }
+    Group { subnet: None, ..group(name, hosts, link, "", &[DockerRun]) }
 }
 
 pub const GROUPS: &[Group] = &[
     group("shop", &[1, 1, 2], "net:shop", "10.1.0", ANY),
     Group {
         options: &[("publish", "8080:7")],
-        ..group(
-            "web",
-            &[1],
-            "net:shop",
-            "10.1.0",
-            &[Attach, Apply, Device, DockerRun],
-        )
+        ..group("web", &[1], "net:shop", "10.1.0", &[Attach, Apply, Device, DockerRun])
     },
     group("vault", &[1, 2], "net:vault", "10.2.0", ANY),
     group("blog", &[1, 2], "net:blog", "10.1.0", ANY),
@@ -124,44 +102,20 @@ pub const GROUPS: &[Group] = &[
     },
     Group {
         options: &[("in", "7 from lan"), ("out", "lan"), ("publish", "8081:7")],
-        ..group(
-            "desk",
-            &[1],
-            "net:bank",
-            "10.4.0",
-            &[Attach, Apply, Device, DockerRun],
-        )
+        ..group("desk", &[1], "net:bank", "10.4.0", &[Attach, Apply, Device, DockerRun])
     },
     group("red", &[1, 1], "red", "10.8.0", &[DockerRun]),
     group("green", &[1, 1], "green", "10.9.0", &[DockerRun]),
     group("untagged", &[1, 1], "ovs:ovs0", "10.8.0", WITHOUT_DOCKER),
-    group(
-        "plain",
-        &[1, 1],
-        "bridge:br-plain",
-        "10.10.0",
-        &[Attach, Apply, Cni, Device],
-    ),
+    group("plain", &[1, 1], "bridge:br-plain", "10.10.0", &[Attach, Apply, Cni, Device]),
     // A sidecar reaches tenants' routers through the mounts of PID 1, which are not h1's here.
     group("hooked", &[1], "bridge:br-plain", "10.10.0", &[ComposeHook]),
     group("wire", &[2, 3], "bridge:br-wire", "10.11.0", WITHOUT_DOCKER),
-    group(
-        "stray",
-        &[1, 1],
-        "bridge:br-wire",
-        "10.11.0",
-        WITHOUT_DOCKER,
-    ),
+    group("stray", &[1, 1], "bridge:br-wire", "10.11.0", WITHOUT_DOCKER),
     group("home", &[1, 1], "net:home", "10.6.0", ANY),
     docker_group("docker0", &[1], "bridge"),
     docker_group("other", &[1], "other"),
-    group(
-        "macvlan",
-        &[3, 3],
-        "macvlan:eth0",
-        "192.168.7",
-        &[Attach, Apply],
-    ),
+    group("macvlan", &[3, 3], "macvlan:eth0", "192.168.7", &[Attach, Apply]),
 ];
 
 pub struct Member {

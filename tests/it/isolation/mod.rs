@@ -45,9 +45,7 @@ impl Judge<'_> {
         let is_ipv6 = target.address.is_ipv6();
         let has_family = sender.main_ips.iter().any(|ip| ip.is_ipv6() == is_ipv6);
         let is_neighbour = target.word == sender.group
-            && target
-                .owner
-                .is_some_and(|it| self.parties[it].role == sender.role);
+            && target.owner.is_some_and(|it| self.parties[it].role == sender.role);
         self.table.get(sender.group, &target.word) == Reach::Required
             && target.is_main
             && has_family
@@ -79,31 +77,18 @@ impl Judge<'_> {
         let mut note = |probe: &Probe, verb: &str, word: &str| {
             let sender = &self.parties[probe.sender];
             let cell = format!("{} {verb} {word}", sender.group);
-            let way = probe
-                .interface
-                .as_deref()
-                .map_or_default(|it| format!(" on {it}"));
-            let detail = format!(
-                "{} {:?} {}{way}",
-                sender.name, probe.protocol, probe.target.address
-            );
+            let way = probe.interface.as_deref().map_or_default(|it| format!(" on {it}"));
+            let detail =
+                format!("{} {:?} {}{way}", sender.name, probe.protocol, probe.target.address);
             let phases = differences.entry(cell).or_default();
             phases.entry(self.phase).or_default().insert(detail);
         };
 
         let probes = list_probes(self.parties);
-        let required = probes
-            .iter()
-            .enumerate()
-            .filter(|it| self.is_required(it.1));
+        let required = probes.iter().enumerate().filter(|it| self.is_required(it.1));
         let mut missing =
             BTreeSet::<Arrival>::from_iter(required.map(|(nth, it)| (nth, it.target.owner)));
-        eprintln!(
-            "{:?}: {} probes, {} of them required",
-            self.phase,
-            probes.len(),
-            missing.len()
-        );
+        eprintln!("{:?}: {} probes, {} of them required", self.phase, probes.len(), missing.len());
         loop {
             let is_last = missing.is_empty() || Instant::now() > deadline;
             for (nth, receiver) in send_probes(self.parties, &probes) {
@@ -133,11 +118,7 @@ fn each_party_reaches_exactly_what_the_table_allows() {
     let (table, scene) = (read_table(), IsolationScene::build(seed));
     let mut differences = Differences::new();
     let mut compare = |phase| {
-        let judge = Judge {
-            table: &table,
-            parties: &scene.parties,
-            phase,
-        };
+        let judge = Judge { table: &table, parties: &scene.parties, phase };
         judge.compare(&mut differences);
     };
 
@@ -154,10 +135,7 @@ fn each_party_reaches_exactly_what_the_table_allows() {
             report += &format!("  {phase:?}, {} probes: {examples}\n", probes.len());
         }
     }
-    assert!(
-        report.is_empty(),
-        "seed {seed} differs from table.txt:\n{report}"
-    );
+    assert!(report.is_empty(), "seed {seed} differs from table.txt:\n{report}");
 }
 
 /// A misspelt name would be a cell that is never tried.

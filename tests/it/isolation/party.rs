@@ -32,13 +32,7 @@ pub struct Interface {
 
 impl Party {
     pub fn new(name: &str, group: &'static str, role: Role, place: Namespaces) -> Self {
-        let mut party = Self {
-            name: name.to_owned(),
-            group,
-            role,
-            place,
-            main_ips: Vec::new(),
-        };
+        let mut party = Self { name: name.to_owned(), group, role, place, main_ips: Vec::new() };
         let mut interfaces = party.read_interfaces();
         interfaces.retain(|it| it.name != "docker0");
         let ips = interfaces.into_iter().flat_map(|it| it.ips);

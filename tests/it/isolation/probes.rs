@@ -122,17 +122,11 @@ fn list_on_link_ips(
     let near = host_interfaces
         .iter()
         .filter(|it| it.peer_index.is_none() || Some(it.index) == interface.peer_index);
-    let link_local = near
-        .flat_map(|it| &it.ips)
-        .filter(|ip| is_ipv6_link_local(**ip));
+    let link_local = near.flat_map(|it| &it.ips).filter(|ip| is_ipv6_link_local(**ip));
     let broadcasts = ["255.255.255.255", "ff02::1"].map(|ip| ip.parse().unwrap());
     // Linux answers ARP for each of its addresses on every interface.
     let lan_ip = host.main_ips[0];
-    link_local
-        .copied()
-        .chain(broadcasts)
-        .chain([lan_ip])
-        .collect()
+    link_local.copied().chain(broadcasts).chain([lan_ip]).collect()
 }
 
 fn is_broadcast(ip: IpAddr) -> bool {

@@ -61,10 +61,7 @@ impl IsolationScene {
         scene.start_hosts();
         scene.add_networks(&mut random);
         for member in draw_members(&mut random) {
-            eprintln!(
-                "{} on h{}: {:?}",
-                member.name, member.host, member.entry_point
-            );
+            eprintln!("{} on h{}: {:?}", member.name, member.host, member.entry_point);
             let place = scene.start_container(&member);
             let role = Role::Container { host: member.host };
             let party = Party::new(&member.name, member.group.name, role, place);
@@ -89,9 +86,9 @@ impl IsolationScene {
         let call = call.env("NETPIPE_HOST", format!("h{number}"));
         match number {
             DOCKER_HOST => call.env("NETPIPE_ENGINE", &self.engine.url),
-            HOST_WITHOUT_FABRIC => call
-                .env("NETPIPE_KV", etcd_urls())
-                .env("NETPIPE_KV_PREFIX", "/alone"),
+            HOST_WITHOUT_FABRIC => {
+                call.env("NETPIPE_KV", etcd_urls()).env("NETPIPE_KV_PREFIX", "/alone")
+            }
             _ => call,
         }
     }
@@ -139,27 +136,15 @@ impl IsolationScene {
         let etcd_place = Namespaces::new_container();
         self.plug_into_lan("etcd", &etcd_place, &with_prefixes("192.168.7.5"), private);
         let etcd = TestKvServer::new(Etcd35, &etcd_urls()).in_namespaces(&etcd_place);
-        self.etcd = Some(
-            etcd.with_options("--unsafe-no-fsync")
-                .spawn_and_await_serving(),
-        );
+        self.etcd = Some(etcd.with_options("--unsafe-no-fsync").spawn_and_await_serving());
 
         for (name, addresses, gateways) in [
-            (
-                "printer",
-                &["192.168.7.9/24", "fd00:192:168:7::9/64"][..],
-                private,
-            ),
-            (
-                "neighbour",
-                &["198.51.100.77/24", "2001:db8:7::77/64"],
-                public,
-            ),
+            ("printer", &["192.168.7.9/24", "fd00:192:168:7::9/64"][..], private),
+            ("neighbour", &["198.51.100.77/24", "2001:db8:7::77/64"], public),
         ] {
             let place = Namespaces::new_container();
             self.plug_into_lan(name, &place, addresses, gateways);
-            self.parties
-                .push(Party::new(name, name, Role::Machine, place));
+            self.parties.push(Party::new(name, name, Role::Machine, place));
         }
 
         let internet = Namespaces::new_container();
@@ -193,11 +178,7 @@ impl IsolationScene {
         docker_host.start_ovs();
         let root = docker_host.directory().join("root");
         fs::create_dir_all(root.join("etc")).unwrap();
-        symlink(
-            self.private_engine.directory().join("cdi"),
-            root.join("etc/cdi"),
-        )
-        .unwrap();
+        symlink(self.private_engine.directory().join("cdi"), root.join("etc/cdi")).unwrap();
 
         let init = format!("fabric init --json --transport vxlan --kv {}", etcd_urls());
         let token = self.netpipe(1, init).json()["token"].take();
@@ -227,9 +208,7 @@ impl IsolationScene {
         ))
         .status(0);
 
-        let of_netpipe = NETPIPE_NETWORKS
-            .iter()
-            .map(|(host, line)| (Some(*host), line));
+        let of_netpipe = NETPIPE_NETWORKS.iter().map(|(host, line)| (Some(*host), line));
         let mut steps =
             Vec::from_iter(of_netpipe.chain(DOCKER_NETWORKS.iter().map(|it| (None, it))));
         random.shuffle(&mut steps);
@@ -244,18 +223,13 @@ impl IsolationScene {
 
     fn start_container(&self, member: &Member) -> Namespaces {
         let Member { name, group, .. } = member;
-        let ip = group
-            .subnet
-            .map(|start| format!("{start}.{}", member.number));
+        let ip = group.subnet.map(|start| format!("{start}.{}", member.number));
         let mut addresses = ip.as_deref().map_or_default(with_prefixes);
         if group.link.starts_with("macvlan:") {
             addresses[0] += "@192.168.7.1";
             addresses[1] += "@fd00:192:168:7::1";
         }
-        if matches!(
-            member.entry_point,
-            EntryPoint::Device | EntryPoint::DockerRun
-        ) {
+        if matches!(member.entry_point, EntryPoint::Device | EntryPoint::DockerRun) {
             return self.run_docker_container(member, &addresses);
         }
 
@@ -303,12 +277,7 @@ impl IsolationScene {
             _ => {
                 let mut words = vec!["attach".into(), format!("netns:{name}"), group.link.into()];
                 words.extend(addresses);
-                words.extend(
-                    group
-                        .options
-                        .iter()
-                        .map(|(key, value)| format!("--{key}={value}")),
-                );
+                words.extend(group.options.iter().map(|(key, value)| format!("--{key}={value}")));
                 host.command(words.as_slice())
             }
         };
@@ -345,11 +314,7 @@ impl IsolationScene {
         let host = self.host(DOCKER_HOST);
         import_image(&self.engine, host);
         let sidecar = repo_root().join("examples/compose/provider/netpipe.yaml");
-        let hook = format!(
-            "netpipe attach web {} {}",
-            member.group.link,
-            addresses.join(" ")
-        );
+        let hook = format!("netpipe attach web {} {}", member.group.link, addresses.join(" "));
         let services = json!({ "services": {
             "web": { "image": "local/busybox", "network_mode": "none", "container_name": member.name },
             "netpipe": {
@@ -360,23 +325,14 @@ impl IsolationScene {
         }});
         let project = Project::new(&self.engine, host, &services.to_string());
         let up = project.compose("up -d");
-        assert_eq!(
-            up.code(),
-            Some(0),
-            "{}{}",
-            up.err,
-            project.compose("logs").out
-        );
+        assert_eq!(up.code(), Some(0), "{}{}", up.err, project.compose("logs").out);
         // The containers end with the scene's engine.
         std::mem::forget(project);
         self.open_docker_container(&member.name)
     }
 
     fn open_docker_container(&self, name: &str) -> Namespaces {
-        let pid = self
-            .docker(["inspect", "-f", "{{.State.Pid}}", name])
-            .status(0)
-            .out;
+        let pid = self.docker(["inspect", "-f", "{{.State.Pid}}", name]).status(0).out;
         Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()))
     }
 
@@ -384,9 +340,7 @@ impl IsolationScene {
     fn remove_tunnel_peer(&self) {
         let stray = self.host(1).get_container("stray-1");
         let wire_ip = self.party("wire-1").main_ips[0].to_string();
-        until_within(FAILOVER_TIMEOUT, "h1's tunnel does not work", || {
-            stray.reaches(&wire_ip)
-        });
+        until_within(FAILOVER_TIMEOUT, "h1's tunnel does not work", || stray.reaches(&wire_ip));
         self.netpipe(2, "tunnel peer del wire 192.168.7.11");
     }
 
@@ -399,10 +353,8 @@ impl IsolationScene {
             };
             let gateways = dual_stack_ips(&format!("192.168.7.1{host}"));
             for ip in party.read_global_ips() {
-                routes += &format!(
-                    "route replace {ip} via {}\n",
-                    gateways[usize::from(ip.is_ipv6())]
-                );
+                routes +=
+                    &format!("route replace {ip} via {}\n", gateways[usize::from(ip.is_ipv6())]);
             }
         }
         let batch = TestCommand::new(&self.party("printer").place, "ip", "-batch -");
@@ -420,9 +372,7 @@ impl IsolationScene {
         let docker_host = self.host(DOCKER_HOST);
         let saved = docker_host.directory().join("rules");
         let saved = saved.display();
-        docker_host.sh(&format!(
-            "iptables-save >{saved}4 && ip6tables-save >{saved}6"
-        ));
+        docker_host.sh(&format!("iptables-save >{saved}4 && ip6tables-save >{saved}6"));
         signal_agents(Signal::SIGSTOP);
         for number in HOSTS {
             self.host(number).sh("nft flush ruleset");
@@ -430,9 +380,7 @@ impl IsolationScene {
 
         work();
 
-        docker_host.sh(&format!(
-            "iptables-restore {saved}4 && ip6tables-restore {saved}6"
-        ));
+        docker_host.sh(&format!("iptables-restore {saved}4 && ip6tables-restore {saved}6"));
         signal_agents(Signal::SIGCONT);
         self.await_repairs();
     }
@@ -458,10 +406,9 @@ fn with_prefixes(ip: &str) -> Vec<String> {
 
 fn expand_subnets(line: &str) -> String {
     let words = line.split(' ').map(|word| match word.strip_prefix('@') {
-        Some(start) => format!(
-            "--subnet {}",
-            with_prefixes(&format!("{start}.0")).join(" --subnet ")
-        ),
+        Some(start) => {
+            format!("--subnet {}", with_prefixes(&format!("{start}.0")).join(" --subnet "))
+        }
         None => word.to_owned(),
     });
     Vec::from_iter(words).join(" ")
@@ -475,7 +422,5 @@ fn configure_eth0(place: &Namespaces, addresses: &[impl AsRef<str>], gateways: [
         for ip in {}; do ip route add default via $ip; done",
         gateways.join(" ")
     );
-    TestCommand::new(place, "sh", ["-ec", &script])
-        .run()
-        .status(0);
+    TestCommand::new(place, "sh", ["-ec", &script]).run().status(0);
 }

@@ -42,9 +42,8 @@ struct Receiver {
 impl Receiver {
     fn start(party: &Party) -> Self {
         let address = (Ipv6Addr::UNSPECIFIED, PORT);
-        let (listener, datagrams) = party
-            .place
-            .run(|| (TcpListener::bind(address), UdpSocket::bind(address)));
+        let (listener, datagrams) =
+            party.place.run(|| (TcpListener::bind(address), UdpSocket::bind(address)));
         let (listener, datagrams) = (listener.unwrap(), datagrams.unwrap());
         listen(&listener, Backlog::MAXCONN).unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -80,9 +79,7 @@ impl Receiver {
     fn captured_broadcasts(&self) -> Vec<Message> {
         let frames = self.capture.iter().flat_map(FrameCapture::frames);
         let broadcasts = frames.filter(|frame| frame[0] & 1 == 1);
-        broadcasts
-            .filter_map(|frame| frame.last_chunk().copied())
-            .collect()
+        broadcasts.filter_map(|frame| frame.last_chunk().copied()).collect()
     }
 }
 
@@ -102,10 +99,7 @@ fn dial(probe: &Probe) -> Option<TcpStream> {
     if let Some(interface) = &probe.interface {
         setsockopt(&socket, sockopt::BindToDevice, &interface.into()).unwrap();
     }
-    match connect(
-        socket.as_raw_fd(),
-        &SockaddrStorage::from(probe.target.address),
-    ) {
+    match connect(socket.as_raw_fd(), &SockaddrStorage::from(probe.target.address)) {
         Ok(()) | Err(nix::errno::Errno::EINPROGRESS) => Some(socket.into()),
         Err(_) => None,
     }

@@ -54,9 +54,7 @@ impl Node {
             self.host
                 .netpipe(format!("direct-route add {subnet} via {via}"))
                 .status(0)
-                .stdout(&format!(
-                    "created: direct route {subnet} via {via} dev eth0\n"
-                ))
+                .stdout(&format!("created: direct route {subnet} via {via} dev eth0\n"))
                 .stderr("");
         }
     }
@@ -64,9 +62,7 @@ impl Node {
     fn forgets(&self, other: &Self) {
         let number = other.number;
         for subnet in [format!("10.{number}.0.0/24"), format!("fd0{number}::/64")] {
-            self.host
-                .netpipe(format!("direct-route del {subnet}"))
-                .status(0);
+            self.host.netpipe(format!("direct-route del {subnet}")).status(0);
         }
     }
 
@@ -78,9 +74,7 @@ impl Node {
 
 /// Each pair, both ways.
 fn pairs(nodes: &[Node]) -> impl Iterator<Item = (&Node, &Node)> {
-    let each = nodes
-        .iter()
-        .flat_map(|one| nodes.iter().map(move |other| (one, other)));
+    let each = nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other)));
     each.filter(|(one, other)| one.number != other.number)
 }
 
@@ -91,16 +85,8 @@ fn reach_each_other(count: usize, docker: bool) {
     pairs(&nodes).for_each(|(one, other)| one.routes_to(other));
     for (one, other) in pairs(&nodes) {
         for address in other.addresses() {
-            assert!(
-                one.web.eventually_reaches(&address),
-                "{} to {address}",
-                one.number
-            );
-            let address = if address.contains(':') {
-                format!("[{address}]")
-            } else {
-                address
-            };
+            assert!(one.web.eventually_reaches(&address), "{} to {address}", one.number);
+            let address = if address.contains(':') { format!("[{address}]") } else { address };
             TcpEchoConnection::connect(one.web.namespaces(), other.web.namespaces(), &address)
                 .assert_echoes_bytes(10_000_000);
         }
@@ -139,10 +125,7 @@ fn host() -> Host {
 fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
     let host = host();
     let before = host.snapshot();
-    let shown = host
-        .netpipe(format!("{ADD} --metric 5 --dry-run"))
-        .status(0)
-        .out;
+    let shown = host.netpipe(format!("{ADD} --metric 5 --dry-run")).status(0).out;
     before.assert_same(&host.snapshot());
     assert_eq!(
         shown,
@@ -151,10 +134,7 @@ fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
          iptables -A FORWARD -d 10.2.0.0/24 -m comment --comment netpipe:route:10.2.0.0/24 -j ACCEPT\n\
          ip route prepend 10.2.0.0/24 via 192.168.7.9 metric 5 proto static dev eth0\n"
     );
-    let made = host
-        .netpipe(format!("{ADD} --metric 5 --json"))
-        .status(0)
-        .json();
+    let made = host.netpipe(format!("{ADD} --metric 5 --json")).status(0).json();
     let mut expected = json!({
         "subnet": "10.2.0.0/24", "via": "192.168.7.9", "dev": "eth0", "metric": 5,
         "state": "active", "rules": 2, "made": true,
@@ -182,17 +162,14 @@ fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
 #[test]
 fn the_last_route_puts_forwarding_back_as_it_was() {
     let host = host();
-    host.sh(
-        "sysctl -q net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.forwarding=1 \
-         net.ipv6.conf.eth0.forwarding=1",
-    );
+    host.sh("sysctl -q net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.forwarding=1 \
+         net.ipv6.conf.eth0.forwarding=1");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
     for add in [ADD, "direct-route add fd02::/64 via fd07::9"] {
         host.netpipe(add).status(0);
     }
-    host.netpipe("direct-route add 10.3.0.0/24 via 192.168.7.9")
-        .status(0);
+    host.netpipe("direct-route add 10.3.0.0/24 via 192.168.7.9").status(0);
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
     assert_eq!(host.sh("cat /proc/sys/net/ipv4/conf/br0/forwarding"), "1\n");
     for subnet in ["10.3.0.0/24", "fd02::/64"] {
@@ -205,15 +182,12 @@ fn the_last_route_puts_forwarding_back_as_it_was() {
 fn an_engine_finds_forwarding_off_and_keeps_it_on() {
     let host = host();
     host.netpipe(ADD).status(0);
-    host.netpipe("direct-route add fd02::/64 via fd07::9")
-        .status(0);
+    host.netpipe("direct-route add fd02::/64 via fd07::9").status(0);
     let read = "cd /proc/sys/net && cat ipv4/ip_forward ipv6/conf/default/forwarding";
     assert_eq!(host.sh(read), "0\n0\n");
-    host.sh(
-        "sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.default.forwarding=1 \
+    host.sh("sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.default.forwarding=1 \
          net.ipv6.conf.all.forwarding=1 && ip link add docker0 type bridge && \
-         ip address add fd17::1/64 dev docker0",
-    );
+         ip address add fd17::1/64 dev docker0");
     for subnet in ["10.2.0.0/24", "fd02::/64"] {
         host.netpipe(format!("direct-route del {subnet}")).status(0);
     }
@@ -244,11 +218,9 @@ fn switches(host: &Host, links: &str) -> String {
 fn with_the_global_switch_on_only_the_uplink_and_own_links_change() {
     let host = host();
     host.netpipe("bridge add br0").status(0);
-    host.sh(
-        "ip link add dmz type bridge && sysctl -q net.ipv4.ip_forward=1 \
+    host.sh("ip link add dmz type bridge && sysctl -q net.ipv4.ip_forward=1 \
          net.ipv4.conf.dmz.forwarding=0 net.ipv4.conf.eth0.forwarding=0 \
-         net.ipv4.conf.br0.forwarding=0",
-    );
+         net.ipv4.conf.br0.forwarding=0");
     host.netpipe(ADD).status(0);
     host.netpipe("bridge add br1").status(0);
     assert_eq!(switches(&host, "dmz eth0 br0 br1 all"), "01111");
@@ -261,23 +233,18 @@ fn later_links_of_others_keep_what_their_owner_has_set() {
     let host = host();
     host.sh("ip link add old type bridge");
     host.netpipe(ADD).status(0);
-    host.sh(
-        "ip link add late type bridge && ip link add wg0 up type veth peer name far0 && \
-         ip link set far0 up && ip address add 10.99.0.1/24 dev wg0",
-    );
+    host.sh("ip link add late type bridge && ip link add wg0 up type veth peer name far0 && \
+         ip link set far0 up && ip address add 10.99.0.1/24 dev wg0");
     host.add_container("blue");
     host.netpipe("attach netns:blue br5 10.5.0.5/24").status(0);
     host.netpipe("check").status(0);
     let links = "old late wg0 default br5";
     assert_eq!(switches(&host, links), "10000");
-    host.sh(
-        "sysctl -q net.ipv4.conf.late.forwarding=1 net.ipv4.conf.wg0.forwarding=1 && \
-         ip address add 10.5.0.1/24 dev br5",
-    );
+    host.sh("sysctl -q net.ipv4.conf.late.forwarding=1 net.ipv4.conf.wg0.forwarding=1 && \
+         ip address add 10.5.0.1/24 dev br5");
     host.netpipe("check --repair").status(0);
     assert_eq!(switches(&host, links), "11101");
-    host.netpipe("direct-route add 10.3.0.0/24 via 10.99.0.2")
-        .status(0);
+    host.netpipe("direct-route add 10.3.0.0/24 via 10.99.0.2").status(0);
     for subnet in ["10.2.0.0/24", "10.3.0.0/24"] {
         host.netpipe(format!("direct-route del {subnet}")).status(0);
     }
@@ -287,18 +254,12 @@ fn later_links_of_others_keep_what_their_owner_has_set() {
 #[test]
 fn a_router_that_advertised_itself_stays_the_default_route() {
     let host = host();
-    host.sh(
-        "ip -6 route del default && ip -6 route add default via fd07::1 dev eth0 proto ra && \
-         sysctl -q net.ipv6.conf.eth0.accept_ra=1",
-    );
+    host.sh("ip -6 route del default && ip -6 route add default via fd07::1 dev eth0 proto ra && \
+         sysctl -q net.ipv6.conf.eth0.accept_ra=1");
     let before = host.snapshot();
-    host.netpipe("direct-route add fd02::/64 via fd07::9")
-        .status(0);
+    host.netpipe("direct-route add fd02::/64 via fd07::9").status(0);
     assert_eq!(host.sh("cat /proc/sys/net/ipv6/conf/eth0/accept_ra"), "1\n");
-    assert_eq!(
-        host.sh("cat /proc/sys/net/ipv6/conf/eth0/forwarding"),
-        "0\n"
-    );
+    assert_eq!(host.sh("cat /proc/sys/net/ipv6/conf/eth0/forwarding"), "0\n");
     host.sh("ip -6 route | grep -q '^default via fd07::1'");
     host.netpipe("direct-route del fd02::/64").status(0);
     before.assert_same(&host.snapshot());
@@ -315,9 +276,7 @@ fn a_check_finds_what_changed_and_repairs_it() {
         .status(1)
         .stdout_has("direct route 10.2.0.0/24: drift\n")
         .stdout_has("not applied: sysctl -w 'net/ipv4/conf/eth0/forwarding=1'");
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("direct route 10.2.0.0/24: repaired\n");
+    host.netpipe("check --repair").status(0).stdout_has("direct route 10.2.0.0/24: repaired\n");
     after.assert_same(&host.snapshot());
 }
 
@@ -341,18 +300,14 @@ fn a_route_follows_the_addresses_to_the_bridge() {
     let host = host();
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
-    host.netpipe("bridge port add br0 eth0 --take-address")
-        .status(0);
-    host.netpipe("check")
-        .status(0)
-        .stdout_has("direct route 10.2.0.0/24: ok\n");
+    host.netpipe("bridge port add br0 eth0 --take-address").status(0);
+    host.netpipe("check").status(0).stdout_has("direct route 10.2.0.0/24: ok\n");
     host.netpipe(ADD).status(0).stdout_has("there already");
     host.netpipe("bridge port del br0 eth0").status(0);
     host.sh("ip route show 10.2.0.0/24 dev eth0 | grep -q via");
     host.netpipe("check").status(0);
     // One that was removed while the bridge had it does not come back with the addresses.
-    host.netpipe("bridge port add br0 eth0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br0 eth0 --take-address").status(0);
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
     host.netpipe("bridge port del br0 eth0").status(0);
     assert!(!host.sh("ip route").contains("10.2.0.0/24"));
@@ -432,11 +387,7 @@ fn a_route_of_somebody_elses_comes_back_with_the_addresses() {
 #[test]
 fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
     let host = host();
-    for command in [
-        ADD,
-        "bridge add br0",
-        "bridge port add br0 eth0 --take-address",
-    ] {
+    for command in [ADD, "bridge add br0", "bridge port add br0 eth0 --take-address"] {
         host.netpipe(command).status(0);
     }
     host.rewrite_store_values(|value| {
@@ -446,9 +397,7 @@ fn a_record_that_cannot_be_read_keeps_no_port_from_being_checked() {
             value.to_owned()
         }
     });
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("port eth0 of br0: ok");
+    host.netpipe("check").status(1).stdout_has("port eth0 of br0: ok");
     host.netpipe("bridge port del br0 eth0").status(0);
 }
 
@@ -457,7 +406,5 @@ fn a_route_that_is_put_back_was_not_there_already() {
     let host = host();
     host.netpipe(ADD).status(0);
     host.sh("ip route del 10.2.0.0/24");
-    host.netpipe(ADD)
-        .status(0)
-        .stdout_has("created: direct route");
+    host.netpipe(ADD).status(0).stdout_has("created: direct route");
 }

@@ -49,10 +49,7 @@ impl Server {
     fn allows(&self, command: &str) {
         self.host.netpipe(command).status(0);
         assert!(
-            self.switch
-                .try_sh(&format!("ping -c 1 -w 4 {HOST_IP}"))
-                .code()
-                == Some(0),
+            self.switch.try_sh(&format!("ping -c 1 -w 4 {HOST_IP}")).code() == Some(0),
             "{command}"
         );
     }
@@ -65,12 +62,7 @@ impl Server {
         for command in commands {
             let run = self.host.netpipe(*command).status(3);
             let run = run.stderr_has(&format!("{HOST_IP}/24 on `{link}` would be cut off"));
-            hint = run
-                .err
-                .lines()
-                .find(|line| line.starts_with("hint"))
-                .unwrap()
-                .into();
+            hint = run.err.lines().find(|line| line.starts_with("hint")).unwrap().into();
         }
         before.assert_same(&self.host.snapshot());
         assert!(self.switch.eventually_reaches(HOST_IP));
@@ -122,10 +114,7 @@ fn a_repair_leaves_out_a_port_that_has_got_the_hosts_address() {
         server.go_online("eth0", None);
 
         let run = server.host.netpipe("check --repair");
-        assert!(
-            format!("{}{}", run.out, run.err).contains("would be cut off"),
-            "{run:?}"
-        );
+        assert!(format!("{}{}", run.out, run.err).contains("would be cut off"), "{run:?}");
         assert!(server.switch.eventually_reaches(HOST_IP));
     }
 }
@@ -137,22 +126,11 @@ fn the_hosts_bridge_keeps_its_uplink_and_its_mac() {
     server.go_online("br0", None);
 
     server.allows("bridge port add br0 eth1");
-    assert!(
-        server
-            .host
-            .sh("ip link show br0")
-            .contains("02:00:00:00:00:10")
-    );
+    assert!(server.host.sh("ip link show br0").contains("02:00:00:00:00:10"));
     server.allows("tunnel add vxlan wan --vni 7 --remote 192.168.7.1 --bridge br0");
     // netpipe has to find out anew behind which port the gateway is.
     server.host.sh("ip neighbour flush dev br0");
-    server.refuses(
-        "br0",
-        &[
-            "bridge port del br0 eth0",
-            "bridge port del br0 eth0 --dry-run",
-        ],
-    );
+    server.refuses("br0", &["bridge port del br0 eth0", "bridge port del br0 eth0 --dry-run"]);
     server.allows("bridge port del br0 eth1");
     server.allows("tunnel del wan");
 
@@ -166,11 +144,7 @@ fn netpipes_bridge_stays_while_the_hosts_route_needs_it() {
     let file = server.host.directory().join("site.yaml");
     let apply = format!("apply --prune -f {}", file.display());
     let write = |bridges: &str| {
-        fs::write(
-            &file,
-            format!("{{version: 1, name: site, bridges: {{{bridges}}}}}"),
-        )
-        .unwrap();
+        fs::write(&file, format!("{{version: 1, name: site, bridges: {{{bridges}}}}}")).unwrap();
     };
     write("br0: {address: 192.168.7.2/24, ports: [eth0]}");
     server.host.netpipe(&*apply).status(0);
@@ -188,10 +162,7 @@ fn netpipes_bridge_stays_while_the_hosts_route_needs_it() {
     for bridges in ["", "br0: {address: 192.168.7.2/24}"] {
         write(bridges);
         let run = server.host.netpipe(&*apply);
-        assert!(
-            format!("{}{}", run.out, run.err).contains("would be cut off"),
-            "{run:?}"
-        );
+        assert!(format!("{}{}", run.out, run.err).contains("would be cut off"), "{run:?}");
         assert!(server.switch.eventually_reaches(HOST_IP));
     }
     // Ports that forward go on doing so, and the new MAC is announced.
@@ -212,17 +183,11 @@ fn a_tunnel_stays_while_the_hosts_route_needs_it() {
          ip link add wan up type vxlan id 7 remote 10.9.0.2 dstport 4789 && ip address add 192.168.7.1/24 dev wan",
     );
     let add = "tunnel add vxlan wan --vni 7 --remote 10.9.0.1";
-    server
-        .host
-        .netpipe(format!("{add} --address {HOST_IP}/24"))
-        .status(0);
+    server.host.netpipe(format!("{add} --address {HOST_IP}/24")).status(0);
     server.host.sh("ip route add default via 192.168.7.1");
 
     let exact = format!("{add} --exact");
-    server.refuses(
-        "wan",
-        &["tunnel del wan", "tunnel del wan --dry-run", &exact],
-    );
+    server.refuses("wan", &["tunnel del wan", "tunnel del wan --dry-run", &exact]);
     server.host.sh("ip route del default");
     server.host.netpipe("tunnel del wan").status(0);
 }
@@ -237,15 +202,7 @@ fn open_vswitch_keeps_the_host_online() {
 
     let stp = format!("{add} --port eth0 --stp --exact");
     let no_port = format!("{add} --exact");
-    server.refuses(
-        "ovs0",
-        &[
-            "bridge del ovs0",
-            "bridge port del ovs0 eth0",
-            &stp,
-            &no_port,
-        ],
-    );
+    server.refuses("ovs0", &["bridge del ovs0", "bridge port del ovs0 eth0", &stp, &no_port]);
 
     // A second NIC does not stand in for the uplink.
     server.refuses("ovs0", &["bridge add ovs0 --port eth1"]);
@@ -266,9 +223,7 @@ fn filtering_waits_until_the_hosts_vlan_passes_somebody_elses_bridge() {
         return;
     }
     let server = Server::new();
-    server
-        .host
-        .sh(&format!("{FOREIGN_BRIDGE} && {VLAN_ON_BRIDGE}"));
+    server.host.sh(&format!("{FOREIGN_BRIDGE} && {VLAN_ON_BRIDGE}"));
     let attach = "attach netns:web br0 10.10.0.5/24 --vlan 10";
     let with_filtering = format!("{attach} --vlan-filtering");
     let tunnel = "tunnel add vxlan wan --vni 7 --remote 192.168.7.1 --bridge br0 --trunk 10";
@@ -278,11 +233,7 @@ fn filtering_waits_until_the_hosts_vlan_passes_somebody_elses_bridge() {
     server.go_online("br0.20", Some(20));
     let hint = server.refuses(
         "br0.20",
-        &[
-            "attach netns:web macvlan:eth0 10.10.0.5/24 --vlan 20",
-            "vlan add br0 eth0 10",
-            tunnel,
-        ],
+        &["attach netns:web macvlan:eth0 10.10.0.5/24 --vlan 20", "vlan add br0 eth0 10", tunnel],
     );
     server.follow(&hint);
     server.allows(&with_filtering);
@@ -291,11 +242,7 @@ fn filtering_waits_until_the_hosts_vlan_passes_somebody_elses_bridge() {
     server.allows("vlan add br0 eth0 5 --pvid --untagged");
     server.refuses(
         "br0.20",
-        &[
-            "vlan del br0 eth0 20",
-            "vlan del br0 br0 10-30",
-            "vlan add br0 eth0 20 --untagged",
-        ],
+        &["vlan del br0 eth0 20", "vlan del br0 br0 10-30", "vlan add br0 eth0 20 --untagged"],
     );
     server.allows("vlan del br0 eth0 10");
 }
@@ -312,10 +259,8 @@ fn filtering_waits_until_the_hosts_vlan_passes_netpipes_bridge() {
 
     server.allows("vlan add br0 eth0 10");
     let attach = "attach netns:web br0 10.10.0.5/24 --vlan 10";
-    let hint = server.refuses(
-        "br0.20",
-        &["bridge del br0", "bridge add br0 --vlan-filtering", attach],
-    );
+    let hint =
+        server.refuses("br0.20", &["bridge del br0", "bridge add br0 --vlan-filtering", attach]);
     server.follow(&hint);
     server.allows(attach);
 
@@ -343,9 +288,7 @@ fn a_nic_with_recorded_vlans_gives_the_bridge_its_address_again() {
     server.allows("vlan add br0 br0 5 --pvid --untagged");
 
     // As after a reboot.
-    server.host.sh(&format!(
-        "ip link del br0 && ip address add {HOST_IP}/24 dev eth0"
-    ));
+    server.host.sh(&format!("ip link del br0 && ip address add {HOST_IP}/24 dev eth0"));
     fixtures::set_stale_boot_id_in_records(&server.host);
     server.allows("check --repair");
     assert!(server.host.sh("ip address show br0").contains(HOST_IP));
@@ -357,9 +300,7 @@ fn the_hosts_untagged_frames_stay_in_their_vlan() {
         return;
     }
     let server = Server::new();
-    server.host.sh(&format!(
-        "{FOREIGN_BRIDGE} && ip link set br0 type bridge vlan_filtering 1"
-    ));
+    server.host.sh(&format!("{FOREIGN_BRIDGE} && ip link set br0 type bridge vlan_filtering 1"));
     server.go_online("br0", None);
 
     server.refuses(
@@ -395,9 +336,7 @@ fn a_peer_stays_while_the_hosts_gateway_answers_behind_it() {
     server.refuses("wan", &[&moved]);
 
     // The peer has moved, so the host has nothing to lose.
-    server
-        .switch
-        .sh("ip address del 10.9.0.1/24 dev eth0 && ip address add 10.9.0.5/24 dev eth0");
+    server.switch.sh("ip address del 10.9.0.1/24 dev eth0 && ip address add 10.9.0.5/24 dev eth0");
     server.allows(&moved);
 }
 
@@ -405,9 +344,7 @@ fn a_peer_stays_while_the_hosts_gateway_answers_behind_it() {
 fn a_tunnels_route_takes_neither_the_lan_nor_the_default_route() {
     let server = Server::new();
     server.go_online("eth0", None);
-    server
-        .host
-        .sh("ip route del default && ip route add default via 192.168.7.1 metric 100");
+    server.host.sh("ip route del default && ip route add default via 192.168.7.1 metric 100");
     let add = "tunnel add gre wan --remote 192.168.7.1 --route";
 
     for part in ["0/24", "128/25", "1/32"] {
@@ -417,28 +354,20 @@ fn a_tunnels_route_takes_neither_the_lan_nor_the_default_route() {
         let run = server.host.netpipe(format!("{add} {everything}")).status(3);
         run.stderr_has("default route on `eth0` would be cut off");
     }
-    server.allows(&format!(
-        "{add} 192.168.0.0/16 --route 192.168.7.64/28 --dry-run"
-    ));
+    server.allows(&format!("{add} 192.168.0.0/16 --route 192.168.7.64/28 --dry-run"));
 }
 
 #[test]
 fn a_recorded_port_stays_while_the_administrators_address_needs_it() {
     let server = Server::new();
     server.switch.sh("ip address add 192.168.7.1/24 dev eth0");
-    server
-        .host
-        .sh("ip link add br0 up type bridge && ip address add 172.17.0.1/16 dev br0");
+    server.host.sh("ip link add br0 up type bridge && ip address add 172.17.0.1/16 dev br0");
     server.host.netpipe("bridge port add br0 eth0").status(0);
-    server
-        .host
-        .sh(&format!("ip address add {HOST_IP}/24 dev br0"));
+    server.host.sh(&format!("ip address add {HOST_IP}/24 dev br0"));
     server.refuses("br0", &["bridge port del br0 eth0"]);
 
     // The gateway of an engine's containers keeps no port.
-    server
-        .host
-        .sh(&format!("ip address del {HOST_IP}/24 dev br0"));
+    server.host.sh(&format!("ip address del {HOST_IP}/24 dev br0"));
     server.host.netpipe("bridge port del br0 eth0").status(0);
 }
 
@@ -450,14 +379,9 @@ fn a_port_stays_for_an_address_or_route_that_would_not_move_back() {
     ] {
         let server = Server::new();
         server.switch.sh("ip address add 192.168.7.1/24 dev eth0");
-        server
-            .host
-            .sh(&format!("ip address add {taken}/24 dev eth0"));
+        server.host.sh(&format!("ip address add {taken}/24 dev eth0"));
         server.host.netpipe("bridge add br0").status(0);
-        server
-            .host
-            .netpipe("bridge port add br0 eth0 --take-address")
-            .status(0);
+        server.host.netpipe("bridge port add br0 eth0 --take-address").status(0);
 
         server.host.sh(later);
         server.refuses("br0", &["bridge port del br0 eth0"]);
@@ -472,34 +396,19 @@ fn a_repair_leaves_filtering_off_until_the_hosts_vlan_passes() {
         return;
     }
     let server = Server::new();
-    server
-        .host
-        .netpipe("bridge add br0 --port eth0 --vlan-filtering")
-        .status(0);
-    let filters = || {
-        server
-            .host
-            .sh("ip -d link show br0")
-            .contains("vlan_filtering 1")
-    };
+    server.host.netpipe("bridge add br0 --port eth0 --vlan-filtering").status(0);
+    let filters = || server.host.sh("ip -d link show br0").contains("vlan_filtering 1");
     let stop_filtering = "ip link set br0 type bridge vlan_filtering 0";
-    server
-        .host
-        .sh(&format!("{stop_filtering} && {VLAN_ON_BRIDGE}"));
+    server.host.sh(&format!("{stop_filtering} && {VLAN_ON_BRIDGE}"));
     server.go_online("br0.20", Some(20));
 
     let run = server.host.netpipe("check --repair");
-    assert!(
-        format!("{}{}", run.out, run.err).contains("would be cut off"),
-        "{run:?}"
-    );
+    assert!(format!("{}{}", run.out, run.err).contains("would be cut off"), "{run:?}");
     assert!(!filters() && server.switch.eventually_reaches(HOST_IP));
 
     server.allows("vlan add br0 eth0 20");
     server.allows("vlan add br0 br0 20");
-    server.host.sh(&format!(
-        "{stop_filtering} && bridge vlan del dev eth0 vid 20"
-    ));
+    server.host.sh(&format!("{stop_filtering} && bridge vlan del dev eth0 vid 20"));
     server.allows("check --repair");
     assert!(filters());
 }
@@ -561,10 +470,7 @@ fn a_tunnel_can_go_while_the_cable_is_out() {
     server.allows("tunnel add vxlan wan --vni 7 --remote 192.168.7.99 --bridge br0");
     server.switch.sh("ip link set eth0 down");
     until("the port still forwards", || {
-        server
-            .host
-            .sh("bridge link show dev eth0")
-            .contains("state disabled")
+        server.host.sh("bridge link show dev eth0").contains("state disabled")
     });
     server.host.netpipe("tunnel del wan").status(0);
 }

@@ -16,15 +16,10 @@ fn host() -> Host {
 
 /// Both networks, each with a container of its name. Returns the warnings.
 fn populate(host: &Host) -> String {
-    let mut said = NETWORKS
-        .map(|line| host.netpipe(line).status(0).err)
-        .concat();
+    let mut said = NETWORKS.map(|line| host.netpipe(line).status(0).err).concat();
     for (name, port) in [("shop", 8080), ("lab", 8081)] {
         host.add_container(name);
-        said += &host
-            .netpipe(format!("attach netns:{name} net:{name} -p {port}:80"))
-            .status(0)
-            .err;
+        said += &host.netpipe(format!("attach netns:{name} net:{name} -p {port}:80")).status(0).err;
     }
     said
 }
@@ -40,11 +35,7 @@ fn way_out(host: &Host, expected: bool) {
            done &
          done; done; wait"
     ));
-    assert_eq!(
-        answered.lines().count(),
-        if expected { 4 } else { 0 },
-        "{answered}"
-    );
+    assert_eq!(answered.lines().count(), if expected { 4 } else { 0 }, "{answered}");
 }
 
 /// Nothing listens in the containers, so a connection that gets there is refused.
@@ -55,9 +46,8 @@ fn knock(host: &Host, port: u16, seconds: &str) -> RunOutput {
 
 fn advice(said: &str) -> Vec<&str> {
     let lines = said.lines();
-    let mut all: Vec<_> = lines
-        .filter_map(|line| Some(line.split_once("to allow it, run: ")?.1))
-        .collect();
+    let mut all: Vec<_> =
+        lines.filter_map(|line| Some(line.split_once("to allow it, run: ")?.1)).collect();
     all.sort_unstable();
     all.dedup();
     all
@@ -67,22 +57,16 @@ fn doctors_advice(host: &Host) -> Vec<String> {
     let report = host.netpipe("doctor --json").json();
     let checks = report.as_array().unwrap().iter();
     let checks = checks.filter(|check| check["check"] == "firewall");
-    let mut all: Vec<_> = checks
-        .map(|check| check["fix"].as_str().unwrap().to_owned())
-        .collect();
+    let mut all: Vec<_> = checks.map(|check| check["fix"].as_str().unwrap().to_owned()).collect();
     all.sort_unstable();
     all
 }
 
 /// Runs iptables of one flavour for both families, with each of these arguments.
 fn tables(host: &Host, flavour: &str, lines: &[&str]) {
-    let commands = lines
-        .iter()
-        .map(|line| format!("$it-{flavour} -w 60 {line}\n"));
+    let commands = lines.iter().map(|line| format!("$it-{flavour} -w 60 {line}\n"));
     let commands: String = commands.collect();
-    host.sh(&format!(
-        "set -e; for it in iptables ip6tables; do {commands} done"
-    ));
+    host.sh(&format!("set -e; for it in iptables ip6tables; do {commands} done"));
 }
 
 /// FORWARD as Docker and ufw leave it.
@@ -137,10 +121,7 @@ fn only_the_policy_is_overridden(flavour: &str) {
     let accept = "-A ufw-user-forward -m conntrack --ctstate DNAT -j ACCEPT";
     tables(&host, flavour, &[accept]);
     let fixes = doctors_advice(&host);
-    assert!(
-        !fixes.iter().any(|fix| fix.contains("allow out")),
-        "{fixes:#?}"
-    );
+    assert!(!fixes.iter().any(|fix| fix.contains("allow out")), "{fixes:#?}");
 }
 
 #[test]
@@ -202,23 +183,15 @@ fn forwarding_lasts_while_routes_or_networks_need_it() {
     let before = switches();
     let routes = |verb: &str| {
         for (subnet, via) in [("10.9.0.0/24", "192.168.7.9"), ("fd09::/64", "fd07::9")] {
-            let via = if verb == "add" {
-                format!(" via {via}")
-            } else {
-                String::new()
-            };
-            host.netpipe(format!("direct-route {verb} {subnet}{via}"))
-                .status(0);
+            let via = if verb == "add" { format!(" via {via}") } else { String::new() };
+            host.netpipe(format!("direct-route {verb} {subnet}{via}")).status(0);
         }
     };
     routes("add");
     populate(&host);
     let both = switches();
     for subnet in ["10.9.0.0/24", "fd09::/64"] {
-        let steps = host
-            .netpipe(format!("direct-route del {subnet} --dry-run"))
-            .status(0)
-            .out;
+        let steps = host.netpipe(format!("direct-route del {subnet} --dry-run")).status(0).out;
         assert!(!steps.contains("forwarding"), "{steps}");
     }
     routes("del");

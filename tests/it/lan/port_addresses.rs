@@ -35,10 +35,7 @@ fn the_port_is_added_without_an_address_and_takes_a_late_one() {
     host.sh("ip route add default via 192.168.7.1 dev eth0 onlink");
     host.netpipe("check --repair").status(0);
     host.sh("ip route | grep '^default via 192.168.7.1 dev br0'");
-    assert!(
-        host.get_container("other")
-            .eventually_reaches("192.168.7.2")
-    );
+    assert!(host.get_container("other").eventually_reaches("192.168.7.2"));
 
     host.netpipe("bridge port del br0 eth0").status(0);
     host.sh("ip route | grep '^default via 192.168.7.1 dev eth0'");
@@ -49,29 +46,18 @@ fn a_bridge_that_the_network_manager_has_made_first_is_accepted() {
     let host = bridged("true");
     host.netpipe(ADD).status(0);
     reboot(&host);
-    host.sh(
-        "ip link add br0 up type bridge && ip link set eth0 master br0 up && \
-         ip address add 192.168.7.2/24 dev br0",
-    );
+    host.sh("ip link add br0 up type bridge && ip link set eth0 master br0 up && \
+         ip address add 192.168.7.2/24 dev br0");
     host.netpipe("check --host --repair").status(0);
     host.netpipe("check").status(0);
-    assert!(
-        host.get_container("other")
-            .eventually_reaches("192.168.7.2")
-    );
+    assert!(host.get_container("other").eventually_reaches("192.168.7.2"));
 }
 
 #[test]
 fn a_lease_is_warned_of_and_its_renewal_on_the_port_reaches_the_bridge() {
-    let host = bridged(&format!(
-        "ip address add {LEASE} valid_lft 500 preferred_lft 500"
-    ));
-    host.netpipe(ADD)
-        .status(0)
-        .stderr_has("unless the host's DHCP client runs on `br0`");
-    host.sh(&format!(
-        "ip address add {LEASE} valid_lft 9900 preferred_lft 9900"
-    ));
+    let host = bridged(&format!("ip address add {LEASE} valid_lft 500 preferred_lft 500"));
+    host.netpipe(ADD).status(0).stderr_has("unless the host's DHCP client runs on `br0`");
+    host.sh(&format!("ip address add {LEASE} valid_lft 9900 preferred_lft 9900"));
     host.netpipe("check --repair").status(0);
     host.sh("ip -o address show br0 | grep '192.168.8.2/24.* valid_lft 9...sec'");
     // dhcpcd would ask for it again after each deletion.

@@ -61,9 +61,7 @@ fn the_user_may_go_on_and_a_recorded_port_is_restored() {
     let text = "{version: 1, bridges: {br0: {port: [{name: eth0, take-address: true}]}}}";
     std::fs::write(&file, text).unwrap();
     let apply = format!("apply -f {}", file.display());
-    host.netpipe(apply.as_str())
-        .status(1)
-        .stderr_has("--no-firewall");
+    host.netpipe(apply.as_str()).status(1).stderr_has("--no-firewall");
     host.netpipe(format!("{ADD} --no-firewall")).status(0);
     host.netpipe(apply).status(0);
     host.sh("ip link set eth0 nomaster");

@@ -8,8 +8,7 @@ fn a_bridge_that_holds_addresses_of_its_port_stays() {
     let (host, _blue) = setup_lan_host_with_bridge();
     host.netpipe("detach netns:blue").status(0);
     let before = host.snapshot();
-    host.netpipe("bridge port add br0 eth0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br0 eth0 --take-address").status(0);
     let joined = host.snapshot();
     host.netpipe("bridge del br0")
         .status(3)
@@ -34,10 +33,8 @@ fn a_port_without_addresses_goes_with_its_bridge() {
 #[test]
 fn an_interface_whose_frames_are_somebody_elses_is_explained() {
     let host = Host::new();
-    host.sh(
-        "ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
-         ip link add mv0 link nic0 type macvlan mode bridge",
-    );
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
+         ip link add mv0 link nic0 type macvlan mode bridge");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
     host.netpipe("bridge port add br0 nic0")
@@ -63,20 +60,15 @@ fn what_is_no_ethernet_is_explained() {
 fn a_second_interface_keeps_its_addresses() {
     let host = Host::new();
     fixtures::create_lan(&host);
-    host.sh(
-        "ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
-         ip address add 172.16.0.2/24 dev nic0",
-    );
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
+         ip address add 172.16.0.2/24 dev nic0");
     host.netpipe("bridge add br0").status(0);
-    host.netpipe("bridge port add br0 eth0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br0 eth0 --take-address").status(0);
     let before = host.snapshot();
     host.netpipe("bridge port add br0 nic0 --take-address")
         .status(3)
         .stderr_has("bridge `br0` already has the addresses of `eth0`");
-    host.netpipe("bridge port add br0 eth0")
-        .status(0)
-        .stdout_has("there already");
+    host.netpipe("bridge port add br0 eth0").status(0).stdout_has("there already");
     before.assert_same(&host.snapshot());
 }
 
@@ -85,10 +77,8 @@ fn routes_with_several_next_hops_are_named() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
-    host.sh(
-        "ip address add 172.16.0.2/24 dev nic0 && ip route add 10.70.0.0/16 \
-         nexthop via 192.168.7.1 dev eth0 nexthop via 172.16.0.1 dev nic0",
-    );
+    host.sh("ip address add 172.16.0.2/24 dev nic0 && ip route add 10.70.0.0/16 \
+         nexthop via 192.168.7.1 dev eth0 nexthop via 172.16.0.1 dev nic0");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
     host.netpipe("bridge port add br0 eth0 --take-address")
@@ -96,10 +86,8 @@ fn routes_with_several_next_hops_are_named() {
         .stderr_has("the route `10.70.0.0/16")
         .stderr_has("has several next hops or a next-hop object");
     before.assert_same(&host.snapshot());
-    host.sh(
-        "ip route del 10.70.0.0/16 && ip nexthop add id 7 via 192.168.7.1 dev eth0 && \
-         ip route add 10.70.0.0/16 nhid 7",
-    );
+    host.sh("ip route del 10.70.0.0/16 && ip nexthop add id 7 via 192.168.7.1 dev eth0 && \
+         ip route add 10.70.0.0/16 nhid 7");
     host.netpipe("bridge port add br0 eth0 --take-address")
         .status(3)
         .stderr_has("has several next hops or a next-hop object");
@@ -109,10 +97,7 @@ fn routes_with_several_next_hops_are_named() {
 fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
     let host = Host::new();
     fixtures::create_lan(&host);
-    let (add, del) = (
-        "bridge port add br0 eth0 --take-address",
-        "bridge port del br0 eth0",
-    );
+    let (add, del) = ("bridge port add br0 eth0 --take-address", "bridge port del br0 eth0");
     let refused = |command: &str, dev: &str| {
         let before = host.snapshot();
         for dry in ["", " --dry-run"] {
@@ -124,10 +109,7 @@ fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
         before.assert_same(&host.snapshot());
     };
     let route = |dev: &str| {
-        host.netpipe(format!(
-            "direct-route add 10.9.0.0/24 via 192.168.7.1 --dev {dev}"
-        ))
-        .status(0);
+        host.netpipe(format!("direct-route add 10.9.0.0/24 via 192.168.7.1 --dev {dev}")).status(0);
     };
     host.netpipe("bridge add br0").status(0);
     route("eth0");
@@ -159,9 +141,7 @@ fn a_dry_run_refuses_what_the_real_one_does() {
         ),
     ] {
         for dry in ["", " --dry-run"] {
-            host.netpipe(format!("{command}{dry}"))
-                .status(3)
-                .stderr_has(says);
+            host.netpipe(format!("{command}{dry}")).status(3).stderr_has(says);
         }
     }
     host.sh("ip link set eth0 nomaster");
@@ -177,8 +157,7 @@ fn a_bridge_and_a_nic_may_have_one_lock() {
     fixtures::create_lan(&host);
     host.netpipe("bridge add br218").status(0);
     let before = host.snapshot();
-    host.netpipe("bridge port add br218 eth0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br218 eth0 --take-address").status(0);
     host.netpipe("bridge port del br218 eth0").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -188,11 +167,7 @@ fn a_port_is_taken_out_by_the_command_that_gives_its_addresses_back() {
     let host = Host::new();
     fixtures::create_lan(&host);
     host.add_container("blue");
-    for line in [
-        "bridge add lan0",
-        "bridge add lan1",
-        "bridge port add lan0 eth0 --take-address",
-    ] {
+    for line in ["bridge add lan0", "bridge add lan1", "bridge port add lan0 eth0 --take-address"] {
         host.netpipe(line).status(0);
     }
     let before = host.snapshot();
@@ -202,9 +177,7 @@ fn a_port_is_taken_out_by_the_command_that_gives_its_addresses_back() {
         "bridge port add lan1 eth0",
         "bridge add lan2 --port eth0",
     ] {
-        host.netpipe(line)
-            .status(3)
-            .stderr_has("netpipe bridge port del lan0 eth0");
+        host.netpipe(line).status(3).stderr_has("netpipe bridge port del lan0 eth0");
     }
     before.assert_same(&host.snapshot());
 }

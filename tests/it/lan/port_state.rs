@@ -13,33 +13,19 @@ fn a_check_finds_what_changed_and_repairs_it() {
     let (host, _blue) = setup_lan_host_with_bridge();
     host.netpipe(ADD).status(0);
     let joined = host.snapshot();
-    host.sh(
-        "ip link set eth0 nomaster && ip address del fd07::2/64 dev br0 && \
-         ip route del default && ip address add 192.168.7.3/24 dev eth0 label eth0:1",
-    );
+    host.sh("ip link set eth0 nomaster && ip address del fd07::2/64 dev br0 && \
+         ip route del default && ip address add 192.168.7.3/24 dev eth0 label eth0:1");
     host.netpipe("check")
         .status(1)
         .stdout_has("port eth0 of br0: drift\n")
         .stdout_has("  not applied: ip link set eth0 master br0\n")
         .stdout_has("  not applied: ip route prepend default via 192.168.7.1");
-    host.netpipe(ADD)
-        .status(3)
-        .stderr_has("differs from the record");
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("port eth0 of br0: repaired\n");
+    host.netpipe(ADD).status(3).stderr_has("differs from the record");
+    host.netpipe("check --repair").status(0).stdout_has("port eth0 of br0: repaired\n");
     joined.assert_same(&host.snapshot());
     let rows = host.netpipe("check --json").status(0).json();
-    let port = rows
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|row| row["port"] == "eth0")
-        .unwrap();
-    assert_eq!(
-        (&port["bridge"], &port["drift"]),
-        (&"br0".into(), &serde_json::json!([]))
-    );
+    let port = rows.as_array().unwrap().iter().find(|row| row["port"] == "eth0").unwrap();
+    assert_eq!((&port["bridge"], &port["drift"]), (&"br0".into(), &serde_json::json!([])));
 }
 
 #[test]
@@ -54,10 +40,8 @@ fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
         .status(0)
         .stdout("port eth0 of br0: returned, the bridge no longer exists\n");
     // The bridge stays recorded, for a repair to make it again.
-    let now = host
-        .snapshot()
-        .without_lines_containing("store")
-        .without_lines_containing("/bridges/");
+    let now =
+        host.snapshot().without_lines_containing("store").without_lines_containing("/bridges/");
     before.assert_same(&now);
     host.sh("ping -n -q -c 1 -W 2 203.0.113.1 && ping -n -q -c 1 -W 2 2001:db8::1");
 }
@@ -65,8 +49,7 @@ fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
 #[test]
 fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.1.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.1.0.1/24").status(0);
     let before = host.snapshot();
     fixtures::create_lan(&host);
     host.netpipe(ADD).status(0);
@@ -77,12 +60,7 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
     host.netpipe("bridge port del br0 eth0").status(0);
     host.add_container("switch");
     let now = host.snapshot();
-    assert_eq!(
-        host.sh("ip -4 -br address show br0")
-            .split_whitespace()
-            .count(),
-        3
-    );
+    assert_eq!(host.sh("ip -4 -br address show br0").split_whitespace().count(), 3);
     let [(address, _), (key, _)] = &host.dump_store()[..] else {
         panic!("{:?}", host.dump_store())
     };
@@ -96,14 +74,11 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
 #[test]
 fn an_interface_that_was_down_is_down_again() {
     let host = Host::new();
-    host.sh(
-        "ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
-         ip address add 172.16.0.2/24 dev nic0",
-    );
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
+         ip address add 172.16.0.2/24 dev nic0");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
-    host.netpipe("bridge port add br0 nic0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br0 nic0 --take-address").status(0);
     assert!(host.sh("ip -br link show nic0").contains("UP"));
     host.netpipe("bridge port del br0 nic0").status(0);
     before.assert_same(&host.snapshot());
@@ -113,15 +88,13 @@ fn an_interface_that_was_down_is_down_again() {
 fn lifetimes_metrics_and_own_routes_of_addresses_move() {
     let host = Host::new();
     fixtures::create_lan(&host);
-    host.sh(
-        "ip address add 192.168.8.2/24 dev eth0 valid_lft 500 preferred_lft 400 && \
+    host.sh("ip address add 192.168.8.2/24 dev eth0 valid_lft 500 preferred_lft 400 && \
          ip address add 192.168.9.2/24 dev eth0 metric 77 && \
          ip address add 192.168.10.2/24 dev eth0 noprefixroute && \
          ip route add 192.168.10.0/24 dev eth0 proto kernel scope link metric 600 && \
          ip address add 192.168.11.2 peer 192.168.11.1/32 dev eth0 && \
          ip address add fd08::2/64 dev eth0 valid_lft 500 preferred_lft 400 nodad && \
-         sysctl -q net.ipv6.conf.eth0.accept_ra=2",
-    );
+         sysctl -q net.ipv6.conf.eth0.accept_ra=2");
     host.netpipe("bridge add br0").status(0);
     let before = host.snapshot();
     host.netpipe(ADD).status(0);
@@ -156,11 +129,9 @@ fn a_bridge_of_a_larger_mtu_has_its_own_again() {
         let before = host.snapshot();
         host.sh("ip link set eth0 mtu 1450");
         let narrow = host.snapshot();
-        host.netpipe(format!("bridge port add {bridge} eth0 --take-address"))
-            .status(0);
+        host.netpipe(format!("bridge port add {bridge} eth0 --take-address")).status(0);
         assert_eq!(mac_and_mtu(&host, bridge).1, "1450");
-        host.netpipe(format!("bridge port del {bridge} eth0"))
-            .status(0);
+        host.netpipe(format!("bridge port del {bridge} eth0")).status(0);
         narrow.assert_same(&host.snapshot());
         host.sh("ip link set eth0 mtu 1500");
         before.assert_same(&host.snapshot());
@@ -188,18 +159,14 @@ fn after_a_boot_a_repair_makes_the_port_anew() {
     host.netpipe("bridge add br0").status(0);
     host.netpipe(ADD).status(0);
     reboot(&host);
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("it is from before the reboot");
+    host.netpipe("check").status(1).stdout_has("it is from before the reboot");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     // What fails has not forgotten what was asked for.
     for fault in ["fail:1", "fail:3", "kill:1"] {
         let call = host.command("check --repair").env("NETPIPE_FAULT", fault);
         assert_ne!(call.run().code(), Some(0), "{fault}");
     }
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("port eth0 of br0: repaired");
+    host.netpipe("check --repair").status(0).stdout_has("port eth0 of br0: repaired");
     is_joined(&host);
 }
 
@@ -234,9 +201,7 @@ fn an_add_that_fails_after_a_boot_has_forgotten_nothing() {
     host.netpipe(ADD).status(0);
     reboot(&host);
     host.sh("ip address flush dev eth0");
-    host.netpipe(ADD)
-        .status(3)
-        .stderr_has("`eth0` has no address");
+    host.netpipe(ADD).status(3).stderr_has("`eth0` has no address");
     host.sh("ip address add 192.168.7.2/24 dev eth0 && ip route add default via 192.168.7.1");
     host.netpipe("check --repair").status(0);
     is_joined(&host);
@@ -257,15 +222,10 @@ fn a_port_that_somebody_else_makes_at_boot_is_theirs() {
 #[test]
 fn a_port_takes_no_route_that_another_command_is_about_to_delete() {
     let host = Host::new();
-    host.sh(
-        "ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
-         ip link set nic0 up && ip address add 192.0.2.1/24 dev nic0",
-    );
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic1 up && \
+         ip link set nic0 up && ip address add 192.0.2.1/24 dev nic0");
     host.netpipe("bridge add lan9").status(0);
-    for words in [
-        "bridge port add lan9 nic0 --take-address",
-        "bridge port del lan9 nic0",
-    ] {
+    for words in ["bridge port add lan9 nic0 --take-address", "bridge port del lan9 nic0"] {
         let held = lock::acquire(&host, "routes", "all");
         let mut child = host.command(words).spawn_piped();
         wait_until_blocked_on_lock(&mut child, "routes", "all");
@@ -278,11 +238,7 @@ fn a_port_takes_no_route_that_another_command_is_about_to_delete() {
 fn an_interface_is_recorded_for_one_bridge_only() {
     let host = Host::new();
     host.sh("ip link add nic0 type veth peer name nic1");
-    for line in [
-        "bridge add br0",
-        "bridge add br1",
-        "bridge port add br0 nic0",
-    ] {
+    for line in ["bridge add br0", "bridge add br1", "bridge port add br0 nic0"] {
         host.netpipe(line).status(0);
     }
     host.sh("ip link set nic0 nomaster");

@@ -17,11 +17,7 @@ impl TcpEchoConnection {
     /// Connects from one namespace to an address of another.
     #[track_caller]
     pub fn connect(from: &Namespaces, to: &Namespaces, address: &str) -> Self {
-        let any = if address.contains(':') {
-            "[::]:0"
-        } else {
-            "0.0.0.0:0"
-        };
+        let any = if address.contains(':') { "[::]:0" } else { "0.0.0.0:0" };
         let listener = to.run(|| TcpListener::bind(any).unwrap());
         let port = listener.local_addr().unwrap().port();
         thread::spawn(move || {

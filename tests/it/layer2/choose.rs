@@ -25,11 +25,7 @@ pub fn generate_random_steps(seed: u64) -> ([bool; HOST_COUNT], Vec<HostStep>) {
     let mut random = Rng::with_seed(seed);
     let ovs = [(); HOST_COUNT].map(|()| seed.is_multiple_of(2) && random.bool());
     let (model, tunnels) = (Layer2Model::new(ovs), Vec::new());
-    let mut chooser = StepChooser {
-        random,
-        model,
-        tunnels,
-    };
+    let mut chooser = StepChooser { random, model, tunnels };
     // Unrelated commands would hardly ever join two hosts. So they come in groups, which overlap.
     let (mut steps, mut waiting) = (Vec::new(), Vec::new());
     while steps.len() < STEPS || !waiting.is_empty() {
@@ -51,19 +47,14 @@ fn on(
     hosts: impl IntoIterator<Item = usize>,
     mut action: impl FnMut(usize) -> HostAction,
 ) -> Vec<HostStep> {
-    let step = |host| HostStep {
-        host,
-        action: action(host),
-    };
+    let step = |host| HostStep { host, action: action(host) };
     hosts.into_iter().map(step).collect()
 }
 
 impl StepChooser {
     fn group(&mut self) -> Vec<HostStep> {
-        let (host, nth) = (
-            self.random.usize(..HOST_COUNT),
-            self.random.usize(..CONTAINERS_PER_HOST),
-        );
+        let (host, nth) =
+            (self.random.usize(..HOST_COUNT), self.random.usize(..CONTAINERS_PER_HOST));
         let action = match self.random.u8(..40) {
             0..5 => {
                 let tagging = self.tagging(6, 1);
@@ -72,10 +63,7 @@ impl StepChooser {
             5..10 => return self.new_tunnel(),
             10..22 => return self.change_tunnel(),
             22..24 => Detach(nth),
-            24..27 => BridgeAdd {
-                filtering: self.random.bool(),
-                nic: self.random.bool(),
-            },
+            24..27 => BridgeAdd { filtering: self.random.bool(), nic: self.random.bool() },
             27 => BridgeDel,
             28..30 => NicAdd,
             30 => NicDel,
@@ -120,10 +108,7 @@ impl StepChooser {
     fn end(&mut self, design: &TunnelParams, hosts: &[usize], host: usize) -> HostAction {
         let is_whole = self.random.u8(..4) > 0;
         let others = hosts.iter().copied().filter(|other| *other != host);
-        TunnelAdd(
-            design.clone(),
-            others.take(if is_whole { 2 } else { 1 }).collect(),
-        )
+        TunnelAdd(design.clone(), others.take(if is_whole { 2 } else { 1 }).collect())
     }
 
     fn change_tunnel(&mut self) -> Vec<HostStep> {

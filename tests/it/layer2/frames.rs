@@ -42,14 +42,7 @@ impl FrameTap {
     #[expect(unsafe_code, reason = "nix does not have this option")]
     pub fn open(place: &Namespaces) -> Self {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let open = || {
-            socket(
-                AddressFamily::Packet,
-                SockType::Raw,
-                flags,
-                SockProtocol::EthAll,
-            )
-        };
+        let open = || socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll);
         let socket = place.run(open).unwrap();
         // The kernel takes a tag out of its frame, and reports it only in this way: packet(7).
         let (fd, on) = (socket.as_raw_fd(), std::ptr::from_ref(&1_i32).cast());
@@ -78,11 +71,8 @@ impl FrameTap {
         request.ifr_name[..4].copy_from_slice(&b"eth1".map(|byte| byte as libc::c_char));
         // SAFETY: the request has the type that netdevice(7) names, and its MTU is initialised.
         unsafe {
-            let status = libc::ioctl(
-                self.socket.as_raw_fd(),
-                libc::SIOCGIFMTU as _,
-                &raw mut request,
-            );
+            let status =
+                libc::ioctl(self.socket.as_raw_fd(), libc::SIOCGIFMTU as _, &raw mut request);
             Errno::result(status).unwrap();
             request.ifr_ifru.ifru_mtu as usize
         }
@@ -137,31 +127,13 @@ pub fn verify_frame_delivery(
         (*station, [2, 0, a, b, c, d])
     };
     let (macs, sent) = (reach.keys().map(with_mac).collect(), BTreeMap::new());
-    let mut sweep = FrameSweep {
-        taps,
-        reach,
-        patience,
-        macs,
-        sent,
-    };
+    let mut sweep = FrameSweep { taps, reach, patience, macs, sent };
     sweep.collect(0)?;
     for (from, all) in reach {
-        sweep.deliver(
-            "a broadcast is lost",
-            *from,
-            BROADCAST_MAC,
-            TestPacket::Whole(64),
-            all,
-        )?;
+        sweep.deliver("a broadcast is lost", *from, BROADCAST_MAC, TestPacket::Whole(64), all)?;
         if kind == HostKind::WithDocker {
             sweep.send(*from, ALL_NODES_MAC, TestPacket::Query6);
-            sweep.deliver(
-                "a multicast is lost",
-                *from,
-                GROUP_MAC,
-                TestPacket::Multicast6,
-                all,
-            )?;
+            sweep.deliver("a multicast is lost", *from, GROUP_MAC, TestPacket::Multicast6, all)?;
         }
     }
     let mtu = |station: &Station| match station.port {
@@ -185,13 +157,7 @@ pub fn verify_frame_delivery(
             )?;
             if kind == HostKind::WithDocker {
                 for packet in [TestPacket::Fragments4, TestPacket::Fragments6] {
-                    sweep.deliver(
-                        "a large datagram is lost",
-                        *from,
-                        mac,
-                        packet,
-                        &[*to].into(),
-                    )?;
+                    sweep.deliver("a large datagram is lost", *from, mac, packet, &[*to].into())?;
                 }
             }
         }
@@ -211,12 +177,8 @@ impl FrameSweep<'_> {
         let end = Instant::now() + self.patience;
         let first = self.send(from, to, packet);
         loop {
-            let lacks = |it: &&Station| {
-                !self
-                    .sent
-                    .range(first..)
-                    .any(|(_, (_, got))| got.contains(it))
-            };
+            let lacks =
+                |it: &&Station| !self.sent.range(first..).any(|(_, (_, got))| got.contains(it));
             let Some(missed) = receivers.iter().find(lacks) else {
                 return Ok(());
             };
@@ -233,11 +195,7 @@ impl FrameSweep<'_> {
         let number = SERIAL.fetch_add(1, Ordering::Relaxed);
         let mut frame = [to, self.macs[&from]].concat();
         let types = from.tag.into_iter().flat_map(|tag| [0x8100, tag]);
-        frame.extend(
-            types
-                .chain([packet.ether_type()])
-                .flat_map(u16::to_be_bytes),
-        );
+        frame.extend(types.chain([packet.ether_type()]).flat_map(u16::to_be_bytes));
         let tap = &self.taps[&(from.host, from.port)];
         for part in packet.build(number, &[&number.to_be_bytes(), MARK].concat()) {
             // An error is one more way to lose the frame.

@@ -54,25 +54,13 @@ fn so_do_fragments_and_multicast_beside_docker() {
 }
 
 fn play_seeds(kind: HostKind) {
-    let features = [
-        "vlan_filtering",
-        "gretap",
-        "ip6gretap",
-        "vxlan",
-        "geneve",
-        "openvswitch",
-    ];
+    let features = ["vlan_filtering", "gretap", "ip6gretap", "vxlan", "geneve", "openvswitch"];
     if !features.into_iter().all(needs) {
         return;
     }
     let program = std::env::var("NETPIPE_TEST_PROGRAM");
-    let program = program
-        .as_deref()
-        .unwrap_or_else(|_| checkout::netpipe_binary());
-    let seeds = match (
-        env_number("NETPIPE_TEST_SEED"),
-        env_number("NETPIPE_TEST_ROUNDS"),
-    ) {
+    let program = program.as_deref().unwrap_or_else(|_| checkout::netpipe_binary());
+    let seeds = match (env_number("NETPIPE_TEST_SEED"), env_number("NETPIPE_TEST_ROUNDS")) {
         // The emulated machine needs minutes for each.
         (None, None) if kind == HostKind::WithDocker => SEEDS[..1].to_vec(),
         (None, None) => SEEDS.to_vec(),
@@ -146,9 +134,7 @@ fn lines_that_matter(seed: u64) -> Vec<String> {
     };
     let whole = reach_without(steps.len());
     let matter = (0..steps.len()).filter(|nth| reach_without(*nth) != whole);
-    matter
-        .filter_map(|nth| steps[nth].command_line(ovs[steps[nth].host]))
-        .collect()
+    matter.filter_map(|nth| steps[nth].command_line(ovs[steps[nth].host])).collect()
 }
 
 /// After a change in [`choose`], other seeds may be needed.
@@ -178,8 +164,7 @@ fn those_seeds_depend_on_each_kind_of_command() {
     ] {
         let is_one = |line: &String| {
             let mut words = line.split(' ');
-            kind.split(' ')
-                .all(|start| words.any(|word| word.starts_with(start)))
+            kind.split(' ').all(|start| words.any(|word| word.starts_with(start)))
         };
         assert!(lines.iter().any(is_one), "no `{kind}` in {lines:#?}");
     }

@@ -136,20 +136,12 @@ impl Layer2Model {
 
 impl ModelBridge {
     fn new(ovs: bool) -> Self {
-        Self {
-            ovs,
-            filtering: ovs,
-            ..Self::default()
-        }
+        Self { ovs, filtering: ovs, ..Self::default() }
     }
 
     /// Whether the VLAN leaves the port with a tag, if it leaves at all.
     fn egress(&self, port: &ModelPort, vlan: u16) -> Option<bool> {
-        if self.filtering {
-            port.vlans.get(&vlan).copied()
-        } else {
-            Some(vlan != DEFAULT_VLAN)
-        }
+        if self.filtering { port.vlans.get(&vlan).copied() } else { Some(vlan != DEFAULT_VLAN) }
     }
 
     /// Linux has one VXLAN link for all remotes.

@@ -79,26 +79,15 @@ fn cut_ipv4(packet: &[u8], id: u32, offset: usize) -> Vec<u8> {
 /// RFC 8200 section 4.5.
 fn cut_ipv6(packet: &[u8], id: u32, offset: usize) -> Vec<u8> {
     let place = (offset as u16 | u16::from(offset == 0)).to_be_bytes();
-    let parts: [&[u8]; 4] = [
-        &[17, 0],
-        &place,
-        &id.to_be_bytes(),
-        &packet[40 + offset..][..FRAGMENT],
-    ];
+    let parts: [&[u8]; 4] =
+        [&[17, 0], &place, &id.to_be_bytes(), &packet[40 + offset..][..FRAGMENT]];
     replace_payload(packet, IpNumber::IPV6_FRAGMENTATION_HEADER, &parts.concat())
 }
 
 fn build_query() -> Vec<u8> {
-    let query = Icmpv6Type::Unknown {
-        type_u8: 130,
-        code_u8: 0,
-        bytes5to8: [0, 1, 0, 0],
-    };
+    let query = Icmpv6Type::Unknown { type_u8: 130, code_u8: 0, bytes5to8: [0, 1, 0, 0] };
     let mut packet = Vec::new();
-    PacketBuilder::ipv6(SOURCE6, ALL_NODES, 1)
-        .icmpv6(query)
-        .write(&mut packet, &[0; 16])
-        .unwrap();
+    PacketBuilder::ipv6(SOURCE6, ALL_NODES, 1).icmpv6(query).write(&mut packet, &[0; 16]).unwrap();
 
     let router_alert = [58, 0, 5, 2, 0, 0, 1, 0];
     replace_payload(

@@ -47,14 +47,7 @@ pub struct BridgedHosts<'a> {
 impl<'a> BridgedHosts<'a> {
     pub fn new(program: &'a str, kind: HostKind, ovs: [bool; HOST_COUNT]) -> Self {
         let (wan, taps, story) = (Wan::new(HOST_COUNT, 1500), FrameTaps::new(), Vec::new());
-        let mut scene = Self {
-            program,
-            kind,
-            ovs,
-            wan,
-            taps,
-            story,
-        };
+        let mut scene = Self { program, kind, ovs, wan, taps, story };
         (0..HOST_COUNT).for_each(|nth| scene.boot(nth));
         scene
     }
@@ -65,10 +58,7 @@ impl<'a> BridgedHosts<'a> {
 
     fn boot(&mut self, nth: usize) {
         let host = &self.wan.hosts[nth].host;
-        for port in (0..CONTAINERS_PER_HOST)
-            .map(PortName::Container)
-            .chain([PortName::Nic])
-        {
+        for port in (0..CONTAINERS_PER_HOST).map(PortName::Container).chain([PortName::Nic]) {
             let tap = FrameTap::open(host.add_container(&port.to_string()).namespaces());
             self.taps.insert((nth, port), tap);
         }
@@ -84,10 +74,7 @@ impl<'a> BridgedHosts<'a> {
             host.start_ovs();
             // Records have the socket's path, which must be the same in each boot.
             let own = host.ovs_rundir().unwrap();
-            host.sh(&format!(
-                "mkdir {OVS_RUNDIR} && mount --bind {} {OVS_RUNDIR}",
-                own.display()
-            ));
+            host.sh(&format!("mkdir {OVS_RUNDIR} && mount --bind {} {OVS_RUNDIR}", own.display()));
         }
     }
 
@@ -108,10 +95,7 @@ impl<'a> BridgedHosts<'a> {
             HostAction::Rebuild => {
                 self.netpipe(nth, "check")?;
                 let file = self.netpipe(nth, "export")?;
-                self.tell(
-                    nth,
-                    &format!("on an empty host, with this site.yaml:\n{file}"),
-                );
+                self.tell(nth, &format!("on an empty host, with this site.yaml:\n{file}"));
                 self.replace(nth, &[]);
                 fs::write(self.host(nth).directory().join("site.yaml"), file).unwrap();
                 self.netpipe(nth, "apply -f site.yaml")?;
@@ -161,13 +145,10 @@ impl<'a> BridgedHosts<'a> {
     fn netpipe(&mut self, nth: usize, line: &str) -> Result<String, BrokenRule> {
         self.tell(nth, &format!("netpipe {line}"));
         let host = self.host(nth);
-        let call = host
-            .command_as(self.program, line)
-            .current_dir(host.directory());
+        let call = host.command_as(self.program, line).current_dir(host.directory());
         let call = call.env("OVS_RUNDIR", OVS_RUNDIR);
         let run = call.env("NETPIPE_HOST", format!("h{}", nth + 1)).run();
-        self.story
-            .extend(run.err.lines().map(|it| format!("    {it}")));
+        self.story.extend(run.err.lines().map(|it| format!("    {it}")));
         match run.code() {
             Some(0) => Ok(run.out),
             _ => Err(("a command fails", run.out)),
@@ -197,10 +178,7 @@ impl<'a> BridgedHosts<'a> {
                 _ => Vec::new(),
             };
             if has != wanted {
-                return Err((
-                    "an address is wrong",
-                    format!("{port} has {has:?}, not {wanted:?}"),
-                ));
+                return Err(("an address is wrong", format!("{port} has {has:?}, not {wanted:?}")));
             }
         }
         frames::verify_frame_delivery(&self.taps, model, self.kind, patience)

@@ -12,8 +12,7 @@ fn round_trip(host: &Host, file: &str) {
     let bare = host.snapshot();
     let apply = |text: &str, more: &[&str]| {
         std::fs::write(path, text).unwrap();
-        host.netpipe([&["apply", "-f", path], more].concat().as_slice())
-            .status(0)
+        host.netpipe([&["apply", "-f", path], more].concat().as_slice()).status(0)
     };
     apply(file, &[]);
     apply(file, &[]).stdout_has("0 added, 0 changed, 0 removed");
@@ -55,11 +54,9 @@ fn links_on_a_nic_and_gre() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");
-    host.sh(
-        "ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
+    host.sh("ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
          ip link set eth0 up && ip address add 192.0.2.10/24 dev eth0 && \
-         ip link add eth8 type veth peer name lan8 && ip link set lan8 up && ip link set eth8 up",
-    );
+         ip link add eth8 type veth peer name lan8 && ip link set lan8 up && ip link set eth8 up");
     round_trip(
         &host,
         "version: 1\ntunnels:\n  gre1: {kind: gretap, remote: 192.0.2.20, key: 7, bridge: lan}\n  \
@@ -81,12 +78,10 @@ fn nics_shapes_peers_and_a_switch() {
     host.add_container("blue");
     host.add_container("red");
     host.start_ovs();
-    host.sh(
-        "ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
+    host.sh("ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
          ip link set eth0 up && ip address add 192.0.2.10/24 dev eth0 && \
          ip link add nic0 address 02:00:00:00:00:70 type veth peer name lan1 && \
-         ip link set lan1 up && ip link set nic0 up",
-    );
+         ip link set lan1 up && ip link set nic0 up");
     round_trip(
         &host,
         "version: 1\nname: shop\ntunnels:\n  vx7: {kind: vxlan, vni: 7, local: 192.0.2.10, peers: \
@@ -114,13 +109,10 @@ fn a_changed_shape_is_reported_as_a_change() {
         let link = format!("{{link: br0, address: none, shape: {{rate: {rate}}}}}");
         let file = format!("version: 1\nattachments:\n  netns:blue:\n    - {link}\n");
         std::fs::write(&path, file).unwrap();
-        host.netpipe(["apply", "-f", path.to_str().unwrap()])
-            .status(0)
+        host.netpipe(["apply", "-f", path.to_str().unwrap()]).status(0)
     };
     apply("100mbit");
-    apply("10mbit")
-        .stdout_has("reshaped: netns:blue eth1")
-        .stdout_has("1 changed");
+    apply("10mbit").stdout_has("reshaped: netns:blue eth1").stdout_has("1 changed");
     apply("10mbit").stdout_has("0 changed");
 }
 
@@ -139,18 +131,11 @@ fn what_a_server_gave_is_no_part_of_the_file() {
         host.netpipe(words.as_slice())
     };
     run("apply", file, &[]).status(0).stdout_has("1 added");
-    run("apply", file, &["--prune"])
-        .status(0)
-        .stdout_has("1 unchanged");
+    run("apply", file, &["--prune"]).status(0).stdout_has("1 unchanged");
     let export = host.netpipe("export").status(0).out;
-    assert!(
-        export.contains("dhcp") && !export.contains("10.9.0."),
-        "{export}"
-    );
+    assert!(export.contains("dhcp") && !export.contains("10.9.0."), "{export}");
     run("plan", &export, &["--exit-code", "--prune=all"]).status(0);
-    run("apply", "version: 1\nname: shop\n", &["--prune"])
-        .status(0)
-        .stdout_has("1 removed");
+    run("apply", "version: 1\nname: shop\n", &["--prune"]).status(0).stdout_has("1 removed");
     server.wait_for_line("DHCPRELEASE(eth0)");
     run("apply", &export, &[]).status(0).stdout_has("1 added");
     assert_eq!(host.netpipe("export").status(0).out, export);

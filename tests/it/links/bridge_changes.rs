@@ -7,10 +7,7 @@ use crate::support::{Container, Host, needs};
 
 pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Container {
     let container = host.add_container(name);
-    host.netpipe(format!(
-        "attach netns:{name} {options} -i eth1 --host-ifname {name}0"
-    ))
-    .status(0);
+    host.netpipe(format!("attach netns:{name} {options} -i eth1 --host-ifname {name}0")).status(0);
     container
 }
 
@@ -27,13 +24,9 @@ fn a_bridge_in_use_follows_its_topology_file() {
     let host = Host::new();
     let apply = |options: &str| {
         let path = host.directory().join("site.yaml");
-        fs::write(
-            &path,
-            format!("{{version: 1, name: site, bridges: {{br0: {{{options}}}}}}}"),
-        )
-        .unwrap();
-        host.netpipe(format!("apply --prune -f {}", path.display()))
-            .status(0);
+        fs::write(&path, format!("{{version: 1, name: site, bridges: {{br0: {{{options}}}}}}}"))
+            .unwrap();
+        host.netpipe(format!("apply --prune -f {}", path.display())).status(0);
         host.netpipe("check").status(0);
         host.sh("ip -d link show br0")
     };
@@ -58,23 +51,16 @@ fn named_addresses_and_ports_replace_the_recorded_ones() {
     host.sh("ip link add nic0 type veth peer name far0; ip link add nic1 type veth peer name far1");
     let replace = |option: &str, removed: &str| {
         for flag in ["--dry-run", ""] {
-            host.netpipe(format!("bridge add br0 {option} {flag}"))
-                .status(0)
-                .stdout_has(removed);
+            host.netpipe(format!("bridge add br0 {option} {flag}")).status(0).stdout_has(removed);
         }
     };
-    host.netpipe("bridge add br0 --port nic0 --mtu 1400")
-        .status(0);
+    host.netpipe("bridge add br0 --port nic0 --mtu 1400").status(0);
     replace("--port nic1", "it has the port `nic0`");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     host.sh("ip address add 10.7.0.1/24 dev br0");
     replace("--address 10.0.0.2/24", "it has the address 10.0.0.1/24");
 
-    let shown = host
-        .netpipe("bridge show br0")
-        .stdout_has("1400")
-        .stdout_has("nic1");
+    let shown = host.netpipe("bridge show br0").stdout_has("1400").stdout_has("nic1");
     let shown = shown.stdout_has("10.0.0.2/24").stdout_has("10.7.0.1/24");
     shown.stdout_lacks("10.0.0.1/24").stdout_lacks("nic0");
 }
@@ -86,9 +72,7 @@ fn a_file_without_prune_changes_a_value_and_keeps_the_rest() {
         let file = format!("{{version: 1, name: site, bridges: {{br0: {{{options}}}}}}}");
         host.command("apply -f -").stdin_text(&file).run().status(0);
     }
-    host.netpipe("bridge show br0")
-        .stdout_has("1300")
-        .stdout_has("10.0.0.1/24");
+    host.netpipe("bridge show br0").stdout_has("1300").stdout_has("10.0.0.1/24");
 }
 
 #[test]
@@ -106,10 +90,8 @@ fn exact_keeps_added_nics_and_gateways() {
     let before = host.snapshot();
 
     for bridge in ["lan0", "br0"] {
-        host.netpipe(format!("bridge add {bridge} --address 10.0.0.1/24 --exact"))
-            .status(0);
-        host.netpipe(format!("bridge add {bridge} --exact"))
-            .status(0);
+        host.netpipe(format!("bridge add {bridge} --address 10.0.0.1/24 --exact")).status(0);
+        host.netpipe(format!("bridge add {bridge} --exact")).status(0);
         before.assert_same(&host.snapshot());
     }
 }
@@ -118,8 +100,7 @@ fn exact_keeps_added_nics_and_gateways() {
 fn a_refused_change_leaves_everything() {
     let host = Host::new();
     host.sh("ip link add lan0 type bridge stp_state 1 && ip address add 192.0.2.1/24 dev lan0");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     attach_container(&host, "web", "br0 fd00::5/64");
     let before = host.snapshot();
 
@@ -150,13 +131,9 @@ fn stp_stays_on_while_it_blocks_a_port() {
     let bridge = "bridge add br0 --port nic0 --port nic1";
     host.sh("ip link add nic0 up type veth peer name nic1 && ip link set nic1 up");
     host.netpipe(format!("{bridge} --stp")).status(0);
-    until("STP blocks no port", || {
-        host.sh("bridge link").contains("blocking")
-    });
+    until("STP blocks no port", || host.sh("bridge link").contains("blocking"));
 
-    host.netpipe(format!("{bridge} --exact"))
-        .status(3)
-        .stderr_has("would close a loop");
+    host.netpipe(format!("{bridge} --exact")).status(3).stderr_has("would close a loop");
 }
 
 #[test]
@@ -170,8 +147,7 @@ fn a_new_address_is_announced() {
 
     host.netpipe(format!("{bridge} 10.0.0.2/24")).status(0);
     until("the container keeps the earlier owner's MAC", || {
-        web.sh("ip neighbour show 10.0.0.2")
-            .contains("02:00:00:00:00:01")
+        web.sh("ip neighbour show 10.0.0.2").contains("02:00:00:00:00:01")
     });
 }
 
@@ -189,8 +165,7 @@ fn a_routers_link_follows_the_mtu() {
     let web = attach_container(&host, "web", "net:lab");
 
     for mtu in [1480, 1300] {
-        host.netpipe(format!("bridge add ovs0 --mtu {mtu} --exact"))
-            .status(0);
+        host.netpipe(format!("bridge add ovs0 --mtu {mtu} --exact")).status(0);
         let ports = host.sh("ip -o link show type veth");
         assert_eq!(ports.matches(&format!(" mtu {mtu} ")).count(), 2, "{ports}");
         crate::support::wan::assert_path_mtu(&web, "10.9.0.1", mtu);
@@ -206,9 +181,7 @@ fn port_del_removes_a_listed_port_from_open_vswitch() {
     host.netpipe("bridge add ovs0 --port nic0").status(0);
     host.netpipe("bridge show ovs0").stdout_has("nic0");
 
-    host.netpipe("bridge port del ovs0 nic0 --dry-run")
-        .status(0)
-        .stdout_has("del-port");
+    host.netpipe("bridge port del ovs0 nic0 --dry-run").status(0).stdout_has("del-port");
     host.netpipe("bridge port del ovs0 nic0").status(0);
 
     host.netpipe("bridge show ovs0").stdout_lacks("nic0");
@@ -258,13 +231,9 @@ fn a_topology_prunes_only_the_nic_that_it_added() {
     host.sh("ip link add nic0 up type veth peer name wire0 && ip link set wire0 up && ip address add 192.0.2.1/24 dev nic0");
     let apply = |option: &str, ports: &str| {
         let path = host.directory().join("site.yaml");
-        fs::write(
-            &path,
-            format!("{{version: 1, name: site, bridges: {{br0: {{{ports}}}}}}}"),
-        )
-        .unwrap();
-        host.netpipe(format!("apply {option} -f {}", path.display()))
-            .status(0)
+        fs::write(&path, format!("{{version: 1, name: site, bridges: {{br0: {{{ports}}}}}}}"))
+            .unwrap();
+        host.netpipe(format!("apply {option} -f {}", path.display())).status(0)
     };
     let is_taken = || host.sh("ip address show br0").contains("192.0.2.1/24");
     let port = "port: [{name: nic0, take-address: true}]";
@@ -278,8 +247,7 @@ fn a_topology_prunes_only_the_nic_that_it_added() {
     assert_eq!(host.sh("ip link show master br0"), "");
 
     apply("", port);
-    host.netpipe("bridge port add br0 nic0 --take-address")
-        .status(0);
+    host.netpipe("bridge port add br0 nic0 --take-address").status(0);
     apply("--prune", "");
     assert!(is_taken());
     apply("--prune=all", "");
@@ -295,17 +263,10 @@ fn a_pruned_port_returns_if_its_bridge_cannot_change() {
         host.command("apply --prune -f -").stdin_text(&file)
     };
     let is_taken = || host.sh("ip address show br0").contains("192.0.2.1/24");
-    apply("port: [{name: nic0, take-address: true}]")
-        .run()
-        .status(0);
+    apply("port: [{name: nic0, take-address: true}]").run().status(0);
 
     let mut step = 1;
-    while apply("stp: true")
-        .inject_fault(&format!("fail:{step}"))
-        .run()
-        .code()
-        != Some(0)
-    {
+    while apply("stp: true").inject_fault(&format!("fail:{step}")).run().code() != Some(0) {
         assert!(is_taken() && step < 50, "after a failure of step {step}");
         step += 1;
     }
@@ -318,11 +279,7 @@ fn only_exact_removes_an_address_that_is_a_containers_gateway() {
     let add = |options: &str| host.netpipe(format!("bridge add br0 --address {options}"));
     add("10.0.0.1/24,10.0.0.2/24,10.0.0.3/24").status(0);
     let web = attach_container(&host, "web", "br0 10.0.0.5/24@10.0.0.1");
-    attach_container(
-        &host,
-        "db",
-        "br0 10.0.0.6/24 --route 10.7.0.0/24,via=10.0.0.2",
-    );
+    attach_container(&host, "db", "br0 10.0.0.6/24 --route 10.7.0.0/24,via=10.0.0.2");
 
     let before = host.snapshot();
     let keep = "--address 10.0.0.1/24,10.0.0.2/24";
@@ -334,9 +291,7 @@ fn only_exact_removes_an_address_that_is_a_containers_gateway() {
     }
     before.assert_same(&host.snapshot());
 
-    add(&format!("fd00::1/64 {keep}"))
-        .status(0)
-        .stdout_has("10.0.0.3/24");
+    add(&format!("fd00::1/64 {keep}")).status(0).stdout_has("10.0.0.3/24");
     assert!(web.eventually_reaches("10.0.0.1"));
     add("fd00::1/64 --exact").status(0);
     host.try_sh("ip address show br0").stdout_lacks("10.0.0.");

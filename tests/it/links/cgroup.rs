@@ -31,11 +31,7 @@ impl Guest {
         ));
         let blue = host.add_container("blue");
         let process = TestCommand::new(blue.namespaces(), "sleep", "1000").spawn();
-        let guest = Self {
-            process,
-            groups: Vec::new(),
-            host,
-        };
+        let guest = Self { process, groups: Vec::new(), host };
         (guest.within(groups), blue)
     }
 
@@ -74,18 +70,11 @@ impl Drop for Guest {
 #[track_caller]
 fn serves(guest: &Guest, blue: &Container, name: &str) {
     let before = guest.host.snapshot();
-    guest
-        .pipework(&format!("br1 {name} 10.0.0.5/24"))
-        .status(0)
-        .stdout("")
-        .stderr("");
+    guest.pipework(&format!("br1 {name} 10.0.0.5/24")).status(0).stdout("").stderr("");
     let port = format!("veth1pl{}", guest.process.id());
     assert!(blue.sh("ip address show eth1").contains("10.0.0.5/24"));
     assert!(guest.host.sh("ip link show master br1").contains(&port));
-    guest
-        .pipework(&format!("route {name} show"))
-        .status(0)
-        .stdout_has("10.0.0.0/24 dev eth1");
+    guest.pipework(&format!("route {name} show")).status(0).stdout_has("10.0.0.0/24 dev eth1");
     let shown = guest.host.netpipe("list --json").status(0).json();
     assert_eq!(shown[0]["target"], format!("cgroup:{name}").as_str());
     guest.host.netpipe("check").status(0);
@@ -94,11 +83,7 @@ fn serves(guest: &Guest, blue: &Container, name: &str) {
         .netpipe(format!("attach cgroup:{name} br1 10.0.0.6/24 -i eth1"))
         .status(0)
         .stdout_has("extended");
-    guest
-        .host
-        .netpipe(format!("detach cgroup:{name}"))
-        .status(0)
-        .stderr("");
+    guest.host.netpipe(format!("detach cgroup:{name}")).status(0).stderr("");
     before.assert_same(&guest.host.snapshot());
 }
 
@@ -111,9 +96,7 @@ fn a_container_of_lxc_is_found_in_version_2() {
         let monitor = format!("{V2}/lxc.monitor.{name}/{name}");
         guest.host.sh(&format!("mkdir -p {monitor}"));
         serves(&guest, &blue, &name);
-        guest
-            .host
-            .sh(&format!("cd {V2} && rmdir -p lxc.monitor.{name}/{name}"));
+        guest.host.sh(&format!("cd {V2} && rmdir -p lxc.monitor.{name}/{name}"));
     }
 }
 
@@ -151,29 +134,19 @@ fn two_of_a_name_are_told_apart_by_their_path() {
     let red = guest.host.add_container("red");
     let mut other = TestCommand::new(red.namespaces(), "sleep", "1000").spawn();
     let second = format!("{V2}/{name}.b/{name}");
-    guest.host.sh(&format!(
-        "mkdir -p {second} && echo {} >{second}/cgroup.procs",
-        other.id()
-    ));
+    guest.host.sh(&format!("mkdir -p {second} && echo {} >{second}/cgroup.procs", other.id()));
     guest
         .pipework(&format!("br1 {name} 10.0.0.5/24"))
         .status(1)
         .stderr_has("several control groups are named")
         .stderr_has("hint: specify more of the path");
-    guest
-        .pipework(&format!("br1 cgroup:{name}.a/{name} 10.0.0.5/24"))
-        .status(0);
+    guest.pipework(&format!("br1 cgroup:{name}.a/{name} 10.0.0.5/24")).status(0);
     assert!(blue.sh("ip address show eth1").contains("10.0.0.5/24"));
     assert_ne!(red.try_sh("ip link show eth1").code(), Some(0));
-    guest
-        .host
-        .netpipe(format!("detach cgroup:{name}.a/{name}"))
-        .status(0);
+    guest.host.netpipe(format!("detach cgroup:{name}.a/{name}")).status(0);
     other.kill().unwrap();
     other.wait().unwrap();
-    guest
-        .host
-        .sh(&format!("cd {V2} && rmdir -p {name}.b/{name}"));
+    guest.host.sh(&format!("cd {V2} && rmdir -p {name}.b/{name}"));
 }
 
 #[test]
@@ -201,16 +174,9 @@ fn a_container_that_was_started_again_is_wired_again() {
     guest = guest.within(&[format!("{V2}/{name}")]);
     guest.groups.pop();
     guest.host.netpipe("check").status(1);
-    guest
-        .host
-        .netpipe("check --repair")
-        .status(0)
-        .stdout_has("repaired");
+    guest.host.netpipe("check --repair").status(0).stdout_has("repaired");
     assert!(blue.sh("ip address show eth1").contains("10.0.0.5/24"));
     // The same line again is no error, whatever its process is called now.
     guest.pipework(&format!("br1 {name} 10.0.0.5/24")).status(0);
-    guest
-        .host
-        .netpipe(format!("detach cgroup:{name}"))
-        .status(0);
+    guest.host.netpipe(format!("detach cgroup:{name}")).status(0);
 }

@@ -17,10 +17,8 @@ fn count_deletions(host: &Host, strace_options: &str, command: &str) -> (usize, 
     let main_pid = calls.split(' ').next();
     // strace cannot name the messages of a socket in another namespace.
     let is_deletion = |line: &&str| line.contains("RTM_DELLINK") || line.contains("type=0x11 ");
-    let (by_command, by_children): (Vec<_>, Vec<_>) = calls
-        .lines()
-        .filter(is_deletion)
-        .partition(|line| line.split(' ').next() == main_pid);
+    let (by_command, by_children): (Vec<_>, Vec<_>) =
+        calls.lines().filter(is_deletion).partition(|line| line.split(' ').next() == main_pid);
     (by_command.len(), by_children.len())
 }
 
@@ -34,8 +32,7 @@ fn a_child_sends_the_deletion_unless_none_can_be_started() {
     let without_children = "-e inject=close_range:error=ENOSYS";
     for (options, senders) in [("", (0, 1)), (without_children, (1, 0))] {
         for link in ["br0", "macvlan:nic0"] {
-            host.netpipe(format!("attach netns:web {link} 10.0.0.5/24 --no-probe"))
-                .status(0);
+            host.netpipe(format!("attach netns:web {link} 10.0.0.5/24 --no-probe")).status(0);
             assert_eq!(count_deletions(&host, options, "detach netns:web"), senders);
             web.sh("! ip link show eth1");
         }
@@ -79,10 +76,8 @@ fn a_prune_deletes_the_links_of_all_targets_at_once() {
     }
     let file = host.directory().join("shop.yaml");
     std::fs::write(&file, text).unwrap();
-    host.netpipe(format!("apply -f {}", file.display()))
-        .status(0);
-    host.netpipe("attach netns:c1 br0 10.0.1.1/24 --ifname kept")
-        .status(0);
+    host.netpipe(format!("apply -f {}", file.display())).status(0);
+    host.netpipe("attach netns:c1 br0 10.0.1.1/24 --ifname kept").status(0);
     host.remove_container(containers.pop().unwrap());
 
     std::fs::write(&file, "version: 1\nname: shop\n").unwrap();
@@ -122,10 +117,7 @@ fn a_bridge_that_cannot_be_locked_keeps_only_its_own_attachments() {
 
     std::fs::remove_dir(&lock).unwrap();
     let listed = host.netpipe("list --json").json().to_string();
-    assert!(
-        listed.contains("br1") && !listed.contains("br2"),
-        "{listed}"
-    );
+    assert!(listed.contains("br1") && !listed.contains("br2"), "{listed}");
     host.netpipe(&apply).status(0);
 }
 
@@ -158,8 +150,7 @@ fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
     host.netpipe(&apply).status(0);
     host.sh("ip link set nic1 master br4");
     let staying = host.add_container("db");
-    host.netpipe("attach netns:db kept 10.0.9.2/24 --no-probe")
-        .status(0);
+    host.netpipe("attach netns:db kept 10.0.9.2/24 --no-probe").status(0);
     staying.sh("ip link show eth1 | grep -q 'mtu 1300'");
 
     std::fs::write(&file, kept).unwrap();
@@ -172,10 +163,7 @@ fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
     staying.sh("ip link show eth1 | grep -q 'mtu 1500'");
     assert_eq!(host.sh("ip -o link show type bridge").lines().count(), 1);
     host.sh("ip link show nic1 && ip link show kept | grep -q 'mtu 1500'");
-    assert_eq!(
-        host.netpipe("network list --json").json(),
-        serde_json::json!([])
-    );
+    assert_eq!(host.netpipe("network list --json").json(), serde_json::json!([]));
 }
 
 #[test]

@@ -14,12 +14,8 @@ fn an_ipvlan_asks_by_its_nic() {
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let server = start_dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue ipvlan:nic0 dhcp")
-        .status(0)
-        .stderr(NO_RENEWAL_WARNING);
-    host.netpipe("attach netns:red ipvlan:nic0 dhcp")
-        .status(0)
-        .stderr(NO_RENEWAL_WARNING);
+    host.netpipe("attach netns:blue ipvlan:nic0 dhcp").status(0).stderr(NO_RENEWAL_WARNING);
+    host.netpipe("attach netns:red ipvlan:nic0 dhcp").status(0).stderr(NO_RENEWAL_WARNING);
     let of = |name: &str| {
         let leases = host.netpipe(format!("dhcp list netns:{name} --json"));
         leases.status(0).json()[0]["address"].clone()
@@ -43,9 +39,7 @@ fn a_macvlan_gets_an_address_of_the_lan() {
     let (host, lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
     let server = start_dnsmasq(&host, &lan, "--dhcp-range=10.0.0.50,10.0.0.60,120");
-    host.netpipe("attach netns:blue nic0 dhcp")
-        .status(0)
-        .stderr(NO_RENEWAL_WARNING);
+    host.netpipe("attach netns:blue nic0 dhcp").status(0).stderr(NO_RENEWAL_WARNING);
     assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("check").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");

@@ -25,20 +25,13 @@ fn a_container_has_an_address_by_itself() {
         .status(0)
         .stdout_has("extended");
     let shown = host.netpipe("list --json").status(0).json();
-    assert_eq!(
-        (&shown[0]["kind"], &shown[0]["link"]),
-        (&"dummy".into(), &"dummy".into())
-    );
+    assert_eq!((&shown[0]["kind"], &shown[0]["link"]), (&"dummy".into(), &"dummy".into()));
     host.netpipe("check").status(0);
     blue.sh("ip link del eth1");
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("`eth1` is missing in the target");
+    host.netpipe("check").status(1).stdout_has("`eth1` is missing in the target");
     host.netpipe("check --repair").status(0);
     blue.sh("ip link show eth1");
-    host.netpipe("detach netns:blue --dry-run")
-        .status(0)
-        .stdout_has("ip link del eth1");
+    host.netpipe("detach netns:blue --dry-run").status(0).stdout_has("ip link del eth1");
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -52,10 +45,8 @@ fn a_router_is_reached_by_two_names_of_it() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    host.netpipe("attach netns:blue dummy:services 10.1.1.1/32")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --route 10.1.1.1/32,via=10.0.0.5")
-        .status(0);
+    host.netpipe("attach netns:blue dummy:services 10.1.1.1/32").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --route 10.1.1.1/32,via=10.0.0.5").status(0);
     assert!(red.eventually_reaches("10.1.1.1"));
     tcp_transfer::assert_transfers(red.namespaces(), blue.namespaces(), "10.1.1.1");
 }
@@ -68,8 +59,7 @@ fn it_goes_with_its_container() {
     let host = Host::new();
     let before = host.snapshot();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue dummy 10.1.1.1/32")
-        .status(0);
+    host.netpipe("attach netns:blue dummy 10.1.1.1/32").status(0);
     host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());

@@ -23,10 +23,7 @@ fn survives(command: &str, least: u32) {
     let before = seen(&host, &blue);
     let mut points = 0;
     for nth in 1.. {
-        let run = host
-            .command(command)
-            .inject_fault(&format!("fail:{nth}"))
-            .run();
+        let run = host.command(command).inject_fault(&format!("fail:{nth}")).run();
         if run.code() == Some(0) {
             points = nth - 1;
             break;
@@ -40,10 +37,7 @@ fn survives(command: &str, least: u32) {
     assert_eq!(seen(&host, &blue), before);
     // At every third point, for each takes seconds in the emulated machine.
     for nth in (1..=points).step_by(3) {
-        host.command(command)
-            .inject_fault(&format!("kill:{nth}"))
-            .run()
-            .assert_killed();
+        host.command(command).inject_fault(&format!("kill:{nth}")).run().assert_killed();
         // One is collected, the next is repeated.
         if nth % 2 == 0 {
             host.netpipe(command).status(0);
@@ -60,10 +54,7 @@ fn survives(command: &str, least: u32) {
     for nth in 1.. {
         host.netpipe(command).status(0);
         let detach = "detach netns:blue";
-        let run = host
-            .command(detach)
-            .inject_fault(&format!("kill:{nth}"))
-            .run();
+        let run = host.command(detach).inject_fault(&format!("kill:{nth}")).run();
         if run.code() == Some(0) {
             break;
         }
@@ -98,10 +89,7 @@ fn vlan() {
 #[test]
 fn vlan_in_a_vlan() {
     if needs("802.1ad") {
-        survives(
-            "attach netns:blue nic0 10.0.0.5/24 --svlan 100 --vlan 10 --host-shim",
-            17,
-        );
+        survives("attach netns:blue nic0 10.0.0.5/24 --svlan 100 --vlan 10 --host-shim", 17);
     }
 }
 
@@ -113,16 +101,12 @@ fn repair_of_a_vlan() {
     }
     let (host, _lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10 --host-shim")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10 --host-shim").status(0);
     let before = seen(&host, &blue);
     for fault in ["fail", "kill"] {
         for nth in 1.. {
             host.sh("ip link del nic0.10");
-            let run = host
-                .command("check --repair")
-                .inject_fault(&format!("{fault}:{nth}"))
-                .run();
+            let run = host.command("check --repair").inject_fault(&format!("{fault}:{nth}")).run();
             if run.code() == Some(0) {
                 break;
             }

@@ -8,10 +8,8 @@ use crate::support::{Host, needs};
 
 fn wired() -> Host {
     let host = Host::new();
-    host.sh(
-        "ip link add eth0 up type veth peer name far && ip link set far up && \
-         ip address add 192.168.7.2/24 dev eth0",
-    );
+    host.sh("ip link add eth0 up type veth peer name far && ip link set far up && \
+         ip address add 192.168.7.2/24 dev eth0");
     host
 }
 
@@ -76,8 +74,7 @@ fn each_tunnel_reads_no_more_on_a_larger_host() {
 fn metrics_read_all_counters_once_for_silent_tunnels() {
     let host = wired();
     let tunnels = numbered(3, &format!("vx#: {{{VXLAN}, vni: #, bridge: br#}}"));
-    host.netpipe(write_topology(&host, &format!("tunnels:\n{tunnels}")))
-        .status(0);
+    host.netpipe(write_topology(&host, &format!("tunnels:\n{tunnels}"))).status(0);
     let calls = trace(&host, "openat", "metrics");
     assert_eq!(calls.matches("thread-self/net/dev").count(), 1);
 }
@@ -144,18 +141,14 @@ fn tunnels_that_are_added_together_survive_a_fault() {
 fn containers_fit_a_tunnel_that_was_finished_before_a_signal() {
     let host = wired();
     let container = host.add_container("c1");
-    host.netpipe("attach netns:c1 br1 10.0.0.2/24 --no-probe")
-        .status(0);
+    host.netpipe("attach netns:c1 br1 10.0.0.2/24 --no-probe").status(0);
     let tunnels = numbered(2, &format!("vx#: {{{VXLAN}, vni: #, bridge: br#}}"));
     let apply = write_topology(&host, &format!("tunnels:\n{tunnels}"));
 
     let list_tunnels = || host.sh("ip -br link show type vxlan | cut -d ' ' -f 1 | xargs");
     for point in 3..30 {
         let fault = format!("int:{point}");
-        let run = host
-            .command(apply.as_str())
-            .inject_fault(fault.as_str())
-            .run();
+        let run = host.command(apply.as_str()).inject_fault(fault.as_str()).run();
         assert_ne!(run.code(), Some(0), "{fault}");
         if !list_tunnels().trim().is_empty() {
             break;
@@ -168,15 +161,12 @@ fn containers_fit_a_tunnel_that_was_finished_before_a_signal() {
 fn host_with_ports(count: usize) -> Host {
     let host = Host::new();
     let ports = numbered(count, "ip link add p# master br0 type veth peer name q#");
-    host.sh(&format!(
-        "ip link add br0 up type bridge vlan_filtering 1\n{ports}"
-    ));
+    host.sh(&format!("ip link add br0 up type bridge vlan_filtering 1\n{ports}"));
     host
 }
 
 fn list_vlans(host: &Host) -> String {
-    host.sh("bridge vlan show | tail -n +2 | xargs")
-        .replace(" PVID Egress Untagged", "u")
+    host.sh("bridge vlan show | tail -n +2 | xargs").replace(" PVID Egress Untagged", "u")
 }
 
 const PORT_VLANS: &str = "p#: {bridge: br0, tagged: 10#, no-default: true}";
@@ -210,10 +200,8 @@ fn vlans_that_a_killed_apply_has_recorded_are_probed_for_a_loop() {
         return;
     }
     let host = Host::new();
-    host.sh(
-        "ip link add br0 up type bridge vlan_filtering 1 vlan_default_pvid 0 && \
-         ip link add p1 up master br0 type veth peer name p2 && ip link set p2 up master br0",
-    );
+    host.sh("ip link add br0 up type bridge vlan_filtering 1 vlan_default_pvid 0 && \
+         ip link add p1 up master br0 type veth peer name p2 && ip link set p2 up master br0");
     let before = list_vlans(&host);
     let vlans = numbered(2, "p#: {bridge: br0, tagged: 10}");
     let apply = write_topology(&host, &format!("vlans:\n{vlans}"));
@@ -231,10 +219,7 @@ fn tunnels_and_containers_of_one_bridge_get_only_their_vlans() {
     }
     let host = wired();
     let _containers = ["c1", "c2", "c3"].map(|name| host.add_container(name));
-    let tunnels = numbered(
-        3,
-        &format!("vx#: {{{VXLAN}, vni: #, bridge: br0, vlan: 1#}}"),
-    );
+    let tunnels = numbered(3, &format!("vx#: {{{VXLAN}, vni: #, bridge: br0, vlan: 1#}}"));
     let links = numbered(3, "netns:c#: [{link: br0, vlan: 1#, address: 10.0.#.2/24}]");
     let sections = format!("bridges: {{br0: {{}}}}\ntunnels:\n{tunnels}attachments:\n{links}");
     host.netpipe(write_topology(&host, &sections)).status(0);

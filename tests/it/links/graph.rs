@@ -41,11 +41,7 @@ fn scene() -> (Host, Host) {
 fn nodes(graph: &Value) -> Vec<String> {
     let all = graph["nodes"].as_array().unwrap();
     let told = |node: &Value| {
-        format!(
-            "{} {}",
-            node["id"].as_str().unwrap(),
-            node["state"].as_str().unwrap()
-        )
+        format!("{} {}", node["id"].as_str().unwrap(), node["state"].as_str().unwrap())
     };
     all.iter().map(told).collect()
 }
@@ -100,10 +96,7 @@ fn all_hosts_are_drawn() {
     let tunnel = &graph["nodes"][4];
     assert_eq!(tunnel["about"], "vxlan VNI 10 from 192.0.2.1 to 192.0.2.2");
     assert_eq!(tunnel["network"], "br0");
-    assert_eq!(
-        graph["edges"][0]["addresses"],
-        json!(["10.0.0.5/24", "fd00::5/64"])
-    );
+    assert_eq!(graph["edges"][0]["addresses"], json!(["10.0.0.5/24", "fd00::5/64"]));
     assert_eq!(graph["edges"][3]["peer_addresses"], json!(["10.1.0.2/30"]));
 
     let svg = host.netpipe("graph").status(0).stderr("").out;
@@ -135,36 +128,22 @@ fn what_is_missing_is_drawn_as_missing() {
     host.sh("ip link set br0 down");
     let graph = host.netpipe("graph --json").status(0).json();
     let (nodes, edges) = (nodes(&graph), edges(&graph));
-    for wanted in [
-        "bridge:h1/br0 down",
-        "tunnel:h1/vx10 missing",
-        "tunnel:h1/vx11 up",
-    ] {
-        assert!(
-            nodes.iter().any(|node| node == wanted),
-            "{wanted}: {nodes:?}"
-        );
+    for wanted in ["bridge:h1/br0 down", "tunnel:h1/vx10 missing", "tunnel:h1/vx11 up"] {
+        assert!(nodes.iter().any(|node| node == wanted), "{wanted}: {nodes:?}");
     }
     for wanted in [
         "attachment container:h1/netns:blue eth1 bridge:h1/br0 missing",
         "tunnel tunnel:h1/vx10 - tunnel:h2/vx10 missing",
         "wire container:h1/netns:blue sync0 container:h1/netns:red up",
     ] {
-        assert!(
-            edges.iter().any(|edge| edge == wanted),
-            "{wanted}: {edges:?}"
-        );
+        assert!(edges.iter().any(|edge| edge == wanted), "{wanted}: {edges:?}");
     }
     host.netpipe("graph")
         .status(0)
         .stdout_has("recorded, and missing")
         .stdout_has("stroke-dasharray");
-    host.netpipe("graph --format dot")
-        .status(0)
-        .stdout_has("style=dashed");
-    host.netpipe("graph --format mermaid")
-        .status(0)
-        .stdout_has("stroke-dasharray");
+    host.netpipe("graph --format dot").status(0).stdout_has("style=dashed");
+    host.netpipe("graph --format mermaid").status(0).stdout_has("stroke-dasharray");
     // A container whose last interface is gone, and a NIC that is not there.
     host.add_container("pink");
     host.sh("ip link add nic8 type veth peer name nic9 && ip link set nic8 up");
@@ -178,10 +157,7 @@ fn what_is_missing_is_drawn_as_missing() {
             "container:h1/netns:pink missing",
             "container:h1/netns:blue up",
         ] {
-            assert!(
-                nodes.iter().any(|node| node == wanted),
-                "{wanted}: {nodes:?}"
-            );
+            assert!(nodes.iter().any(|node| node == wanted), "{wanted}: {nodes:?}");
         }
     }
     host.sh("ip link del br0");
@@ -191,9 +167,7 @@ fn what_is_missing_is_drawn_as_missing() {
 
 /// What a program makes of a drawing.
 fn read_by(host: &Host, program: &str, args: &str, drawing: &str) -> String {
-    let run = TestCommand::new(host.namespaces(), program, args)
-        .stdin_text(drawing)
-        .run();
+    let run = TestCommand::new(host.namespaces(), program, args).stdin_text(drawing).run();
     run.status(0).stderr("").out
 }
 
@@ -213,19 +187,12 @@ fn other_programs_read_it() {
     let part = hostile.replace('%', "%25").replace('/', "%2F");
     let text = serde_json::to_string(hostile).unwrap();
     let store = LocalKv::open(&host.state_dir()).unwrap();
-    let (key, value) = (
-        key.replace("/h2/", &format!("/{part}/")),
-        value.replace("\"h2\"", &text),
-    );
+    let (key, value) = (key.replace("/h2/", &format!("/{part}/")), value.replace("\"h2\"", &text));
     store.put(key.as_bytes(), value.as_bytes()).unwrap();
     drop(store);
 
-    let draw = |format: &str| {
-        host.netpipe(format!("graph --format {format}"))
-            .status(0)
-            .stderr("")
-            .out
-    };
+    let draw =
+        |format: &str| host.netpipe(format!("graph --format {format}")).status(0).stderr("").out;
     let told = read_by(
         &host,
         "xmllint",
@@ -237,17 +204,10 @@ fn other_programs_read_it() {
     let drawn = read_by(&host, "dot", "-Tplain", &dot);
     let count = |word: &str| drawn.lines().filter(|line| line.starts_with(word)).count();
     let graph = host.netpipe("graph --json").status(0).json();
-    let hosts = graph["nodes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|node| node["kind"] == "host")
-        .count();
+    let hosts =
+        graph["nodes"].as_array().unwrap().iter().filter(|node| node["kind"] == "host").count();
     assert_eq!(hosts, 3);
-    assert_eq!(
-        count("node "),
-        graph["nodes"].as_array().unwrap().len() - hosts
-    );
+    assert_eq!(count("node "), graph["nodes"].as_array().unwrap().len() - hosts);
     assert_eq!(count("edge "), graph["edges"].as_array().unwrap().len());
     assert!(draw("mermaid").starts_with("flowchart LR\n  subgraph n0[\"h1\"]\n"));
 }
@@ -258,13 +218,9 @@ fn of_nothing_there_is_a_drawing_too() {
     let before = host.snapshot();
     let graph = host.netpipe("graph --json").status(0).json();
     assert_eq!(graph, json!({ "nodes": [], "edges": [] }));
-    host.netpipe("graph")
-        .status(0)
-        .stdout_has("nothing is recorded");
+    host.netpipe("graph").status(0).stdout_has("nothing is recorded");
     host.netpipe("graph --format dot").status(0);
-    host.netpipe("graph --format mermaid")
-        .status(0)
-        .stdout("flowchart LR\n");
+    host.netpipe("graph --format mermaid").status(0).stdout("flowchart LR\n");
     assert!(!host.state_dir().exists());
     before.assert_same(&host.snapshot());
 }
@@ -298,12 +254,9 @@ fn vlans_are_drawn() {
     let host = Host::new();
     host.add_container("blue");
     host.add_container("red");
-    host.netpipe("network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:blue net:acme 10.0.0.5/24")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.5/24 --vlan 20")
-        .status(0);
+    host.netpipe("network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24").status(0);
+    host.netpipe("attach netns:blue net:acme 10.0.0.5/24").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.5/24 --vlan 20").status(0);
     let graph = host.netpipe("graph --json").status(0).json();
     let nodes = nodes(&graph);
     for wanted in ["vlan:h1/br0/10 up", "vlan:h1/br0/20 up"] {
@@ -315,10 +268,7 @@ fn vlans_are_drawn() {
         .iter()
         .find(|node| node["id"] == "vlan:h1/br0/10")
         .unwrap();
-    assert_eq!(
-        (&vlan["network"], &vlan["parent"]),
-        (&json!("acme"), &json!("bridge:h1/br0"))
-    );
+    assert_eq!((&vlan["network"], &vlan["parent"]), (&json!("acme"), &json!("bridge:h1/br0")));
     host.netpipe("graph")
         .status(0)
         .stdout_has(">VLAN 10<")

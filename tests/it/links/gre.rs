@@ -43,9 +43,7 @@ fn the_commands_of_a_dry_run_make_the_same() {
         before.assert_same(&site.host.snapshot());
         site.host.sh(&format!("set -e\n{}", run.out));
         let by_hand = (site.host.snapshot(), details(&site.host));
-        site.netpipe("gc")
-            .status(0)
-            .stdout_has("link tun1: removed");
+        site.netpipe("gc").status(0).stdout_has("link tun1: removed");
         before.assert_same(&site.host.snapshot());
         site.netpipe(&line).status(0);
         site.netpipe(&line).status(0).stdout_has("there already");
@@ -61,10 +59,7 @@ fn the_commands_of_a_dry_run_make_the_same() {
 /// What the kernel says of the tunnel, without what differs each time.
 fn details(host: &crate::support::Host) -> String {
     let all = host.sh("ip -d link show tun1");
-    let line = all
-        .lines()
-        .find(|line| line.contains("remote") && !line.contains("link/"))
-        .unwrap();
+    let line = all.lines().find(|line| line.contains("remote") && !line.contains("link/")).unwrap();
     line.trim().to_owned()
 }
 
@@ -75,20 +70,16 @@ fn one_tunnel_for_a_key_between_two_hosts() {
     }
     let wan = Wan::new(1, 1500);
     let site = &wan.hosts[0];
-    site.netpipe("tunnel add gretap one --remote 192.0.2.2 --key 7")
-        .status(0);
+    site.netpipe("tunnel add gretap one --remote 192.0.2.2 --key 7").status(0);
     site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 7")
         .status(3)
         .stderr_has("key 7 between these ends is already in use by the link `one`")
         .stderr_has(
             "hint: specify another --key or --vni, or remove that one: netpipe tunnel del one",
         );
-    site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 8")
-        .status(0);
-    site.netpipe("tunnel add gretap three --remote 192.0.2.3 --key 7")
-        .status(0);
-    site.netpipe("tunnel add geneve gnv1 --remote 192.0.2.2 --vni 7")
-        .status(0);
+    site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 8").status(0);
+    site.netpipe("tunnel add gretap three --remote 192.0.2.3 --key 7").status(0);
+    site.netpipe("tunnel add geneve gnv1 --remote 192.0.2.2 --vni 7").status(0);
     site.netpipe("tunnel add geneve gnv2 --remote 192.0.2.2 --vni 7")
         .status(3)
         .stderr_has("VNI 7 on UDP port 6081 is already in use by the link `gnv1`");
@@ -122,14 +113,8 @@ fn routes_and_addresses_are_checked_and_repaired() {
         .stderr_has("sysctl -w net/ipv4/ip_forward=1");
     let good = site.host.snapshot();
     for (damage, says) in [
-        (
-            "ip route del 10.2.0.0/24",
-            "the route to 10.2.0.0/24 is missing",
-        ),
-        (
-            "ip address del 10.255.0.1/32 dev tun1",
-            "address 10.255.0.1/32 is missing",
-        ),
+        ("ip route del 10.2.0.0/24", "the route to 10.2.0.0/24 is missing"),
+        ("ip address del 10.255.0.1/32 dev tun1", "address 10.255.0.1/32 is missing"),
         ("ip link set tun1 down", "`tun1` is down"),
         ("ip link del tun1", "the link `tun1` is missing"),
         (
@@ -146,9 +131,7 @@ fn routes_and_addresses_are_checked_and_repaired() {
     site.netpipe("tunnel del tun1").status(0);
     site.host.sh("ip route add 10.2.0.0/24 dev up0");
     let before = site.host.snapshot();
-    site.netpipe(line)
-        .status(3)
-        .stderr_has("the host already has a route to 10.2.0.0/24");
+    site.netpipe(line).status(3).stderr_has("the host already has a route to 10.2.0.0/24");
     before.assert_same_kernel(&site.host.snapshot());
 }
 
@@ -159,8 +142,7 @@ fn the_kernels_own_tunnels_are_neither_listed_nor_to_be_deleted() {
     }
     let wan = Wan::new(1, 1500);
     let site = &wan.hosts[0];
-    site.netpipe("tunnel add gretap far --remote 192.0.2.2 --bridge br0")
-        .status(0);
+    site.netpipe("tunnel add gretap far --remote 192.0.2.2 --bridge br0").status(0);
     site.host.sh("ip link show gre0");
     let stats = site.netpipe("stats").status(0).stdout_has("far");
     stats.stdout_lacks("gre0").stdout_lacks("erspan0");

@@ -13,8 +13,7 @@ fn in_mode_l2_they_reach_each_other_and_the_lan() {
     let before = host.snapshot();
     let attach = "attach netns:blue ipvlan:nic0 10.0.0.5/24 fd00::5/64";
     host.netpipe(attach).status(0).stderr("");
-    host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24 --mode l2")
-        .status(0);
+    host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24 --mode l2").status(0);
     assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
     assert!(blue.eventually_reaches("fd00::1"));
@@ -42,20 +41,16 @@ fn routed(mode: &str) {
     let (host, lan) = setup_host_with_nic();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     // What nobody answers ARP for, the LAN reaches by the host's NIC.
-    lan.sh(
-        "ip route add 10.1.0.0/24 dev eth0 && ip route add 10.2.0.0/24 dev eth0 && \
+    lan.sh("ip route add 10.1.0.0/24 dev eth0 && ip route add 10.2.0.0/24 dev eth0 && \
          ip neigh add 10.1.0.5 lladdr 02:00:00:00:00:10 dev eth0 && \
-         ip neigh add 10.2.0.6 lladdr 02:00:00:00:00:10 dev eth0",
-    );
+         ip neigh add 10.2.0.6 lladdr 02:00:00:00:00:10 dev eth0");
     let before = host.snapshot();
     let attach = format!("attach netns:blue ipvlan:nic0 10.1.0.5/24 --mode {mode} --default-route");
     let steps = host.netpipe(format!("{attach} --dry-run")).status(0).out;
     assert!(!steps.contains("arping"), "{steps}");
     host.netpipe(&attach).status(0).stderr("");
-    host.netpipe(format!(
-        "attach netns:red ipvlan:nic0 10.2.0.6/24 --mode {mode} --default-route"
-    ))
-    .status(0);
+    host.netpipe(format!("attach netns:red ipvlan:nic0 10.2.0.6/24 --mode {mode} --default-route"))
+        .status(0);
     // The NIC's side routes: it has to know the LAN.
     host.sh("ip address add 10.0.0.2/24 dev nic0");
     assert_two_way_transfer((&blue, "10.1.0.5"), (&red, "10.2.0.6"));
@@ -68,9 +63,7 @@ fn routed(mode: &str) {
         .stderr_has("all ipvlans on a network interface have the same mode");
     // A mode that somebody changed is changed for all of them, and so put right.
     blue.sh("ip link set eth1 type ipvlan mode l2");
-    host.netpipe("check")
-        .status(1)
-        .stdout_has(&format!("the mode of `eth1` is l2, not {mode}"));
+    host.netpipe("check").status(1).stdout_has(&format!("the mode of `eth1` is l2, not {mode}"));
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
     host.sh("ip address del 10.0.0.2/24 dev nic0");
@@ -109,8 +102,7 @@ fn who_is_in_the_way_is_named() {
     before.assert_same(&host.snapshot());
     // What is gone is in nobody's way.
     host.remove_container(blue);
-    host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24")
-        .status(0);
+    host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24").status(0);
     host.netpipe("detach netns:red").status(0);
     host.sh("ip link add mv0 link nic0 type macvlan");
     host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24")
@@ -133,8 +125,7 @@ fn in_a_container_with_two_the_right_one_is_mended() {
     let (host, _lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
     for address in ["10.0.0.5/24", "10.0.1.5/24"] {
-        host.netpipe(format!("attach netns:blue ipvlan:nic0 {address}"))
-            .status(0);
+        host.netpipe(format!("attach netns:blue ipvlan:nic0 {address}")).status(0);
     }
     let before = host.snapshot();
     blue.sh("ip link set eth2 down && ip link set eth2 name other && ip link set other up");

@@ -40,8 +40,7 @@ fn a_bridge_has_one_only_while_it_has_another_address() {
     assert!(!finds_neighbour(&web));
     assert_eq!(list_links_with_address(&host), "");
 
-    host.netpipe("bridge add br0 --address fd00::1/64")
-        .status(0);
+    host.netpipe("bridge add br0 --address fd00::1/64").status(0);
     assert_eq!(list_links_with_address(&host), "br0");
     until("no answer", || finds_neighbour(&web).ok_or("silence"));
 
@@ -57,8 +56,7 @@ fn a_bridge_has_one_only_while_it_has_another_address() {
 /// Returns whether the host would take IPv4 and IPv6 packets that arrive on `link`.
 fn takes_packets(host: &Host, link: &str) -> [bool; 2] {
     ["192.0.2.1 from 10.0.0.5", "ff02::1 from fe80::5"].map(|packet| {
-        host.sh(&format!("ip route get {packet} iif {link} 2>&1 || true"))
-            .contains("local")
+        host.sh(&format!("ip route get {packet} iif {link} 2>&1 || true")).contains("local")
     })
 }
 
@@ -72,9 +70,7 @@ fn the_host_takes_packets_only_from_a_bridge_with_an_address_or_a_route() {
     host.netpipe("attach netns:web mine 10.8.0.5/24").status(0);
     host.sh("ip link set br0 down; ip link set br0 up");
     assert_eq!(takes_packets(&host, "br0"), [false, false]);
-    until("a foreign bridge is closed", || {
-        takes_packets(&host, "mine") == [true, true]
-    });
+    until("a foreign bridge is closed", || takes_packets(&host, "mine") == [true, true]);
 
     host.sh("echo 0 >/proc/sys/net/ipv4/conf/br0/rp_filter");
     assert_eq!(takes_packets(&host, "br0"), [true, false]);
@@ -87,8 +83,7 @@ fn the_host_takes_packets_only_from_a_bridge_with_an_address_or_a_route() {
     host.netpipe("bridge add br1").status(0);
     host.netpipe("attach netns:web br1 10.1.0.5/24").status(0);
     assert_eq!(takes_packets(&host, "br1"), [false, false]);
-    host.netpipe("bridge add br1 --address 10.1.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br1 --address 10.1.0.1/24").status(0);
     assert_eq!(takes_packets(&host, "br1"), [true, true]);
     host.netpipe("bridge add br1 --exact").status(0);
     assert_eq!(takes_packets(&host, "br1"), [false, false]);
@@ -103,8 +98,7 @@ fn an_automatic_vlan_link_takes_no_packets() {
     host.add_container("web");
     host.sh("set -e; ip address add 192.0.2.1/32 dev lo
         ip link add nic0 type veth peer name far0; ip link set far0 up; ip link set nic0 up");
-    host.netpipe("attach netns:web nic0 none --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:web nic0 none --vlan 10").status(0);
     assert_eq!(takes_packets(&host, "nic0.10"), [false, false]);
 }
 
@@ -126,9 +120,7 @@ fn older_links_lose_theirs_and_foreign_ones_keep_them() {
     generate_addresses(&host, &links);
     assert_eq!(list_links_with_address(&host).split(' ').count(), 3);
     host.netpipe("check").status(0);
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("containers reach the host on `br9`");
+    host.netpipe("check --repair").status(0).stdout_has("containers reach the host on `br9`");
     has_only_mine().unwrap();
 
     generate_addresses(&host, &links);
@@ -155,22 +147,14 @@ fn open_vswitch_and_a_routers_port_have_none() {
 
     host.vsctl("add-br mine -- set Bridge mine datapath_type=netdev");
     host.sh("ip link set mine up");
-    generate_addresses(
-        &host,
-        &format!("ovs0 {}", find_host_end(&host).replace('\n', " ")),
-    );
+    generate_addresses(&host, &format!("ovs0 {}", find_host_end(&host).replace('\n', " ")));
     until("an address is missing", || {
         let found = list_links_with_address(&host);
-        if found.split(' ').count() == 4 {
-            Ok(())
-        } else {
-            Err(found)
-        }
+        if found.split(' ').count() == 4 { Ok(()) } else { Err(found) }
     });
     host.netpipe("check --repair").status(0);
     assert_eq!(list_links_with_address(&host), "mine");
 
-    host.netpipe("bridge add ovs0 --datapath netdev --address fd00::1/64")
-        .status(0);
+    host.netpipe("bridge add ovs0 --datapath netdev --address fd00::1/64").status(0);
     assert_eq!(list_links_with_address(&host), "mine ovs0");
 }

@@ -19,12 +19,8 @@ fn a_nic_gives_a_link_of_its_own() {
     assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     host.netpipe("list").status(0).stdout_has("up");
     host.netpipe("check").status(0);
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24")
-        .status(0)
-        .stdout_has("unchanged");
-    host.netpipe("attach netns:blue nic0 fd00::5/64 -i eth1")
-        .status(0)
-        .stdout_has("extended");
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24").status(0).stdout_has("unchanged");
+    host.netpipe("attach netns:blue nic0 fd00::5/64 -i eth1").status(0).stdout_has("extended");
     blue.sh("ip link del eth1");
     host.netpipe("list").status(0).stdout_has("missing");
     host.netpipe("check --repair").status(0);
@@ -79,8 +75,7 @@ fn a_link_goes_with_its_container() {
     let (host, _lan) = setup_host_with_nic();
     let before = host.snapshot();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue macvlan:nic0 10.0.0.5/24")
-        .status(0);
+    host.netpipe("attach netns:blue macvlan:nic0 10.0.0.5/24").status(0);
     host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());
@@ -114,8 +109,7 @@ fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
     }
     let (host, _lan) = setup_host_with_nic();
     let old = host.add_container("vpn");
-    host.netpipe("attach netns:vpn nic0 10.0.0.5/24 --no-probe")
-        .status(0);
+    host.netpipe("attach netns:vpn nic0 10.0.0.5/24 --no-probe").status(0);
     // Without a name or a process, it stands for one that the kernel has not yet come to.
     let ending = std::fs::File::open(old.netns_path()).unwrap();
     host.remove_container(old);
@@ -135,10 +129,8 @@ fn a_nic_is_found_by_its_address() {
     let (host, _lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
     // What has the NIC's address from it is not meant.
-    host.sh(
-        "ip link add br9 type bridge && ip link add nic1 type veth peer name nic2 && \
-         ip link set nic1 address 02:00:00:00:00:20 && ip link set nic1 master br9",
-    );
+    host.sh("ip link add br9 type bridge && ip link add nic1 type veth peer name nic2 && \
+         ip link set nic1 address 02:00:00:00:00:20 && ip link set nic1 master br9");
     host.netpipe("attach netns:blue mac:02:00:00:00:00:10 10.0.0.5/24")
         .status(0)
         .stdout_has("in nic0");

@@ -11,8 +11,7 @@ fn has_trunks() -> bool {
 
 fn attach(site: &WanHost, name: &str, link: &str) -> Container {
     let container = site.host.add_container(name);
-    site.netpipe(format!("attach netns:{name} {link}"))
-        .status(0);
+    site.netpipe(format!("attach netns:{name} {link}")).status(0);
     container
 }
 
@@ -30,11 +29,7 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
         if bridge == "ovs0" {
             site.host.start_ovs();
         }
-        webs.push(attach(
-            site,
-            "web",
-            &format!("{bridge} 10.0.0.1{nth}/24 --vlan 10"),
-        ));
+        webs.push(attach(site, "web", &format!("{bridge} 10.0.0.1{nth}/24 --vlan 10")));
         let [next, last] = [1, 2].map(|step| wan.hosts[(nth + step) % 3].underlay_ip(ipv6));
         let added = site.netpipe(format!(
             "tunnel add {kind} --remote {next} --remote {last} --bridge {bridge} --trunk 10,20"
@@ -63,10 +58,7 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
     all_reach();
     // No host forwards between its peers, which is why nothing circles.
     wan.hosts[0]
-        .netpipe(format!(
-            "tunnel peer del wan {}",
-            wan.hosts[1].underlay_ip(ipv6)
-        ))
+        .netpipe(format!("tunnel peer del wan {}", wan.hosts[1].underlay_ip(ipv6)))
         .status(0);
     assert_path_mtu(&webs[0], "10.0.0.12", mtu);
     assert!(!webs[0].reaches("10.0.0.11"));
@@ -100,9 +92,8 @@ fn a_triangle_of_single_tunnels_is_refused_and_its_star_forwards() {
     }
     let wan = Wan::new(3, 1500);
     let add = |from: usize, to: usize| {
-        wan.hosts[from - 1].netpipe(format!(
-            "tunnel add gretap to{to} --remote 192.0.{to}.2 --bridge br0"
-        ))
+        wan.hosts[from - 1]
+            .netpipe(format!("tunnel add gretap to{to} --remote 192.0.{to}.2 --bridge br0"))
     };
     let web = attach(&wan.hosts[1], "web", "br0 10.0.0.2/24");
     attach(&wan.hosts[2], "web", "br0 10.0.0.3/24");
@@ -129,10 +120,8 @@ fn full_frames_pass_a_trunk_that_comes_last_and_a_tunnel_that_fragments() {
         let wan = Wan::new(2, 1500);
         let [one, two] = [1, 2].map(|nth| {
             let site = &wan.hosts[nth - 1];
-            let add = format!(
-                "tunnel add gretap wan --remote 192.0.{}.2 --key 7 {option}",
-                3 - nth
-            );
+            let add =
+                format!("tunnel add gretap wan --remote 192.0.{}.2 --key 7 {option}", 3 - nth);
             site.netpipe(&add).status(0);
             site.netpipe("bridge add br0 --port wan").status(0);
             let web = attach(site, "web", &format!("br0 10.0.0.{nth}/24 --vlan 10"));
@@ -164,30 +153,18 @@ fn what_cannot_work_is_refused_or_warned_of() {
         ("192.0.2.2,192.0.3.2 --bridge br1", 3, "spanning tree"),
         ("192.0.2.2,192.0.3.2", 2, "without a bridge has no peers"),
         ("192.0.2.2,fd00:3::2 --bridge br0", 2, "address families"),
-        (
-            "192.0.2.2,192.0.1.2 --bridge br0",
-            2,
-            "an address of this host",
-        ),
-        (
-            "192.0.3.2,192.0.2.2 --key 10 --bridge br0",
-            3,
-            "already in use by the link `acme`",
-        ),
+        ("192.0.2.2,192.0.1.2 --bridge br0", 2, "an address of this host"),
+        ("192.0.3.2,192.0.2.2 --key 10 --bridge br0", 3, "already in use by the link `acme`"),
         ("192.0.2.2 --trunk 10", 2, "--trunk requires --bridge"),
     ] {
         site.netpipe(format!("tunnel add gretap wan --remote {options}"))
             .status(status)
             .stderr_has(says);
     }
-    site.netpipe("tunnel peer add acme 192.0.3.2")
-        .status(3)
-        .stderr_has("spanning tree");
+    site.netpipe("tunnel peer add acme 192.0.3.2").status(3).stderr_has("spanning tree");
     before.assert_same(&site.host.snapshot());
     let too_wide = "tunnel add gretap wan --remote fd00:2::2 --mtu 1500 --bridge br0";
-    site.netpipe(too_wide)
-        .status(0)
-        .stderr_has("instead of 1500, because GRE over IPv6 drops");
+    site.netpipe(too_wide).status(0).stderr_has("instead of 1500, because GRE over IPv6 drops");
     site.netpipe(too_wide).status(0);
     site.netpipe("check").status(0);
 }
@@ -195,17 +172,12 @@ fn what_cannot_work_is_refused_or_warned_of() {
 /// The command, a topology and the Compose provider build the same mesh.
 fn every_way_builds_the_same(site: &WanHost, bridge: &str) {
     // The link that Open vSwitch makes for all its GRE ports has a random MAC.
-    let state = || {
-        site.host
-            .kernel_snapshot()
-            .without_lines_containing("gre_sys")
-    };
+    let state = || site.host.kernel_snapshot().without_lines_containing("gre_sys");
     site.netpipe(format!("bridge add {bridge}")).status(0);
     let add = format!("tunnel add gretap wan --key 7 --bridge {bridge} --remote 192.0.2.2");
     site.netpipe(format!("{add} --trunk 10")).status(0);
     let single = state();
-    site.netpipe(format!("{add} --remote 192.0.3.2 --trunk 10,20"))
-        .status(0);
+    site.netpipe(format!("{add} --remote 192.0.3.2 --trunk 10,20")).status(0);
     let mesh = state();
     let listed = site.netpipe("tunnel list --json").json();
     assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
@@ -224,20 +196,14 @@ fn every_way_builds_the_same(site: &WanHost, bridge: &str) {
     ))
     .status(0);
     mesh.assert_same_kernel(&state());
-    site.netpipe("compose --project-name=site down net")
-        .status(0);
+    site.netpipe("compose --project-name=site down net").status(0);
 
     let file = |keys: &str| {
         format!(
             "version: 1\nname: site\ntunnels: {{wan: {{kind: gretap, key: 7, bridge: {bridge}, {keys}}}}}"
         )
     };
-    apply(
-        site,
-        "",
-        &file("remote: [192.0.2.2, 192.0.3.2], trunk: [10, 20]"),
-    )
-    .stdout_has("1 added");
+    apply(site, "", &file("remote: [192.0.2.2, 192.0.3.2], trunk: [10, 20]")).stdout_has("1 added");
     let less = file("remote: 192.0.2.2, trunk: 10");
     apply(site, "", &less).stdout_has("1 unchanged");
     mesh.assert_same_kernel(&state());
@@ -307,8 +273,7 @@ fn a_new_peer_keeps_the_recorded_bridge_and_the_mtu() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     host.netpipe("bridge add br0 --stp").status(0);
-    host.netpipe("tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0")
-        .status(0);
+    host.netpipe("tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0").status(0);
     host.sh("ip link del wan && ip link del br0 && ip route add 192.0.3.2 via 192.0.1.1 mtu 1300");
     host.netpipe("tunnel peer add wan 192.0.3.2")
         .status(0)
@@ -329,13 +294,7 @@ fn a_repair_finds_the_tunnels_own_switch_and_does_not_widen_a_trunk() {
     .status(0);
     host.netpipe("bridge add ovs0 --stp").status(3);
     host.vsctl("del-port wan");
-    host.vsctl(&format!(
-        "set Port {} trunks=10",
-        host.vsctl("list-ports ovs0").trim()
-    ));
-    host.command("check --repair")
-        .env("OVS_RUNDIR", "/nowhere")
-        .run()
-        .status(0);
+    host.vsctl(&format!("set Port {} trunks=10", host.vsctl("list-ports ovs0").trim()));
+    host.command("check --repair").env("OVS_RUNDIR", "/nowhere").run().status(0);
     assert_eq!(host.vsctl("get Port wan trunks"), "[10]\n");
 }

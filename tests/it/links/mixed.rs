@@ -4,10 +4,8 @@ use crate::support::{Host, needs};
 
 fn host() -> Host {
     let host = Host::new();
-    host.sh(
-        "ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
-             ip link set nic1 up",
-    );
+    host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up && \
+             ip link set nic1 up");
     host
 }
 
@@ -19,8 +17,7 @@ fn one_kind_takes_the_place_of_another() {
     let host = host();
     host.add_container("blue");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     let bridged = host.snapshot();
     host.netpipe("attach netns:blue nic0 10.0.0.5/24 -i eth1")
         .status(3)
@@ -35,10 +32,7 @@ fn one_kind_takes_the_place_of_another() {
     assert!(shown[0]["host_ifname"].is_null());
     let replaced = "attach netns:blue br0 10.0.0.5/24 -i eth1 --exact";
     for nth in 1.. {
-        let run = host
-            .command(replaced)
-            .inject_fault(&format!("fail:{nth}"))
-            .run();
+        let run = host.command(replaced).inject_fault(&format!("fail:{nth}")).run();
         if run.code() == Some(0) {
             assert!(nth > 8, "only {nth} points");
             break;
@@ -72,11 +66,7 @@ fn all_of_them_go_together() {
         .lines()
         .filter(|line| line.contains(" ip link del ") || line.starts_with("ip link del "))
         .collect();
-    assert_eq!(
-        deleted.len(),
-        6,
-        "two pairs, two macvlans, two bridges: {deleted:?}"
-    );
+    assert_eq!(deleted.len(), 6, "two pairs, two macvlans, two bridges: {deleted:?}");
     blue.sh("ip link set eth2 down");
     let listed = host.netpipe("list netns:blue --json").status(0).json();
     assert_eq!(listed[1]["kernel"], "down");
@@ -124,15 +114,11 @@ fn a_wire_that_does_not_take_a_place_frees_both_ends_addresses() {
     let host = host();
     host.add_container("blue");
     host.add_container("red");
-    host.netpipe("attach netns:blue br0 10.9.0.1/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.9.0.1/24 -i eth1").status(0);
     let wire = "attach netns:blue veth:netns:red 10.0.0.1/30 --peer-address 10.0.0.2/30 -i eth1 \
                 --network wires --exact";
     for nth in 1..=3 {
-        host.command(wire)
-            .inject_fault(&format!("fail:{nth}"))
-            .run()
-            .status(1);
+        host.command(wire).inject_fault(&format!("fail:{nth}")).run().status(1);
     }
     let taken = host.netpipe("ip list --json").status(0).out;
     assert!(!taken.contains("10.0.0."), "{taken}");

@@ -11,18 +11,13 @@ fn two(mode: &str) -> Option<(Host, Container, Container, Container)> {
     let (host, lan) = setup_host_with_nic();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
-        host.netpipe(format!(
-            "attach netns:{name} macvlan:nic0 {address} --mode {mode}"
-        ))
-        .status(0)
-        .stderr("");
+        host.netpipe(format!("attach netns:{name} macvlan:nic0 {address} --mode {mode}"))
+            .status(0)
+            .stderr("");
     }
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["mode"], mode);
-    assert!(
-        blue.sh("ip -d link show eth1")
-            .contains(&format!("mode {mode}"))
-    );
+    assert!(blue.sh("ip -d link show eth1").contains(&format!("mode {mode}")));
     Some((host, lan, blue, red))
 }
 
@@ -50,11 +45,9 @@ fn in_mode_private_they_reach_the_lan_alone() {
 
 /// Makes the far end of the wire a switch that sends back what came from it.
 fn hairpin(lan: &Container) {
-    lan.sh(
-        "ip address flush dev eth0 && ip link add sw0 type bridge && \
+    lan.sh("ip address flush dev eth0 && ip link add sw0 type bridge && \
          ip link set eth0 master sw0 && ip link set sw0 up && \
-         ip address add 10.0.0.1/24 dev sw0 && bridge link set dev eth0 hairpin on",
-    );
+         ip address add 10.0.0.1/24 dev sw0 && bridge link set dev eth0 hairpin on");
 }
 
 #[test]
@@ -135,9 +128,7 @@ fn in_mode_source_only_some_are_heard() {
     let index = blue.sh("cat /sys/class/net/eth1/ifindex 2>/dev/null; ip -o link show eth1");
     blue.sh("ip link set eth1 type macvlan macaddr set 02:00:00:00:00:03");
     assert!(lan.eventually_reaches("10.0.0.5"));
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("accepts frames from other MACs");
+    host.netpipe("check").status(1).stdout_has("accepts frames from other MACs");
     host.netpipe("check --repair").status(0);
     assert_eq!(
         index.split(':').next(),
@@ -159,21 +150,13 @@ fn another_mode_is_put_right_in_place() {
     let Some((host, _lan, blue, red)) = two("private") else {
         return;
     };
-    let index = || {
-        blue.sh("ip -o link show eth1")
-            .split(':')
-            .next()
-            .unwrap()
-            .to_owned()
-    };
+    let index = || blue.sh("ip -o link show eth1").split(':').next().unwrap().to_owned();
     let before = (host.snapshot(), index());
     for container in [&blue, &red] {
         container.sh("ip link set eth1 type macvlan mode bridge");
     }
     assert!(blue.eventually_reaches("10.0.0.6"));
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("the mode of `eth1` is bridge, not private");
+    host.netpipe("check").status(1).stdout_has("the mode of `eth1` is bridge, not private");
     host.netpipe("check --repair").status(0);
     assert!(!blue.reaches("10.0.0.6"));
     before.0.assert_same(&host.snapshot());

@@ -14,9 +14,7 @@ const MULTICAST: &str = "tunnel add vxlan wan --vni 7 --group 239.1.1.1 --dev up
 pub(super) fn read_mtus<const N: usize>(host: &Host, links: [&str; N]) -> [u32; N] {
     links.map(|link| {
         let shown = match link.split_once('/') {
-            Some((name, link)) => host
-                .get_container(name)
-                .sh(&format!("ip -o link show {link}")),
+            Some((name, link)) => host.get_container(name).sh(&format!("ip -o link show {link}")),
             None => host.sh(&format!("ip -o link show {link}")),
         };
         let rest = shown.split_once(" mtu ").unwrap().1;
@@ -48,8 +46,7 @@ fn create_server() -> Wan {
 #[track_caller]
 fn attach(host: &Host, name: &str, arguments: &str) {
     host.add_container(name);
-    host.netpipe(format!("attach netns:{name} {arguments} --no-probe"))
-        .status(0);
+    host.netpipe(format!("attach netns:{name} {arguments} --no-probe")).status(0);
 }
 
 #[test]
@@ -62,8 +59,7 @@ fn a_small_container_leaves_the_hosts_bridge_and_later_containers_alone() {
     assert_eq!(read_mtus(host, links), [1500, 1300, 1500]);
     host.sh("ping -c 1 -w 10 -M do -s 1472 192.0.1.1");
 
-    host.netpipe("attach netns:small br0 192.0.1.20/24 --mtu 1000 --exact --no-probe")
-        .status(0);
+    host.netpipe("attach netns:small br0 192.0.1.20/24 --mtu 1000 --exact --no-probe").status(0);
     restart_container(host, "small");
     host.netpipe("check --repair").status(0);
     assert_eq!(read_mtus(host, links), [1500, 1000, 1500]);
@@ -74,11 +70,7 @@ fn a_small_container_leaves_a_foreign_switch_alone() {
     let host = Host::new();
     host.start_ovs();
     host.vsctl("add-br lan -- set Bridge lan datapath_type=netdev");
-    attach(
-        &host,
-        "small",
-        "ovs:lan 10.0.0.5/24 --mtu 1300 --host-ifname small0",
-    );
+    attach(&host, "small", "ovs:lan 10.0.0.5/24 --mtu 1300 --host-ifname small0");
     attach(&host, "later", "ovs:lan 10.0.0.6/24");
     let links = ["lan", "small0", "small/eth1", "later/eth1"];
     assert_eq!(read_mtus(&host, links), [1500, 1500, 1300, 1500]);
@@ -98,9 +90,7 @@ fn a_restarted_container_follows_its_card() {
         for name in ["web", "own", "lan"] {
             restart_container(host, name);
         }
-        host.sh(&format!(
-            "ip link set up0 mtu {card} && ip link set nic0 mtu {card}"
-        ));
+        host.sh(&format!("ip link set up0 mtu {card} && ip link set nic0 mtu {card}"));
         host.netpipe("check --repair").status(0);
         let links = ["br0", "web/eth1", "own/eth1", "lan/eth1"];
         assert_eq!(read_mtus(host, links), [card, card, 1400, card]);
@@ -136,11 +126,7 @@ fn a_repair_frees_a_bridge_that_the_last_release_has_lowered() {
     }
     let wan = create_server();
     let host = &wan.hosts[0].host;
-    attach(
-        host,
-        "small",
-        "br0 192.0.1.20/24 --mtu 1300 --host-ifname small0",
-    );
+    attach(host, "small", "br0 192.0.1.20/24 --mtu 1300 --host-ifname small0");
     host.netpipe(VXLAN).status(0);
     host.rewrite_store_values(|value| value.replace("\"least_port_mtu\":1500,", ""));
     host.sh("ip link set small0 mtu 1300 && ip link set wan mtu 1450");
@@ -167,9 +153,7 @@ fn a_bridge_that_returns_with_another_mtu_keeps_it() {
 
 #[track_caller]
 fn wait_for_mtus<const N: usize>(host: &Host, links: [&str; N], mtus: [u32; N]) {
-    poll::until(&format!("{links:?} have the MTUs {mtus:?}"), || {
-        read_mtus(host, links) == mtus
-    });
+    poll::until(&format!("{links:?} have the MTUs {mtus:?}"), || read_mtus(host, links) == mtus);
 }
 
 #[test]
@@ -275,11 +259,7 @@ fn an_attach_and_the_agents_refit_list_the_ports_only_a_few_times() {
     let count = || count_port_lists(&std::fs::read_to_string(&log).unwrap());
 
     for number in 1..CONTAINERS {
-        attach(
-            host,
-            &format!("c{number}"),
-            &format!("br0 10.0.0.{number}/24"),
-        );
+        attach(host, &format!("c{number}"), &format!("br0 10.0.0.{number}/24"));
     }
     host.add_container("last");
     let program = checkout::netpipe_binary();
@@ -288,9 +268,8 @@ fn an_attach_and_the_agents_refit_list_the_ports_only_a_few_times() {
     assert_eq!(count(), 1);
 
     let agent = Agent::start_settled(host);
-    let mut tracer = host
-        .command_as("strace", format!("{strace} -p {}", agent.pid()))
-        .spawn_piped();
+    let mut tracer =
+        host.command_as("strace", format!("{strace} -p {}", agent.pid())).spawn_piped();
     let mut messages = BufReader::new(tracer.stderr.take().unwrap()).lines();
     assert!(messages.next().unwrap().unwrap().contains("attached"));
     std::thread::spawn(|| messages.count());
@@ -310,9 +289,7 @@ fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
     let wan = create_server();
     let host = &wan.hosts[0].host;
     attach(host, "early", "br0 192.0.1.20/24");
-    host.netpipe(VXLAN)
-        .status(0)
-        .stderr_has("the MTU of `netns:early` is now 1450");
+    host.netpipe(VXLAN).status(0).stderr_has("the MTU of `netns:early` is now 1450");
     attach(host, "late", "br0 192.0.1.21/24");
     attach(host, "wide", "br0 192.0.1.22/24 --mtu 1500");
     let links = ["br0", "early/eth1", "late/eth1", "wide/eth1"];
@@ -343,10 +320,8 @@ fn a_container_that_returns_before_its_tunnel_fits_it() {
     assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [1500, 1450]);
 
     // The same holds after the command has repaired a running link on that bridge.
-    host.netpipe("attach netns:web br0 none --ifname eth2")
-        .status(0);
-    host.get_container("web")
-        .sh("ip link set eth1 down && ip link del eth2");
+    host.netpipe("attach netns:web br0 none --ifname eth2").status(0);
+    host.get_container("web").sh("ip link set eth1 down && ip link del eth2");
     host.netpipe("check --repair netns:web").status(0);
     assert_eq!(read_mtus(host, ["web/eth1", "web/eth2"]), [1450, 1450]);
 }
@@ -399,10 +374,7 @@ fn a_recreated_tunnel_follows_its_card_unless_its_mtu_was_requested() {
 
     host.sh("ip link del wan && ip link del own && ip link set up0 mtu 1400");
     host.netpipe("check --repair").status(0);
-    assert_eq!(
-        read_mtus(host, ["wan", "own", "web/eth1"]),
-        [1350, 1300, 1350]
-    );
+    assert_eq!(read_mtus(host, ["wan", "own", "web/eth1"]), [1350, 1300, 1350]);
 }
 
 #[test]
@@ -422,9 +394,7 @@ fn a_port_that_must_resize_a_foreign_bridge_is_refused() {
         (MULTICAST.into(), 1450),
         ("bridge port add br0 nic0".into(), 1400),
     ] {
-        host.netpipe(command)
-            .status(3)
-            .stderr_has(&format!("ip link set br0 mtu {mtu}"));
+        host.netpipe(command).status(3).stderr_has(&format!("ip link set br0 mtu {mtu}"));
         before.assert_same(&host.snapshot());
     }
 }
@@ -469,9 +439,7 @@ fn a_tunnel_to_a_link_local_peer_stays_bound_to_its_dev() {
     host.sh(&NARROW_BRIDGE.replace("1450", "1500"));
     let addition =
         "tunnel add vxlan wan --vni 7 --local fe80::1 --remote fe80::2 --dev up0 --bridge br0";
-    host.netpipe(addition)
-        .status(3)
-        .stderr_has("ip link set br0 mtu 1430");
+    host.netpipe(addition).status(3).stderr_has("ip link set br0 mtu 1430");
 
     host.sh("ip link set br0 mtu 1430");
     host.netpipe(addition).status(0);
@@ -494,11 +462,7 @@ fn a_tunnel_with_dev_works_without_lowering_the_hosts_bridge() {
     other.sh(&NARROW_BRIDGE.replace("1450", "1500"));
     for (number, host) in [(1, one), (2, other)] {
         host.netpipe(add_tunnel(number)).status(0);
-        attach(
-            host,
-            "web",
-            &format!("br0 10.0.0.{number}/24 --mac 02:00:00:00:00:0{number}"),
-        );
+        attach(host, "web", &format!("br0 10.0.0.{number}/24 --mac 02:00:00:00:00:0{number}"));
     }
     let assert_works = || {
         for host in [one, other] {
@@ -569,9 +533,7 @@ fn a_foreign_bridge_keeps_its_mtu_when_its_last_port_leaves() {
     host.add_container("next");
     let dry_attach = "attach netns:next br0 10.0.0.6/24 --dry-run";
     host.netpipe(dry_attach).status(0).stdout_has(pin);
-    host.netpipe(format!("{VXLAN} --dry-run"))
-        .status(0)
-        .stdout_has(pin);
+    host.netpipe(format!("{VXLAN} --dry-run")).status(0).stdout_has(pin);
 
     attach(host, "web", "br0 10.0.0.5/24");
     assert!(!host.netpipe(dry_attach).status(0).out.contains(pin));
@@ -599,10 +561,8 @@ fn a_gre_trunk_in_the_hosts_own_bridge_carries_downloads() {
         .status(0)
         .stderr("");
         site.host.add_container("web");
-        site.netpipe(format!(
-            "attach netns:web br0 10.0.0.{number}/24 --vlan 10 --no-probe"
-        ))
-        .status(0);
+        site.netpipe(format!("attach netns:web br0 10.0.0.{number}/24 --vlan 10 --no-probe"))
+            .status(0);
         assert_eq!(read_mtus(&site.host, ["br0", "web/eth1"]), [1500, 1454]);
     }
 

@@ -115,11 +115,7 @@ fn choose_site(random: &mut Rng, kind: usize) -> Site {
 
     let widest = if bridge == Foreign { 1500 } else { 9000 };
     let sizes = [None, None, Some(1280), Some(1300), Some(widest)];
-    Site {
-        bridge,
-        requested_mtus: [(); 2].map(|()| random.choice(sizes).unwrap()),
-        actions,
-    }
+    Site { bridge, requested_mtus: [(); 2].map(|()| random.choice(sizes).unwrap()), actions }
 }
 
 impl Scene {
@@ -138,9 +134,7 @@ impl Scene {
             for name in CONTAINERS {
                 restart_container(&site.host, name);
             }
-            site.host.sh(&format!(
-                "ip link del wan && ip link set up0 mtu {second_card}"
-            ));
+            site.host.sh(&format!("ip link del wan && ip link set up0 mtu {second_card}"));
             wan.router_sh(&format!("ip link set to{number} mtu {second_card}"));
         }
         for site in &wan.hosts {
@@ -159,9 +153,9 @@ impl Scene {
         };
         match site.bridge {
             Bridge::Own | Bridge::OwnWithCard => drop(wan_host.netpipe("bridge add br0").status(0)),
-            Bridge::Foreign => drop(host.sh(&format!(
-                "ip link add br0 up type bridge mcast_snooping 0 {filtering}"
-            ))),
+            Bridge::Foreign => drop(
+                host.sh(&format!("ip link add br0 up type bridge mcast_snooping 0 {filtering}")),
+            ),
             Bridge::ForeignWithCard => bridge_hosts_card(host, number, filtering),
         }
 
@@ -178,10 +172,7 @@ impl Scene {
                 }
                 Action::AddTunnel => {
                     let remote = format!("192.0.{}.2", 3 - number);
-                    format!(
-                        "tunnel add {} --remote {remote} --bridge br0 {trunk}",
-                        self.tunnel.0
-                    )
+                    format!("tunnel add {} --remote {remote} --bridge br0 {trunk}", self.tunnel.0)
                 }
                 Action::TakeAddress => "bridge port add br0 up0 --take-address".into(),
             };
@@ -195,10 +186,8 @@ impl Scene {
 
     fn assert_sizes_and_traffic(&self, wan: &Wan, card: u32) {
         let tunnel_mtu = card - self.tunnel.1 - if self.has_trunk { 4 } else { 0 };
-        let containers = wan
-            .hosts
-            .iter()
-            .map(|site| CONTAINERS.map(|name| site.host.get_container(name)));
+        let containers =
+            wan.hosts.iter().map(|site| CONTAINERS.map(|name| site.host.get_container(name)));
         let containers: Vec<_> = containers.collect();
 
         let mut parties = Vec::new();
@@ -212,12 +201,7 @@ impl Scene {
             ));
 
             let [bridge_mtu, first, second] = read_mtus(host, ["br0", "c1/eth1", "c2/eth1"]);
-            assert_eq!(
-                bridge_mtu,
-                self.sites[site]
-                    .fixed_bridge_mtu(card)
-                    .unwrap_or(bridge_mtu)
-            );
+            assert_eq!(bridge_mtu, self.sites[site].fixed_bridge_mtu(card).unwrap_or(bridge_mtu));
             for (nth, mtu) in [first, second].into_iter().enumerate() {
                 match self.sites[site].requested_mtus[nth] {
                     Some(requested) => assert_eq!(mtu, requested.min(tunnel_mtu)),
@@ -272,16 +256,12 @@ fn assert_full_packets_pass(from: &Party<'_>, to: &Party<'_>) {
         let address = party.address.as_str();
         party.place.run(|| UdpSocket::bind((address, 0))).unwrap()
     });
-    receiver
-        .set_read_timeout(Some(Duration::from_millis(200)))
-        .unwrap();
+    receiver.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let datagram = vec![7; (mtu - IP_AND_UDP_HEADER_BYTES) as usize];
     let what = format!("{mtu} bytes from {} reach {}", from.address, to.address);
     poll::until(&what, || {
         let _ = sender.send_to(&datagram, receiver.local_addr().unwrap());
-        receiver
-            .recv(&mut [0; 9000])
-            .is_ok_and(|length| length == datagram.len())
+        receiver.recv(&mut [0; 9000]).is_ok_and(|length| length == datagram.len())
     });
 
     tcp_transfer::measure_transfer_time(from.place, to.place, &to.address, TRANSFER_BYTES);

@@ -13,10 +13,7 @@ fn ping(blue: &Container, options: &str) -> String {
 
 /// The least time of a round trip, in milliseconds.
 fn least(told: &str) -> f64 {
-    let times = told
-        .split("rtt min/avg/max/mdev = ")
-        .nth(1)
-        .unwrap_or_else(|| panic!("{told}"));
+    let times = told.split("rtt min/avg/max/mdev = ").nth(1).unwrap_or_else(|| panic!("{told}"));
     times.split('/').next().unwrap().parse().unwrap()
 }
 
@@ -27,16 +24,13 @@ fn received(told: &str) -> u32 {
 }
 
 fn shape(host: &Host, options: &str) {
-    host.netpipe(format!("shape netns:blue eth1 {options}"))
-        .status(0);
+    host.netpipe(format!("shape netns:blue eth1 {options}")).status(0);
 }
 
 /// The kernel has become what was asked for, as netpipe reads it.
 fn is_so(host: &Host, options: &str) {
     host.netpipe("check").status(0);
-    host.netpipe(format!("shape netns:blue eth1 {options}"))
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe(format!("shape netns:blue eth1 {options}")).status(0).stdout_has("unchanged");
 }
 
 #[test]
@@ -102,9 +96,7 @@ fn tc_tells_what_was_asked_for() {
     }
     // What somebody adds to it is seen and goes.
     blue.sh("tc qdisc change dev eth1 root handle 6e70: netem delay 50ms rate 1mbit loss 1% 25%");
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("differs from the record");
+    host.netpipe("check").status(1).stdout_has("differs from the record");
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
     assert!(netem(&blue).get("rate").is_none());
@@ -178,7 +170,6 @@ fn a_kernel_without_netem_is_told_so() {
     // The shape that was there comes back.
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     let before = host.snapshot();
-    host.netpipe("shape netns:blue eth1 --rate 4mbit --loss 1%")
-        .status(1);
+    host.netpipe("shape netns:blue eth1 --rate 4mbit --loss 1%").status(1);
     before.assert_same(&host.snapshot());
 }

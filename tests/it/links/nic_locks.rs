@@ -39,16 +39,11 @@ fn a_vlan_whose_name_was_cut_stays_for_an_attach_under_way() {
     }
     let (host, nic) = (Host::new(), "enp0s31f6u1u2");
     host.add_container("blue");
-    host.sh(&format!(
-        "ip link add {nic} type veth peer name far0 && ip link set {nic} up"
-    ));
-    host.netpipe(format!("attach netns:blue {nic} none --vlan 10"))
-        .status(0);
+    host.sh(&format!("ip link add {nic} type veth peer name far0 && ip link set {nic} up"));
+    host.netpipe(format!("attach netns:blue {nic} none --vlan 10")).status(0);
     let before = host.snapshot();
     // As an attach finds it that has looked, and not written its record yet.
     let pairs = remove_matching_keys(&host, &["/attachments/", "/users/"]);
-    run_gc_racing_with_write(&host, &pairs, "bridge", nic)
-        .status(0)
-        .stdout("nothing to collect\n");
+    run_gc_racing_with_write(&host, &pairs, "bridge", nic).status(0).stdout("nothing to collect\n");
     before.assert_same(&host.snapshot());
 }

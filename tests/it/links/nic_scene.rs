@@ -15,26 +15,16 @@ pub fn setup_host_with_nic() -> (Host, Container) {
          address 02:00:00:00:00:01 netns {} && ip link set nic0 up",
         lan.netns_path()
     ));
-    lan.sh(
-        "ip address add 10.0.0.1/24 dev eth0 && ip address add fd00::1/64 dev eth0 nodad && \
-         ip link set eth0 up",
-    );
+    lan.sh("ip address add 10.0.0.1/24 dev eth0 && ip address add fd00::1/64 dev eth0 nodad && \
+         ip link set eth0 up");
     (host, lan)
 }
 
 /// Claims that each reaches the other, and that much goes through either way.
 #[track_caller]
 pub fn assert_two_way_transfer(one: (&Container, &str), other: (&Container, &str)) {
-    assert!(
-        one.0.eventually_reaches(other.1),
-        "{} is not reached",
-        other.1
-    );
-    assert!(
-        other.0.eventually_reaches(one.1),
-        "{} is not reached",
-        one.1
-    );
+    assert!(one.0.eventually_reaches(other.1), "{} is not reached", other.1);
+    assert!(other.0.eventually_reaches(one.1), "{} is not reached", one.1);
     tcp_transfer::assert_transfers(one.0.namespaces(), other.0.namespaces(), other.1);
     tcp_transfer::assert_transfers(other.0.namespaces(), one.0.namespaces(), one.1);
 }
@@ -59,10 +49,7 @@ impl Tcpdump {
         let listens = said.any(|line| line.unwrap().starts_with("listening on"));
         assert!(listens, "tcpdump does not listen");
         let lines = BufReader::new(child.stdout.take().unwrap());
-        Self {
-            _process: ChildGuard(child),
-            lines,
-        }
+        Self { _process: ChildGuard(child), lines }
     }
 
     /// All frames up to the first that has this piece.

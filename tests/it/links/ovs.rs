@@ -18,12 +18,8 @@ fn containers_reach_each_other_and_all_goes_as_it_came() {
         .status(0)
         .stderr("")
         .stdout("attached: netns:blue eth1 in ovs0 with 10.0.0.5/24,fd00::5/64\n");
-    host.netpipe("attach netns:red ovs0 10.0.0.6/24 fd00::6/64")
-        .status(0);
-    for (one, addresses) in [
-        (&blue, ["10.0.0.6", "fd00::6"]),
-        (&red, ["10.0.0.5", "fd00::5"]),
-    ] {
+    host.netpipe("attach netns:red ovs0 10.0.0.6/24 fd00::6/64").status(0);
+    for (one, addresses) in [(&blue, ["10.0.0.6", "fd00::6"]), (&red, ["10.0.0.5", "fd00::5"])] {
         for address in addresses {
             one.sh(&format!("ping -n -q -c 3 -i 0.2 -W 5 {address}"));
         }
@@ -34,16 +30,10 @@ fn containers_reach_each_other_and_all_goes_as_it_came() {
     host.netpipe("list").status(0).stdout_has("ovs0");
     let shown = host.netpipe("show netns:blue --json").json();
     assert_eq!(shown[0]["kind"], "ovs");
-    host.netpipe("bridge show ovs0")
-        .status(0)
-        .stdout_has("(netpipe: h1/netns:blue/eth1)");
-    host.netpipe("attach netns:blue ovs0 10.0.0.5/24")
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe("bridge show ovs0").status(0).stdout_has("(netpipe: h1/netns:blue/eth1)");
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0).stdout_has("unchanged");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
-    host.netpipe("bridge del ovs0")
-        .status(3)
-        .stderr_has("attachments use it");
+    host.netpipe("bridge del ovs0").status(3).stderr_has("attachments use it");
     host.netpipe("detach netns:blue").status(0).stderr("");
     assert_eq!(host.vsctl("list-ports ovs0").lines().count(), 1);
     host.netpipe("detach netns:red").status(0).stderr("");
@@ -55,10 +45,8 @@ fn containers_reach_each_other_and_all_goes_as_it_came() {
 fn the_host_reaches_its_containers_by_the_bridges_own_interface() {
     let host = host();
     let blue = host.add_container("blue");
-    host.netpipe("bridge add ovs0 --address 10.0.0.1/24")
-        .status(0);
-    host.netpipe("attach netns:blue ovs0 10.0.0.5/24@10.0.0.1")
-        .status(0);
+    host.netpipe("bridge add ovs0 --address 10.0.0.1/24").status(0);
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24@10.0.0.1").status(0);
     assert!(blue.eventually_reaches("10.0.0.1"));
     tcp_transfer::assert_transfers(blue.namespaces(), host.namespaces(), "10.0.0.1");
     tcp_transfer::assert_transfers(host.namespaces(), blue.namespaces(), "10.0.0.5");
@@ -87,10 +75,8 @@ fn a_bridge_of_somebody_elses_is_used_and_left() {
 fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
     let host = host();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --vlan 10")
-        .status(0);
-    host.netpipe("attach netns:red ovs0 10.0.0.6/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --vlan 10").status(0);
+    host.netpipe("attach netns:red ovs0 10.0.0.6/24 --vlan 10").status(0);
     let done = host.snapshot();
     let port = host.netpipe("show netns:blue --json").json()[0]["host_ifname"].clone();
     let port = port.as_str().unwrap();
@@ -101,10 +87,7 @@ fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
         done.assert_same(&host.snapshot());
         assert!(red.eventually_reaches("10.0.0.5"), "after {harm}");
     };
-    mended(
-        &format!("del-port {port}"),
-        "the host's end is not in Open vSwitch bridge `ovs0`",
-    );
+    mended(&format!("del-port {port}"), "the host's end is not in Open vSwitch bridge `ovs0`");
     mended(
         &format!("set Port {port} tag=11"),
         &format!("the VLANs of port `{port}` are not the recorded ones"),
@@ -118,9 +101,7 @@ fn what_is_at_odds_in_the_switch_is_found_and_put_right() {
     );
     mended("del-br ovs0", "Open vSwitch bridge `ovs0` is missing");
     host.sh(&format!("ip link del {port}"));
-    host.netpipe("check netns:blue")
-        .status(1)
-        .stdout_has("is missing on the host");
+    host.netpipe("check netns:blue").status(1).stdout_has("is missing on the host");
     host.netpipe("check --repair").status(0);
     assert!(blue.eventually_reaches("10.0.0.6"));
     done.assert_same(&host.snapshot());
@@ -195,8 +176,7 @@ fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
     host.set_vswitchd_running(false);
     host.netpipe("detach netns:blue").status(0);
-    bare.without_lines_containing("kv")
-        .assert_same_kernel(&host.snapshot());
+    bare.without_lines_containing("kv").assert_same_kernel(&host.snapshot());
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24")
         .status(1)
         .stderr_has("ovs-vswitchd has not configured")
@@ -208,18 +188,14 @@ fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
     let socket = host.directory().join("ovs/db.sock");
     let aside = host.directory().join("ovs/aside");
     std::fs::rename(&socket, &aside).unwrap();
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("cannot query Open vSwitch");
+    host.netpipe("check").status(1).stdout_has("cannot query Open vSwitch");
     host.netpipe("check --repair").status(1);
     host.netpipe("detach netns:blue")
         .status(0)
         .stderr_has("`netpipe gc` does it once Open vSwitch answers");
     blue.try_sh("ip link show eth1").status(1);
     std::fs::rename(&aside, &socket).unwrap();
-    host.netpipe("gc")
-        .status(0)
-        .stdout_has("removed, it has no record");
+    host.netpipe("gc").status(0).stdout_has("removed, it has no record");
     bare.assert_same_kernel(&host.snapshot());
 }
 
@@ -232,16 +208,10 @@ fn dry_run_prints_what_attach_does() {
     let out = host.netpipe(format!("{line} --dry-run")).status(0).out;
     before.assert_same(&host.snapshot());
     assert!(out.contains(" add-br ovs0 -- set Bridge ovs0"), "{out}");
-    assert!(
-        out.contains(" vlan_mode=native-untagged tag=5 trunks=10,20,21 "),
-        "{out}"
-    );
+    assert!(out.contains(" vlan_mode=native-untagged tag=5 trunks=10,20,21 "), "{out}");
     host.netpipe(line).status(0);
     let out = host.netpipe("detach netns:blue --dry-run").status(0).out;
-    assert!(
-        out.contains(" del-port ") && out.contains(" del-br ovs0"),
-        "{out}"
-    );
+    assert!(out.contains(" del-port ") && out.contains(" del-br ovs0"), "{out}");
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -251,11 +221,8 @@ fn a_network_may_be_of_such_a_bridge() {
     let host = host();
     host.add_container("blue");
     let before = host.snapshot();
-    host.netpipe("network add lab --bridge ovs0 --subnet 10.1.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:blue net:lab auto")
-        .status(0)
-        .stdout_has("in ovs0 with 10.1.0.1/24");
+    host.netpipe("network add lab --bridge ovs0 --subnet 10.1.0.0/24").status(0);
+    host.netpipe("attach netns:blue net:lab auto").status(0).stdout_has("in ovs0 with 10.1.0.1/24");
     assert_eq!(host.vsctl("list-br"), "ovs0\n");
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("network del lab").status(0);

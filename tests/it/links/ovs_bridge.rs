@@ -41,16 +41,10 @@ fn a_bridge_is_made_found_and_removed() {
         .stdout("there already: bridge ovs0\n");
     let table = host.netpipe("bridge list").status(0).out;
     assert!(table.contains("ovs0    ovs "), "{table}");
-    host.netpipe("bridge show ovs0")
-        .status(0)
-        .stdout_has("Open vSwitch, datapath");
-    host.netpipe("bridge del ovs0")
-        .status(0)
-        .stdout("removed: bridge ovs0\n");
+    host.netpipe("bridge show ovs0").status(0).stdout_has("Open vSwitch, datapath");
+    host.netpipe("bridge del ovs0").status(0).stdout("removed: bridge ovs0\n");
     before.assert_same(&host.snapshot());
-    host.netpipe("bridge del ovs0")
-        .status(0)
-        .stdout("not there: bridge ovs0\n");
+    host.netpipe("bridge del ovs0").status(0).stdout("not there: bridge ovs0\n");
     host.netpipe("bridge add ovs0").status(0);
     assert_eq!(host.netpipe("bridge show ovs0 --json").json()["mac"], mac);
 }
@@ -59,8 +53,7 @@ fn a_bridge_is_made_found_and_removed() {
 fn a_kind_that_is_written_always_wins() {
     let host = host();
     host.netpipe("bridge add ovs:lan").status(0);
-    host.netpipe("bridge add wan --ovs --datapath netdev")
-        .status(0);
+    host.netpipe("bridge add wan --ovs --datapath netdev").status(0);
     host.netpipe("bridge add bridge:ovs5").status(0);
     let kind = |name: &str| host.netpipe(["bridge", "show", name, "--json"]).json()["kind"].clone();
     assert_eq!(kind("lan"), "ovs");
@@ -68,8 +61,7 @@ fn a_kind_that_is_written_always_wins() {
     assert_eq!(kind("ovs5"), "bridge");
     let shown = host.netpipe("bridge show wan --json").json();
     assert_eq!(shown["datapath"], "netdev");
-    host.netpipe("bridge add wan --ovs --datapath netdev")
-        .status(0);
+    host.netpipe("bridge add wan --ovs --datapath netdev").status(0);
 }
 
 #[test]

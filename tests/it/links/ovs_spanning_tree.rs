@@ -6,8 +6,7 @@ use crate::support::Host;
 fn host_with(protocol: &str) -> Host {
     let host = Host::new();
     host.start_ovs();
-    host.netpipe("bridge add ovs0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add ovs0 --address 10.0.0.1/24").status(0);
     host.vsctl(&format!(
         "set bridge ovs0 {protocol}_enable=true other_config:{protocol}-max-age=6 \
          other_config:{protocol}-forward-delay=4"
@@ -17,14 +16,11 @@ fn host_with(protocol: &str) -> Host {
 
 #[test]
 fn the_port_forwards_when_attach_returns() {
-    for (protocol, state) in [
-        ("stp", "status:stp_state"),
-        ("rstp", "rstp_status:rstp_port_state"),
-    ] {
+    for (protocol, state) in [("stp", "status:stp_state"), ("rstp", "rstp_status:rstp_port_state")]
+    {
         let host = host_with(protocol);
         let web = host.add_container("web");
-        host.netpipe("attach netns:web ovs0 10.0.0.5/24 --host-ifname web0")
-            .status(0);
+        host.netpipe("attach netns:web ovs0 10.0.0.5/24 --host-ifname web0").status(0);
 
         let state = host.vsctl(&format!("get port web0 {state}"));
         assert_eq!(state.trim().to_lowercase(), "forwarding");

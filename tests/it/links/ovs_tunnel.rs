@@ -34,10 +34,7 @@ fn joins(kind: &str, mtu: u32) {
         panic!("two hosts");
     };
     let add = |from: &WanHost, to: &WanHost| {
-        let line = format!(
-            "tunnel add {kind} --remote {} --bridge ovs0",
-            to.underlay_ip(false)
-        );
+        let line = format!("tunnel add {kind} --remote {} --bridge ovs0", to.underlay_ip(false));
         from.netpipe(&line)
             .status(0)
             .stdout(&format!("created: tunnel {}, MTU {mtu}\n", name(kind)));
@@ -45,16 +42,9 @@ fn joins(kind: &str, mtu: u32) {
     };
     add(one, two);
     add(two, one);
-    let (blue, red) = (
-        one.host.add_container("blue"),
-        two.host.add_container("red"),
-    );
-    one.netpipe("attach netns:blue ovs0 10.0.0.1/24")
-        .status(0)
-        .stderr("");
-    two.netpipe("attach netns:red ovs0 10.0.0.2/24")
-        .status(0)
-        .stderr("");
+    let (blue, red) = (one.host.add_container("blue"), two.host.add_container("red"));
+    one.netpipe("attach netns:blue ovs0 10.0.0.1/24").status(0).stderr("");
+    two.netpipe("attach netns:red ovs0 10.0.0.2/24").status(0).stderr("");
     // The daemon drops what it has to ask for the next hop's address.
     blue.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     red.sh("ping -n -q -c 1 -w 10 10.0.0.1");
@@ -100,14 +90,11 @@ fn vlans_stay_apart_in_one_tunnel() {
     let a10 = one.host.add_container("a10");
     let a20 = one.host.add_container("a20");
     for (name, vlan) in [("a10", 10), ("a20", 20)] {
-        one.netpipe(format!(
-            "attach netns:{name} ovs0 10.0.0.1/24 --vlan {vlan} --no-register"
-        ))
-        .status(0);
+        one.netpipe(format!("attach netns:{name} ovs0 10.0.0.1/24 --vlan {vlan} --no-register"))
+            .status(0);
     }
     let b10 = two.host.add_container("b10");
-    two.netpipe("attach netns:b10 ovs0 10.0.0.2/24 --vlan 10")
-        .status(0);
+    two.netpipe("attach netns:b10 ovs0 10.0.0.2/24 --vlan 10").status(0);
     a10.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     assert!(!a20.reaches("10.0.0.2"));
     assert_path_mtu(&a10, "10.0.0.2", 1446);
@@ -117,10 +104,8 @@ fn vlans_stay_apart_in_one_tunnel() {
 fn lone() -> Host {
     let host = Host::new();
     host.start_ovs();
-    host.sh(
-        "ip link add up0 type veth peer name up1 && ip address add 192.0.2.1/24 dev up0 && \
-         ip link set up0 up && ip link set up1 up",
-    );
+    host.sh("ip link add up0 type veth peer name up1 && ip address add 192.0.2.1/24 dev up0 && \
+         ip link set up0 up && ip link set up1 up");
     host
 }
 
@@ -131,10 +116,7 @@ fn a_tunnels_port_is_listed_and_removed_as_it_came() {
     let line =
         "tunnel add vxlan vx1 --vni 7 --remote 192.0.2.2 --bridge ovs0 --vlan 30 --ttl inherit";
     let dry = host.netpipe(format!("{line} --dry-run")).status(0).out;
-    assert!(
-        dry.contains("type=vxlan options:key=7 options:remote_ip=192.0.2.2"),
-        "{dry}"
-    );
+    assert!(dry.contains("type=vxlan options:key=7 options:remote_ip=192.0.2.2"), "{dry}");
     before.assert_same(&host.snapshot());
     host.netpipe(line).status(0);
     let shown = host.netpipe("tunnel show vx1 --json").json();
@@ -153,9 +135,7 @@ fn a_tunnels_port_is_listed_and_removed_as_it_came() {
         assert_eq!(shown[field], value, "{field}");
     }
     host.netpipe("tunnel list").status(0).stdout_has("vx1");
-    host.netpipe("bridge show ovs0")
-        .status(0)
-        .stdout_has("vx1 (vxlan; VLAN 30; netpipe)");
+    host.netpipe("bridge show ovs0").status(0).stdout_has("vx1 (vxlan; VLAN 30; netpipe)");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     host.netpipe("bridge del ovs0")
         .status(3)
@@ -170,13 +150,9 @@ fn a_tunnels_port_is_listed_and_removed_as_it_came() {
     }
     let dry = host.netpipe("tunnel del vx1 --dry-run").status(0).out;
     assert!(dry.contains(" del-port vx1"), "{dry}");
-    host.netpipe("tunnel del vx1")
-        .status(0)
-        .stdout("removed: tunnel vx1\n");
+    host.netpipe("tunnel del vx1").status(0).stdout("removed: tunnel vx1\n");
     before.assert_same(&host.snapshot());
-    host.netpipe("tunnel del vx1")
-        .status(0)
-        .stdout("not there: tunnel vx1\n");
+    host.netpipe("tunnel del vx1").status(0).stdout("not there: tunnel vx1\n");
 }
 
 #[test]
@@ -211,9 +187,7 @@ fn only_a_mesh_needs_the_protected_ports_of_version_2_7() {
     ));
     let before = host.snapshot();
     let add = "tunnel add gre gre1 --key 7 --remote 192.0.2.2 --bridge ovs0";
-    host.netpipe(format!("{add} --remote 192.0.2.3"))
-        .status(1)
-        .stderr_has("protected");
+    host.netpipe(format!("{add} --remote 192.0.2.3")).status(1).stderr_has("protected");
     before.assert_same(&host.snapshot());
     host.netpipe(add).status(0);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
@@ -226,8 +200,7 @@ fn only_a_mesh_needs_the_protected_ports_of_version_2_7() {
 fn a_container_that_sends_too_large_packets_is_told_of() {
     let host = lone();
     host.add_container("blue");
-    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname blue0")
-        .status(0);
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname blue0").status(0);
     host.sh("ip link add wire0 type veth peer name wire1");
     host.vsctl("add-port ovs0 wire0");
     host.netpipe("tunnel add vxlan vx1 --vni 7 --remote 192.0.2.2 --bridge ovs0")
@@ -241,9 +214,7 @@ fn a_container_that_sends_too_large_packets_is_told_of() {
 fn what_the_switch_says_of_a_tunnel_is_read_back_and_undone() {
     let host = lone();
     let add = |name: &str| {
-        host.netpipe(format!(
-            "tunnel add vxlan {name} --vni 7 --remote 192.0.2.2 --bridge ovs0"
-        ))
+        host.netpipe(format!("tunnel add vxlan {name} --vni 7 --remote 192.0.2.2 --bridge ovs0"))
     };
     add("vx1").status(0);
     let before = host.snapshot();
@@ -258,8 +229,7 @@ fn what_the_switch_says_of_a_tunnel_is_read_back_and_undone() {
 #[test]
 fn a_check_says_what_the_switch_says() {
     let host = lone();
-    host.netpipe("tunnel add vxlan vx1 --vni 7 --remote 192.0.2.2 --bridge ovs0")
-        .status(0);
+    host.netpipe("tunnel add vxlan vx1 --vni 7 --remote 192.0.2.2 --bridge ovs0").status(0);
     host.netpipe("check").status(0).stdout_has("tunnel vx1: ok");
     host.vsctl("set Interface vx1 options:remote_ip=nowhere.invalid");
     let told = host.netpipe("check --json").status(1).json();
@@ -267,9 +237,7 @@ fn a_check_says_what_the_switch_says() {
     assert_eq!(told[0]["kind"], "vxlan");
     let drift = told[0]["drift"][0].as_str().unwrap();
     assert!(drift.starts_with("Open vSwitch: "), "{drift}");
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("tunnel vx1: repaired");
+    host.netpipe("check --repair").status(0).stdout_has("tunnel vx1: repaired");
 }
 
 #[test]
@@ -280,37 +248,13 @@ fn what_such_a_tunnel_cannot_have_is_refused() {
     let before = host.snapshot();
     let add = "tunnel add vxlan vx1 --vni 7 --bridge ovs0";
     for (options, status, says) in [
-        (
-            "--local 192.0.2.1",
-            2,
-            "an Open vSwitch tunnel needs --remote",
-        ),
-        (
-            "--remote 192.0.2.2 --dev up0",
-            2,
-            "an Open vSwitch tunnel takes no --dev",
-        ),
-        (
-            "--remote 192.0.2.2 --mtu 1400",
-            2,
-            "an Open vSwitch tunnel has no MTU of its own",
-        ),
-        (
-            "--remote 192.0.2.2 --no-learning",
-            2,
-            "so --no-learning has no effect",
-        ),
+        ("--local 192.0.2.1", 2, "an Open vSwitch tunnel needs --remote"),
+        ("--remote 192.0.2.2 --dev up0", 2, "an Open vSwitch tunnel takes no --dev"),
+        ("--remote 192.0.2.2 --mtu 1400", 2, "an Open vSwitch tunnel has no MTU of its own"),
+        ("--remote 192.0.2.2 --no-learning", 2, "so --no-learning has no effect"),
         ("--remote 192.0.2.1", 2, "is an address of this host"),
-        (
-            "--remote 198.51.100.1",
-            1,
-            "there is no route to 198.51.100.1",
-        ),
-        (
-            "--remote 192.0.2.2 --local 192.0.2.9",
-            4,
-            "is not an address of this host",
-        ),
+        ("--remote 198.51.100.1", 1, "there is no route to 198.51.100.1"),
+        ("--remote 192.0.2.2 --local 192.0.2.9", 4, "is not an address of this host"),
     ] {
         host.netpipe(format!("{add} {options}"))
             .status(status)

@@ -40,10 +40,8 @@ fn vlans_with_the_same_addresses_never_meet() {
         ("a20", 20, "10.0.0.1"),
         ("b20", 20, "10.0.0.2"),
     ] {
-        host.netpipe(format!(
-            "attach netns:{name} ovs0 {ip}/24 --vlan {vlan} --no-register"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} ovs0 {ip}/24 --vlan {vlan} --no-register"))
+            .status(0);
     }
     let [a10, b10, a20, b20] = &all[..] else {
         panic!("four containers");
@@ -71,12 +69,9 @@ fn vlans_with_the_same_addresses_never_meet() {
 fn a_port_without_a_vlan_carries_only_untagged_frames() {
     let host = host();
     let [web, plain, second] = ["web", "plain", "second"].map(|name| host.add_container(name));
-    host.netpipe("attach netns:web ovs0 10.0.0.5/24 --vlan 10")
-        .status(0);
-    host.netpipe("attach netns:plain ovs0 10.9.0.1/24 --host-ifname plain0")
-        .status(0);
-    host.netpipe("attach netns:second ovs0 10.9.0.2/24")
-        .status(0);
+    host.netpipe("attach netns:web ovs0 10.0.0.5/24 --vlan 10").status(0);
+    host.netpipe("attach netns:plain ovs0 10.9.0.1/24 --host-ifname plain0").status(0);
+    host.netpipe("attach netns:second ovs0 10.9.0.2/24").status(0);
     let hears_vlan = || {
         let seen = sees(&plain, "arp or (vlan and arp)", || {
             web.try_sh("ip neigh flush all; ping -n -q -c 1 -W 1.2 10.0.0.99");
@@ -90,9 +85,7 @@ fn a_port_without_a_vlan_carries_only_untagged_frames() {
     host.vsctl("clear Port plain0 trunks");
     poll::until("the port is a trunk", hears_vlan);
     let row = host.vsctl("get Port plain0 _uuid");
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("port `plain0` is in all VLANs");
+    host.netpipe("check").status(1).stdout_has("port `plain0` is in all VLANs");
     host.netpipe("check --repair").status(0);
     poll::until("the port has left the VLAN", || !hears_vlan());
     assert_eq!(host.vsctl("get Port plain0 _uuid"), row);
@@ -106,14 +99,9 @@ fn a_port_without_a_vlan_carries_only_untagged_frames() {
 fn an_attachment_in_another_vlan_is_another_one() {
     let host = host();
     host.add_container("blue");
-    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 10")
-        .status(0);
-    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 20")
-        .status(0);
-    assert_eq!(
-        host.vsctl("--columns=tag find Port tag=20").lines().count(),
-        1
-    );
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 10").status(0);
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24 -i eth1 --vlan 20").status(0);
+    assert_eq!(host.vsctl("--columns=tag find Port tag=20").lines().count(), 1);
 }
 
 /// The VLAN links that a trunk is told apart by: `ip link … type vlan`, or where the kernel
@@ -122,22 +110,14 @@ fn an_attachment_in_another_vlan_is_another_one() {
 fn a_trunk_carries_its_vlans_tagged_and_no_others() {
     let host = host();
     let router = host.add_container("router");
-    let (a10, a20, a30) = (
-        host.add_container("a10"),
-        host.add_container("a20"),
-        host.add_container("a30"),
-    );
-    host.netpipe("attach netns:router ovs0 none --trunk 10,20,native=5")
-        .status(0);
+    let (a10, a20, a30) =
+        (host.add_container("a10"), host.add_container("a20"), host.add_container("a30"));
+    host.netpipe("attach netns:router ovs0 none --trunk 10,20,native=5").status(0);
     for (name, vlan) in [("a10", 10), ("a20", 20), ("a30", 30)] {
-        host.netpipe(format!(
-            "attach netns:{name} ovs0 10.0.{vlan}.1/24 --vlan {vlan}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} ovs0 10.0.{vlan}.1/24 --vlan {vlan}")).status(0);
     }
     let a5 = host.add_container("a5");
-    host.netpipe("attach netns:a5 ovs0 10.0.5.1/24 --vlan 5")
-        .status(0);
+    host.netpipe("attach netns:a5 ovs0 10.0.5.1/24 --vlan 5").status(0);
     let seen = sees(&router, "arp or (vlan and arp)", || {
         for (container, vlan) in [(&a10, 10), (&a20, 20), (&a30, 30), (&a5, 5)] {
             container.try_sh(&format!("ping -n -q -c 1 -W 1 10.0.{vlan}.99"));

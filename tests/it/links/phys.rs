@@ -46,12 +46,9 @@ fn a_nic_moves_in_and_comes_home() {
     let alias = blue.sh("ip link show eth1 | grep alias");
     assert!(alias.contains("/h1/netns:blue/eth1 was nic0"), "{alias}");
     blue.sh("ip link show eth1 | grep -q 02:00:00:00:00:70");
-    for (from, to) in [
-        (&blue, "10.0.0.1"),
-        (&blue, "fd00::1"),
-        (&lan, "10.0.0.5"),
-        (&lan, "fd00::5"),
-    ] {
+    for (from, to) in
+        [(&blue, "10.0.0.1"), (&blue, "fd00::1"), (&lan, "10.0.0.5"), (&lan, "fd00::5")]
+    {
         assert!(from.eventually_reaches(to), "{to}");
     }
     tcp_transfer::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
@@ -102,8 +99,7 @@ fn a_nic_that_was_down_is_down_again() {
     let (host, _blue, _lan) = scene();
     host.sh("ip link set nic0 down");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue phys:nic0 10.0.0.5/24")
-        .status(0);
+    host.netpipe("attach netns:blue phys:nic0 10.0.0.5/24").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -118,8 +114,7 @@ fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
         .stderr_has("the host's default route uses `nic0`")
         .stderr_has("pass --take-default-route");
     before.assert_same(&host.snapshot());
-    host.netpipe(format!("{MOVE} --take-default-route"))
-        .status(0);
+    host.netpipe(format!("{MOVE} --take-default-route")).status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -151,9 +146,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
     // Nor is it lost if it is on the host already.
     let home = host.namespaces().netns_path();
     blue.sh(&format!("ip link set eth3 netns {home}"));
-    host.netpipe("detach netns:blue")
-        .status(1)
-        .stderr_has("another link of the host is now named");
+    host.netpipe("detach netns:blue").status(1).stderr_has("another link of the host is now named");
     host.sh("ip link del nic0");
     host.netpipe("detach netns:blue").status(0);
     host.sh("ip link show nic0 | grep -q 'uplink 7'");
@@ -188,9 +181,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
     while lan.try_sh("ip link show eth0").code() == Some(0) {
         std::thread::yield_now();
     }
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("the target does not exist");
+    host.netpipe("check").status(1).stdout_has("the target does not exist");
     host.add_container("blue");
     host.netpipe("check --repair")
         .status(1)
@@ -240,16 +231,13 @@ fn a_nic_is_in_one_place() {
 #[test]
 fn a_nic_replaces_and_is_replaced() {
     let (host, blue, lan) = scene();
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1").status(0);
     host.netpipe(format!("{MOVE} -i eth1 --exact")).status(0);
     assert!(lan.eventually_reaches("10.0.0.5"));
-    host.netpipe(format!("{MOVE} -i eth1 --mtu 1400 --exact"))
-        .status(0);
+    host.netpipe(format!("{MOVE} -i eth1 --mtu 1400 --exact")).status(0);
     assert!(lan.eventually_reaches("10.0.0.5"));
     blue.sh("ip link show eth1 | grep -q 'mtu 1400'");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --exact")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --exact").status(0);
     host.sh("ip link show nic0 | grep -q 'mtu 1450'");
     host.netpipe("detach netns:blue").status(0);
     assert!(host.dump_store().is_empty());
@@ -263,9 +251,7 @@ fn a_nic_without_a_record_gets_its_name_back() {
     let told: serde_json::Value = serde_json::from_str(&host.sh(alias)).unwrap();
     let mark = told[0]["ifalias"].as_str().unwrap().to_owned();
     host.netpipe("detach netns:blue").status(0);
-    host.sh(&format!(
-        "ip link set nic0 down && ip link set nic0 name dev7 alias '{mark}'"
-    ));
+    host.sh(&format!("ip link set nic0 down && ip link set nic0 name dev7 alias '{mark}'"));
     host.netpipe("gc")
         .status(0)
         .stderr("")
@@ -307,8 +293,7 @@ fn a_dry_run_of_a_replacement_brings_it_home_and_in_again() {
 #[test]
 fn routes_of_every_table_and_beside_others_come_home() {
     let (host, _blue, _lan) = scene();
-    host.sh(
-        "ip link add nic2 type veth peer name nic3 && ip link set nic3 up && \
+    host.sh("ip link add nic2 type veth peer name nic3 && ip link set nic3 up && \
          ip link set nic2 up && ip address add 192.168.3.5/24 dev nic2 && \
          ip -6 address add fd09::5/64 dev nic2 nodad && \
          ip route add 10.5.0.0/16 via 192.168.1.1 table 77 && \
@@ -317,12 +302,9 @@ fn routes_of_every_table_and_beside_others_come_home() {
          ip route append 10.6.0.0/16 via 192.168.1.2 && \
          ip -6 route add fd0a::/48 via fd07::1 && \
          ip -6 route append fd0a::/48 via fd09::1 && \
-         ip route add 10.7.0.0/16 nexthop via 192.168.1.1 nexthop via 192.168.3.1",
-    );
+         ip route add 10.7.0.0/16 nexthop via 192.168.1.1 nexthop via 192.168.3.1");
     let before = host.sh("ip route; ip -6 route; ip route show table 77");
-    host.netpipe(MOVE)
-        .status(0)
-        .stderr_has("the route `10.7.0.0/16 via 192.168.1.1");
+    host.netpipe(MOVE).status(0).stderr_has("the route `10.7.0.0/16 via 192.168.1.1");
     host.netpipe("detach netns:blue").status(0).stderr("");
     let after = host.sh("ip route; ip -6 route; ip route show table 77");
     // Neither those of the link itself nor the one that was warned of.
@@ -347,10 +329,7 @@ fn a_dry_run_shows_how_a_nic_that_waits_on_the_host_gets_back_what_it_had() {
     let waiting = host.snapshot();
     let dry = host.netpipe("detach netns:blue --dry-run").status(0).out;
     waiting.assert_same(&host.snapshot());
-    assert!(
-        dry.starts_with("ip link set eth1 down name nic0\n"),
-        "{dry}"
-    );
+    assert!(dry.starts_with("ip link set eth1 down name nic0\n"), "{dry}");
     for piece in ["add 192.168.1.5/24", "alias 'uplink 7'"] {
         assert!(dry.contains(piece), "{piece}: {dry}");
     }

@@ -9,10 +9,7 @@ use crate::support::{Container, Host, Namespaces, needs, tcp_transfer};
 pub fn lock_real_host() -> (Host, File) {
     std::fs::create_dir_all("/run/netns").unwrap();
     let alone = crate::support::lock_file("/run");
-    (
-        Host::in_namespaces(Namespaces::open("/proc/1/ns/net")),
-        alone,
-    )
+    (Host::in_namespaces(Namespaces::open("/proc/1/ns/net")), alone)
 }
 
 struct Scene {
@@ -35,21 +32,13 @@ impl Scene {
         host.sh(&format!("ip link set {nic} up alias uplink"));
         host.sh(&format!("ip address add 192.168.1.5/24 brd + dev {nic}"));
         host.sh(&format!("ip address add fd07::5/64 dev {nic} nodad"));
-        host.sh(&format!(
-            "ip route add 10.1.0.0/16 via 192.168.1.1 dev {nic}"
-        ));
+        host.sh(&format!("ip route add 10.1.0.0/16 via 192.168.1.1 dev {nic}"));
         let lan = host.add_container("lan");
         host.sh(&format!("ip link set {other} netns {}", lan.netns_path()));
         lan.sh(&format!(
             "ip address add 10.0.0.1/24 dev {other} && ip link set {other} up && ip link set lo up"
         ));
-        let scene = Self {
-            host,
-            nic,
-            lan,
-            other,
-            _alone: alone,
-        };
+        let scene = Self { host, nic, lan, other, _alone: alone };
         // Routes to IPv6 addresses come with the carrier.
         let nic = &scene.nic;
         scene.host.sh(&format!(
@@ -60,22 +49,13 @@ impl Scene {
     }
 
     fn attach(&self, target: &str) -> String {
-        format!(
-            "attach netns:{target} phys:{} 10.0.0.5/24 -i nic9",
-            self.nic
-        )
+        format!("attach netns:{target} phys:{} 10.0.0.5/24 -i nic9", self.nic)
     }
 }
 
 impl Drop for Scene {
     fn drop(&mut self) {
-        let Self {
-            host,
-            nic,
-            lan,
-            other,
-            ..
-        } = self;
+        let Self { host, nic, lan, other, .. } = self;
         let _ = host.netpipe("detach netns:blue --all");
         let _ = host.netpipe("gc");
         let home = format!("ip link set {other} down; ip link set {other} netns 1");
@@ -136,9 +116,7 @@ fn a_nic_comes_home_when_its_namespace_dies() {
     host.netpipe(scene.attach("blue")).status(0);
     host.sh(&format!("ip link add {nic} type dummy"));
     host.remove_container(blue);
-    host.netpipe("gc")
-        .status(1)
-        .stderr_has("another link of the host is now named");
+    host.netpipe("gc").status(1).stderr_has("another link of the host is now named");
     host.sh(&format!("ip link del {nic}"));
     host.netpipe("gc").status(0);
     before.assert_same(&host.snapshot());

@@ -20,10 +20,7 @@ fn by_name(host: &Host, line: &str) -> RunOutput {
 /// Runs a line as a subcommand that must do it without a word.
 #[track_caller]
 fn pipework(host: &Host, line: &str) {
-    host.netpipe(format!("pipework {line}"))
-        .status(0)
-        .stdout("")
-        .stderr("");
+    host.netpipe(format!("pipework {line}")).status(0).stdout("").stderr("");
 }
 
 /// One form: what it is, and what the container and the host must then show, as commands of
@@ -35,23 +32,14 @@ struct Form {
 }
 
 const fn form(line: &'static str, inside: &'static str, outside: &'static str) -> Form {
-    Form {
-        line,
-        inside,
-        outside,
-    }
+    Form { line, inside, outside }
 }
 
 /// Runs each form in a scene: what it makes is as wanted, known to `list` and `check`, made
 /// again after it was broken, and gone after `detach`.
 fn run_all((host, blue): (&Host, &Container), forms: &[Form]) {
     let before = host.snapshot();
-    for Form {
-        line,
-        inside,
-        outside,
-    } in forms
-    {
+    for Form { line, inside, outside } in forms {
         pipework(host, line);
         blue.sh(&format!("set -e; {inside}"));
         host.sh(&format!("set -e; {outside}"));
@@ -63,9 +51,7 @@ fn run_all((host, blue): (&Host, &Container), forms: &[Form]) {
         let shown = host.netpipe("list --json").status(0).json();
         assert_eq!(shown.as_array().unwrap().len(), 1, "{line}");
         let ifname = shown[0]["ifname"].as_str().unwrap();
-        blue.sh(&format!(
-            "ip address flush dev {ifname} scope global; ip link set {ifname} down"
-        ));
+        blue.sh(&format!("ip address flush dev {ifname} scope global; ip link set {ifname} down"));
         host.netpipe("check --repair").status(0);
         blue.sh(&format!("set -e; {inside}"));
         host.netpipe("detach netns:blue").status(0).stderr("");
@@ -78,10 +64,7 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
     let host = Host::new();
     let (apache, mysql) = (host.add_container("apache"), host.add_container("mysql"));
     let before = host.snapshot();
-    by_name(&host, "br1 netns:apache 192.168.1.1/24")
-        .status(0)
-        .stdout("")
-        .stderr("");
+    by_name(&host, "br1 netns:apache 192.168.1.1/24").status(0).stdout("").stderr("");
     by_name(&host, "br1 netns:mysql 192.168.1.2/24").status(0);
     assert!(apache.reaches("192.168.1.2") && mysql.reaches("192.168.1.1"));
     tcp_transfer::assert_transfers(apache.namespaces(), mysql.namespaces(), "192.168.1.2");
@@ -89,9 +72,7 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
     host.sh("ip addr add 192.168.1.254/24 dev br1");
     assert!(apache.reaches("192.168.1.254"));
     host.sh("ip addr del 192.168.1.254/24 dev br1");
-    host.netpipe("list")
-        .status(0)
-        .stdout_has("192.168.1.1/24  br1");
+    host.netpipe("list").status(0).stdout_has("192.168.1.1/24  br1");
     host.netpipe("detach netns:apache").status(0);
     host.netpipe("detach netns:mysql").status(0);
     before.assert_same(&host.snapshot());
@@ -101,10 +82,8 @@ fn the_lamp_stack_has_a_private_network_and_the_host_peeks_inside() {
 fn a_bridge_gives_interfaces_names_netmasks_gateways_and_macs() {
     let host = Host::new();
     let blue = host.add_container("blue");
-    blue.sh(
-        "ip link add up0 type veth peer name up1 && ip address add 172.17.0.2/16 dev up0 && \
-         ip link set up0 up && ip link set up1 up && ip route add default via 172.17.0.1",
-    );
+    blue.sh("ip link add up0 type veth peer name up1 && ip address add 172.17.0.2/16 dev up0 && \
+         ip link set up0 up && ip link set up1 up && ip route add default via 172.17.0.1");
     let by_gateway = "ip route show default | grep -q 'via 192.168.4.1 dev eth1'; \
                       test $(ip route show default | wc -l) = 1";
     run_all(
@@ -129,16 +108,8 @@ fn a_bridge_gives_interfaces_names_netmasks_gateways_and_macs() {
                 "ip link show br1",
             ),
             // Setting a default gateway
-            form(
-                "br1 netns:blue 192.168.4.25/20@192.168.4.1",
-                by_gateway,
-                "true",
-            ),
-            form(
-                "br1 -a 4 netns:blue 192.168.4.25/255.255.240.0@192.168.4.1",
-                by_gateway,
-                "true",
-            ),
+            form("br1 netns:blue 192.168.4.25/20@192.168.4.1", by_gateway, "true"),
+            form("br1 -a 4 netns:blue 192.168.4.25/255.255.240.0@192.168.4.1", by_gateway, "true"),
             form(
                 "br1 -a inet6 netns:blue fd00::5/64@fd00::1",
                 "ip -6 route show default | grep -q 'via fd00::1 dev eth1'; \
@@ -188,10 +159,7 @@ fn a_nic_gives_macvlans_or_itself() {
         "mac:02:00:00:00:00:10 netns:blue 10.0.0.5/24@10.0.0.1 26:2e:71:98:60:8f",
     ] {
         pipework(&host, line);
-        assert!(
-            blue.sh("ip -d link show eth1")
-                .contains("macvlan mode bridge")
-        );
+        assert!(blue.sh("ip -d link show eth1").contains("macvlan mode bridge"));
         assert!(blue.sh("ip link show eth1").contains("26:2e:71:98:60:8f"));
         assert!(blue.reaches("10.0.0.1") && lan.reaches("10.0.0.5"));
         tcp_transfer::assert_transfers(blue.namespaces(), lan.namespaces(), "10.0.0.1");
@@ -201,21 +169,12 @@ fn a_nic_gives_macvlans_or_itself() {
     // Exclusively; and use the MAC address to specify the physical interface.
     for (line, ifname) in [
         ("--direct-phys eth1 netns:blue 10.0.0.5/24", "eth1"),
-        (
-            "--direct-phys eth1 -i container0 netns:blue 0/0",
-            "container0",
-        ),
-        (
-            "--direct-phys mac:02:00:00:00:00:10 -i container0 netns:blue 0/0",
-            "container0",
-        ),
+        ("--direct-phys eth1 -i container0 netns:blue 0/0", "container0"),
+        ("--direct-phys mac:02:00:00:00:00:10 -i container0 netns:blue 0/0", "container0"),
     ] {
         pipework(&host, line);
         assert_eq!(host.try_sh("ip link show eth1").code(), Some(1), "{line}");
-        assert!(
-            blue.sh(&format!("ip link show {ifname}"))
-                .contains("02:00:00:00:00:10")
-        );
+        assert!(blue.sh(&format!("ip link show {ifname}")).contains("02:00:00:00:00:10"));
         host.netpipe("check").status(0);
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
@@ -231,10 +190,8 @@ fn the_host_reaches_macvlans_by_one_of_its_own() {
     let (host, lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
     // Let the Docker host communicate over macvlan interfaces
-    host.sh(
-        "ip link add link nic0 dev nic0m type macvlan mode bridge && ip link set nic0m up && \
-         ip addr add 10.0.0.123/24 dev nic0m && ip route add default via 10.0.0.1",
-    );
+    host.sh("ip link add link nic0 dev nic0m type macvlan mode bridge && ip link set nic0m up && \
+         ip addr add 10.0.0.123/24 dev nic0m && ip route add default via 10.0.0.1");
     pipework(&host, "nic0 netns:blue 10.0.0.234/24@10.0.0.1");
     assert!(blue.reaches("10.0.0.123") && blue.reaches("10.0.0.1") && lan.reaches("10.0.0.234"));
     host.netpipe("detach netns:blue").status(0);
@@ -246,10 +203,8 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
         return;
     }
     let (host, lan) = setup_host_with_nic();
-    lan.sh(
-        "ip link add link eth0 name eth0.10 type vlan id 10 && ip link set eth0.10 up && \
-         ip addr add 10.1.0.1/24 dev eth0.10",
-    );
+    lan.sh("ip link add link eth0 name eth0.10 type vlan id 10 && ip link set eth0.10 up && \
+         ip addr add 10.1.0.1/24 dev eth0.10");
     let blue = host.add_container("blue");
     let before = host.snapshot();
     for line in [
@@ -257,10 +212,7 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
         "--direct-phys nic0 netns:blue 10.1.0.5/24 @10",
     ] {
         pipework(&host, line);
-        assert!(
-            host.sh("ip -d link show nic0.10").contains("id 10"),
-            "{line}"
-        );
+        assert!(host.sh("ip -d link show nic0.10").contains("id 10"), "{line}");
         assert!(blue.eventually_reaches("10.1.0.1"), "{line}");
         host.netpipe("check").status(0);
         host.netpipe("detach netns:blue").status(0);
@@ -270,10 +222,7 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
     host.sh("ip link add link nic0 name nic0.10 type vlan id 10");
     let before = host.snapshot();
     pipework(&host, "--direct-phys nic0 netns:blue 10.1.0.5/24 @10");
-    assert!(
-        blue.sh("ip -d link show eth1")
-            .contains("vlan protocol 802.1Q id 10")
-    );
+    assert!(blue.sh("ip -d link show eth1").contains("vlan protocol 802.1Q id 10"));
     assert!(blue.eventually_reaches("10.1.0.1"));
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());
@@ -291,10 +240,7 @@ fn a_linux_bridge_has_vlans_too() {
     let before = host.snapshot();
     for bridge in ["br0", "br9"] {
         pipework(&host, &format!("{bridge} netns:blue 10.0.0.5/24 @10"));
-        pipework(
-            &host,
-            &format!("{bridge} netns:red 10.0.0.6/24 26:2e:71:98:60:8f@10"),
-        );
+        pipework(&host, &format!("{bridge} netns:red 10.0.0.6/24 26:2e:71:98:60:8f@10"));
         pipework(&host, &format!("{bridge} netns:green 10.0.0.7/24 @20"));
         assert!(all[0].eventually_reaches("10.0.0.6") && !all[2].reaches("10.0.0.5"));
         if bridge == "br0" {
@@ -376,30 +322,22 @@ fn routes_rules_and_queues_are_iproute2s() {
     let run = |line: &str| by_name(&host, line);
     run("route netns:blue add 10.0.5.6/24 via 192.168.2.1").status(2);
     run("route netns:blue replace default via 10.2.3.5.78").status(1);
-    run("route netns:blue add 10.0.5.0/24 via 192.168.2.1")
-        .status(0)
-        .stderr("");
+    run("route netns:blue add 10.0.5.0/24 via 192.168.2.1").status(0).stderr("");
     run("route netns:blue replace default via 192.168.2.1").status(0);
     let routes = blue.sh("ip route");
     assert!(
         routes.contains("10.0.5.0/24 via 192.168.2.1")
             && routes.contains("default via 192.168.2.1")
     );
-    run("route netns:blue")
-        .status(1)
-        .stderr_has("needs arguments");
+    run("route netns:blue").status(1).stderr_has("needs arguments");
     // Control Rules
     run("rule netns:blue add from 172.19.0.2/32 table 1").status(0);
     run("rule netns:blue add to 172.19.0.2/32 table 1").status(0);
     let rules = blue.sh("ip rule");
     assert!(rules.contains("from 172.19.0.2 lookup 1") && rules.contains("to 172.19.0.2 lookup 1"));
-    run("tc netns:blue -s qdisc show dev eth1")
-        .status(0)
-        .stdout_has("Sent");
+    run("tc netns:blue -s qdisc show dev eth1").status(0).stdout_has("Sent");
     run("tc netns:blue nonsense").status(255);
-    run("tc netns:none qdisc show")
-        .status(1)
-        .stderr_has("netns:none");
+    run("tc netns:none qdisc show").status(1).stderr_has("netns:none");
 }
 
 #[test]
@@ -411,12 +349,7 @@ fn a_third_of_all_packets_is_lost() {
     let blue = host.add_container("blue");
     pipework(&host, "br1 -i eth0 netns:blue 10.0.0.5/24");
     // Control `tc`
-    by_name(
-        &host,
-        "tc netns:blue qdisc add dev eth0 root netem loss 30%",
-    )
-    .status(0)
-    .stderr("");
+    by_name(&host, "tc netns:blue qdisc add dev eth0 root netem loss 30%").status(0).stderr("");
     assert!(blue.sh("tc qdisc show dev eth0").contains("loss 30%"));
 }
 
@@ -437,10 +370,7 @@ fn an_interface_is_waited_for() {
     assert!(waiting.try_wait().unwrap().is_none());
     pipework(&host, "br1 -i eth5 netns:blue 10.0.1.5/24");
     let ended = waiting.wait_with_output().unwrap();
-    assert!(
-        ended.status.success() && ended.stdout.is_empty(),
-        "{ended:?}"
-    );
+    assert!(ended.status.success() && ended.stdout.is_empty(), "{ended:?}");
 }
 
 #[test]
@@ -465,20 +395,13 @@ fn a_dry_run_and_json_are_netpipes() {
         .stdout_has("ip route add 10.9.0.1/32 dev eth1")
         .stderr("");
     before.assert_same(&host.snapshot());
-    let shown = by_name(&host, "--json br1 netns:blue 10.0.0.5/24")
-        .status(0)
-        .json();
-    assert_eq!(
-        (&shown["change"], &shown["ifname"]),
-        (&"attached".into(), &"eth1".into())
-    );
+    let shown = by_name(&host, "--json br1 netns:blue 10.0.0.5/24").status(0).json();
+    assert_eq!((&shown["change"], &shown["ifname"]), (&"attached".into(), &"eth1".into()));
     // Another link in the same place is refused.
     host.netpipe("pipework br2 netns:blue 10.0.0.5/24")
         .status(1)
         .stdout("")
         .stderr_has("`eth1` is already attached")
         .stderr_has("hint: -i specifies another interface");
-    by_name(&host, "--help")
-        .status(0)
-        .stdout_has("Usage: netpipe pipework");
+    by_name(&host, "--help").status(0).stdout_has("Usage: netpipe pipework");
 }

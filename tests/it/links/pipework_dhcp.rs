@@ -25,11 +25,8 @@ impl Server {
             file("udhcpd.pid")
         );
         std::fs::write(&settings, text).unwrap();
-        let server = TestCommand::new(
-            place.namespaces(),
-            "busybox",
-            ["udhcpd", "-f", "-S", &settings],
-        );
+        let server =
+            TestCommand::new(place.namespaces(), "busybox", ["udhcpd", "-f", "-S", &settings]);
         Self(server.spawn_piped())
     }
 }
@@ -84,19 +81,10 @@ fn every_client_is_netpipes_own() {
         before.assert_same(&host.snapshot());
     }
     // What has no equivalent does not keep the container from its address.
-    let words = [
-        "pipework",
-        "nic0",
-        "netns:blue",
-        "dhcp:-x hostname:db -V acme -n",
-    ];
+    let words = ["pipework", "nic0", "netns:blue", "dhcp:-x hostname:db -V acme -n"];
     let run = host.netpipe(words).status(0);
     let warning = "warning: dhcp has `-V acme`, which netpipe's DHCP client has no equivalent for";
-    assert!(
-        run.err.starts_with(warning) && run.err.lines().count() == 1,
-        "{}",
-        run.err
-    );
+    assert!(run.err.starts_with(warning) && run.err.lines().count() == 1, "{}", run.err);
     let records = host.dump_store();
     let told = |(_, value): &(String, String)| value.contains("\"hostname\":\"db\"");
     assert!(records.iter().any(told), "{records:?}");
@@ -146,15 +134,9 @@ fn each_gets_an_address((host, blue): (&Host, &Container), lines: &[(&str, &str,
     let before = host.snapshot();
     for (line, dev, has) in lines {
         let words = line.replace("GUEST", "netns:blue");
-        host.netpipe(format!("pipework {words}"))
-            .status(0)
-            .stdout("")
-            .stderr("");
+        host.netpipe(format!("pipework {words}")).status(0).stdout("").stderr("");
         let given = given_to(blue, dev);
-        assert!(
-            given.contains("inet 10.0.0.1") && given.contains(has),
-            "{line}: {given}"
-        );
+        assert!(given.contains("inet 10.0.0.1") && given.contains(has), "{line}: {given}");
         assert!(blue.eventually_reaches("10.0.0.1"), "{line}");
         host.netpipe("check").status(0);
         host.netpipe("detach netns:blue").status(0);
@@ -174,27 +156,15 @@ fn the_usage_texts_forms_ask_by_nics_and_bridges() {
     let lines = [
         ("nic0 -i eth2 GUEST dhcp 26:2e:71:98:60:8f", "eth2", mac),
         ("mac:02:00:00:00:00:10 GUEST dhcp", "eth1", ""),
-        (
-            "mac:02:00:00:00:00:10 -i eth2 GUEST dhcp 26:2e:71:98:60:8f",
-            "eth2",
-            mac,
-        ),
+        ("mac:02:00:00:00:00:10 -i eth2 GUEST dhcp 26:2e:71:98:60:8f", "eth2", mac),
         ("--direct-phys nic0 GUEST dhcp", "eth1", "02:00:00:00:00:10"),
     ];
     each_gets_an_address((&host, &blue), &lines);
     host.sh(BRIDGE);
     let lines = [
-        (
-            "br7 GUEST dhcp fa:de:b0:99:52:1c",
-            "eth1",
-            "fa:de:b0:99:52:1c",
-        ),
+        ("br7 GUEST dhcp fa:de:b0:99:52:1c", "eth1", "fa:de:b0:99:52:1c"),
         ("br7 -i eth2 -l hostapp1 GUEST udhcpc", "eth2", ""),
-        (
-            "br7 GUEST dhclient U:myhost.foo.com",
-            "eth1",
-            "02:72:6c:cd:9b:8d",
-        ),
+        ("br7 GUEST dhclient U:myhost.foo.com", "eth1", "02:72:6c:cd:9b:8d"),
     ];
     each_gets_an_address((&host, &blue), &lines);
 }
@@ -206,10 +176,8 @@ fn the_usage_texts_forms_ask_in_a_vlan() {
     }
     let (host, lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
-    lan.sh(
-        "ip link add link eth0 name eth0.10 type vlan id 10 && ip link set eth0.10 up && \
-         ip address flush dev eth0 scope global && ip address add 10.0.0.1/24 dev eth0.10",
-    );
+    lan.sh("ip link add link eth0 name eth0.10 type vlan id 10 && ip link set eth0.10 up && \
+         ip address flush dev eth0 scope global && ip address add 10.0.0.1/24 dev eth0.10");
     let _server = Server::start(&host, &lan, "eth0.10");
     let mac = "26:2e:71:98:60:8f";
     let lines = [
@@ -217,15 +185,9 @@ fn the_usage_texts_forms_ask_in_a_vlan() {
         ("mac:02:00:00:00:00:10 -i eth2 GUEST dhcp @10", "eth2", ""),
     ];
     each_gets_an_address((&host, &blue), &lines);
-    host.sh(
-        "ip link add br7 address 02:00:00:00:00:77 type bridge vlan_filtering 1 && \
-         ip link set br7 up && ip link set nic0 master br7 && bridge vlan add dev nic0 vid 10",
-    );
-    let lines = [(
-        "br7 -l hostapp1 GUEST dhcp 26:2e:71:98:60:8f@10",
-        "eth1",
-        mac,
-    )];
+    host.sh("ip link add br7 address 02:00:00:00:00:77 type bridge vlan_filtering 1 && \
+         ip link set br7 up && ip link set nic0 master br7 && bridge vlan add dev nic0 vid 10");
+    let lines = [("br7 -l hostapp1 GUEST dhcp 26:2e:71:98:60:8f@10", "eth1", mac)];
     each_gets_an_address((&host, &blue), &lines);
 }
 
@@ -269,14 +231,10 @@ fn a_vlan_of_open_vswitch_has_a_server() {
         host.vsctl("add-br ovsbr0 -- set bridge ovsbr0 datapath_type=netdev");
     }
     let (red, blue) = (host.add_container("red"), host.add_container("blue"));
-    host.netpipe("pipework ovsbr0 netns:red 10.0.0.1/24 @10")
-        .status(0);
+    host.netpipe("pipework ovsbr0 netns:red 10.0.0.1/24 @10").status(0);
     let _server = Server::start(&host, &red, "eth1");
     // Virtual LAN (VLAN)
-    host.netpipe("pipework ovsbr0 netns:blue dhcp @10")
-        .status(0)
-        .stdout("")
-        .stderr("");
+    host.netpipe("pipework ovsbr0 netns:blue dhcp @10").status(0).stdout("").stderr("");
     assert!(given(&blue).contains("inet 10.0.0.1"));
     assert!(blue.eventually_reaches("10.0.0.1"));
     host.netpipe("check").status(0);

@@ -10,11 +10,9 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     }
     let (host, lan) = setup_host_with_nic();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    lan.sh(
-        "ip link add link eth0 name outer type vlan proto 802.1ad id 100 && \
+    lan.sh("ip link add link eth0 name outer type vlan proto 802.1ad id 100 && \
          ip link set outer up && ip link add link outer name inner type vlan id 10 && \
-         ip address add 10.5.0.1/24 dev inner && ip link set inner up",
-    );
+         ip address add 10.5.0.1/24 dev inner && ip link set inner up");
     let before = host.snapshot();
     let attach = "attach netns:blue nic0 10.5.0.5/24 --svlan 100 --vlan 10";
     host.netpipe(attach).status(0).stderr("");
@@ -27,13 +25,9 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
         .stdout_has("unchanged");
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["network"], "nic0.100.10");
-    assert_eq!(
-        (&shown[0]["svlan"], &shown[0]["vlan"]),
-        (&100.into(), &"10".into())
-    );
+    assert_eq!((&shown[0]["svlan"], &shown[0]["vlan"]), (&100.into(), &"10".into()));
     // Another one in the same provider's VLAN: that one stays as long as either.
-    host.netpipe("attach netns:red nic0 10.6.0.5/24 --svlan 100 --vlan 20")
-        .status(0);
+    host.netpipe("attach netns:red nic0 10.6.0.5/24 --svlan 100 --vlan 20").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
     assert!(!host.sh("ip -br link").contains("nic0.100.10"));
     host.sh("ip link show nic0.100");
@@ -47,8 +41,7 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     host.remove_container(red);
     host.netpipe("gc").status(0);
     assert!(!host.sh("ip -br link").contains("nic0."));
-    host.netpipe("attach netns:blue nic0 10.5.0.5/24 --svlan 100 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.5.0.5/24 --svlan 100 --vlan 10").status(0);
     host.netpipe("detach netns:blue --dry-run")
         .status(0)
         .stdout_has("ip link del nic0.100.10\nip link del nic0.100\n");

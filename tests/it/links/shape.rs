@@ -36,16 +36,10 @@ fn a_rate_is_kept() {
              rate 8mbit burst 10000b limit 60000b\n",
     );
     before.assert_same(&host.snapshot());
-    host.netpipe(SHAPE)
-        .status(0)
-        .stderr("")
-        .stdout("shaped: netns:blue eth1: rate 8mbit\n");
+    host.netpipe(SHAPE).status(0).stderr("").stdout("shaped: netns:blue eth1: rate 8mbit\n");
     let found = list_qdiscs(&blue, "eth1");
     assert_eq!(found.len(), 1, "{found:?}");
-    assert_eq!(
-        (&found[0]["kind"], &found[0]["handle"]),
-        (&json!("tbf"), &json!("6e71:"))
-    );
+    assert_eq!((&found[0]["kind"], &found[0]["handle"]), (&json!("tbf"), &json!("6e71:")));
     let options = &found[0]["options"];
     assert_eq!(options["rate"], 1_000_000, "{options}");
     assert_eq!(options["burst"], 10_000, "{options}");
@@ -55,18 +49,13 @@ fn a_rate_is_kept() {
     assert!(time.as_secs_f64() > 0.9, "{time:?}");
 
     let after = host.snapshot();
-    host.netpipe(SHAPE)
-        .status(0)
-        .stdout("unchanged: netns:blue eth1: rate 8mbit\n");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24")
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe(SHAPE).status(0).stdout("unchanged: netns:blue eth1: rate 8mbit\n");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0).stdout_has("unchanged");
     after.assert_same(&host.snapshot());
     host.netpipe("check").status(0);
 
     // A new shape is the whole of it.
-    host.netpipe("shape netns:blue eth1 --rate 80mbit --burst 64kb --latency 10ms")
-        .status(0);
+    host.netpipe("shape netns:blue eth1 --rate 80mbit --burst 64kb --latency 10ms").status(0);
     let options = &list_qdiscs(&blue, "eth1")[0]["options"];
     assert_eq!(options["rate"], 10_000_000, "{options}");
     assert_eq!(options["lat"], 10_000, "{options}");
@@ -78,13 +67,9 @@ fn a_rate_is_kept() {
     host.netpipe("shape netns:blue eth1 --clear --dry-run")
         .status(0)
         .stdout("nsenter --net=/run/netns/blue tc qdisc del dev eth1 root\n");
-    host.netpipe("shape netns:blue eth1 --clear")
-        .status(0)
-        .stdout("cleared: netns:blue eth1\n");
+    host.netpipe("shape netns:blue eth1 --clear").status(0).stdout("cleared: netns:blue eth1\n");
     before.assert_same(&host.snapshot());
-    host.netpipe("shape netns:blue eth1 --clear")
-        .status(0)
-        .stdout("unchanged: netns:blue eth1\n");
+    host.netpipe("shape netns:blue eth1 --clear").status(0).stdout("unchanged: netns:blue eth1\n");
 }
 
 #[test]
@@ -93,13 +78,9 @@ fn a_rate_beyond_32_bits_is_the_kernels_too() {
         return;
     }
     let (host, blue, _red) = setup_bridged_containers();
-    for (rate, bytes) in [
-        ("1kbit", 125_u64),
-        ("40gbit", 5_000_000_000),
-        ("1tbit", 125_000_000_000),
-    ] {
-        host.netpipe(format!("shape netns:blue eth1 --rate {rate}"))
-            .status(0);
+    for (rate, bytes) in [("1kbit", 125_u64), ("40gbit", 5_000_000_000), ("1tbit", 125_000_000_000)]
+    {
+        host.netpipe(format!("shape netns:blue eth1 --rate {rate}")).status(0);
         assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], bytes);
         host.netpipe("check").status(0);
         host.netpipe(format!("shape netns:blue eth1 --rate {rate}"))
@@ -115,9 +96,7 @@ fn shapes_are_listed_and_shown() {
     }
     let (host, _blue, _red) = setup_bridged_containers();
     host.netpipe("shape").status(0).stdout_lacks("netns:");
-    host.netpipe("shape netns:blue eth1")
-        .status(0)
-        .stdout("netns:blue eth1: -\n");
+    host.netpipe("shape netns:blue eth1").status(0).stdout("netns:blue eth1: -\n");
     let set = host.netpipe("shape netns:blue eth1 --rate 1.5mbit --latency 0.1s --json");
     let shape = json!({ "rate": "1500kbit", "latency": "100ms" });
     let one = json!({ "host": "h1", "target": "netns:blue", "ifname": "eth1", "shape": shape });
@@ -128,24 +107,13 @@ fn shapes_are_listed_and_shown() {
     };
     assert_eq!(set.status(0).json(), with("changed", json!(true)));
     assert_eq!(host.netpipe("shape --json").status(0).json(), json!([one]));
-    assert_eq!(
-        host.netpipe("shape netns:blue --json").status(0).json(),
-        json!([one])
-    );
-    assert_eq!(
-        host.netpipe("shape netns:red --json").status(0).json(),
-        json!([])
-    );
-    let shown = host
-        .netpipe("shape netns:blue eth1 --json")
-        .status(0)
-        .json();
+    assert_eq!(host.netpipe("shape netns:blue --json").status(0).json(), json!([one]));
+    assert_eq!(host.netpipe("shape netns:red --json").status(0).json(), json!([]));
+    let shown = host.netpipe("shape netns:blue eth1 --json").status(0).json();
     assert_eq!(shown, with("drift", Value::Null));
     let words = "rate 1500kbit, latency 100ms";
     host.netpipe("shape").status(0).stdout_has(words);
-    host.netpipe("shape netns:blue eth1")
-        .status(0)
-        .stdout_has(words);
+    host.netpipe("shape netns:blue eth1").status(0).stdout_has(words);
     host.netpipe("show netns:blue").status(0).stdout_has(words);
     let listed = host.netpipe("list --json").status(0).json();
     assert_eq!(listed[0]["shape"], shape, "{listed}");
@@ -169,9 +137,7 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
     ] {
         blue.sh(&format!("tc qdisc {damage}"));
         host.netpipe("check").status(1).stdout_has(told);
-        host.netpipe("shape netns:blue eth1")
-            .status(0)
-            .stdout_has(told);
+        host.netpipe("shape netns:blue eth1").status(0).stdout_has(told);
         host.netpipe("check --repair").status(0);
         assert_eq!(list_qdiscs(&blue, "eth1"), shaped, "{damage}");
         host.netpipe("check").status(0);
@@ -183,16 +149,12 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
     assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
     // An attach that finds the link as asked for puts it right as well.
     blue.sh("tc qdisc del dev eth1 root");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24")
-        .status(0)
-        .stdout_has("repaired");
+    host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0).stdout_has("repaired");
     assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
     // What looks like netpipe's and is not recorded goes.
     host.netpipe("shape netns:blue eth1 --clear").status(0);
     blue.sh("tc qdisc add dev eth1 root handle 6e71: tbf rate 1mbit burst 10kb latency 50ms");
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("`eth1` has traffic shaping that is not recorded");
+    host.netpipe("check").status(1).stdout_has("`eth1` has traffic shaping that is not recorded");
     host.netpipe("check --repair").status(0);
     assert!(list_qdiscs(&blue, "eth1").is_empty());
 }
@@ -211,18 +173,14 @@ fn a_discipline_of_somebody_elses_stays() {
             .stderr_has("`eth1` has a qdisc that netpipe does not manage: `tbf 7:`")
             .stderr_has("hint: remove it in the target, if nothing needs it: tc qdisc del");
     }
-    host.netpipe("shape netns:blue eth1 --clear")
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe("shape netns:blue eth1 --clear").status(0).stdout_has("unchanged");
     host.netpipe("check --repair").status(0);
     before.assert_same(&host.snapshot());
     // One that took the place of netpipe's stays as well.
     blue.sh("tc qdisc del dev eth1 root");
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     blue.sh("tc qdisc replace dev eth1 root handle 7: tbf rate 1mbit burst 10kb latency 50ms");
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("was replaced by `tbf 7:`");
+    host.netpipe("check").status(1).stdout_has("was replaced by `tbf 7:`");
     host.netpipe("check --repair").status(1);
     assert_eq!(list_qdiscs(&blue, "eth1")[0]["handle"], "7:");
     host.netpipe("shape netns:blue eth1 --clear").status(0);
@@ -279,17 +237,14 @@ fn each_end_of_a_wire_has_its_own() {
         .stdout("shaped: netns:red eth1: rate 8mbit\n");
     assert!(list_qdiscs(&blue, "eth1").is_empty());
     assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
-    host.netpipe("shape netns:blue eth1 --rate 16mbit")
-        .status(0);
+    host.netpipe("shape netns:blue eth1 --rate 16mbit").status(0);
     assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 2_000_000);
     let time = measure_transfer_time(red.namespaces(), blue.namespaces(), "10.0.0.1", 500_000);
     assert!(time.as_secs_f64() > 0.4, "{time:?}");
     let all = host.netpipe("shape --json").status(0).json();
     assert_eq!(all[0]["target"], "netns:blue");
     assert_eq!(all[1]["shape"]["rate"], "8mbit");
-    host.netpipe("show netns:blue")
-        .status(0)
-        .stdout_has("far shape   rate 8mbit");
+    host.netpipe("show netns:blue").status(0).stdout_has("far shape   rate 8mbit");
     red.sh("tc qdisc del dev eth1 root");
     host.netpipe("check")
         .status(1)
@@ -315,8 +270,7 @@ fn a_nic_that_goes_home_loses_it() {
     let blue = host.add_container("blue");
     host.sh("ip link add nic0 type veth peer name nic1 && ip link set nic0 up");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue phys:nic0 10.0.0.5/24")
-        .status(0);
+    host.netpipe("attach netns:blue phys:nic0 10.0.0.5/24").status(0);
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     assert_eq!(list_qdiscs(&blue, "eth1").len(), 1);
     host.netpipe("detach netns:blue").status(0);
@@ -348,14 +302,10 @@ fn what_takes_its_place_keeps_the_shape() {
     let (host, blue, red) = setup_bridged_containers();
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     const AGAIN: &str = "attach netns:blue br0 10.0.0.7/24 -i eth1 --host-ifname b0 --exact";
-    host.netpipe(format!("{AGAIN} --dry-run"))
-        .status(0)
-        .stdout_has("tbf rate 8mbit");
+    host.netpipe(format!("{AGAIN} --dry-run")).status(0).stdout_has("tbf rate 8mbit");
     host.netpipe(AGAIN).status(0).stdout_has("replaced");
     assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 1_000_000);
-    host.netpipe("shape netns:blue eth1")
-        .status(0)
-        .stdout("netns:blue eth1: rate 8mbit\n");
+    host.netpipe("shape netns:blue eth1").status(0).stdout("netns:blue eth1: rate 8mbit\n");
     // Both ends of a wire.
     const WIRE: &str = "attach netns:blue veth:netns:red 10.3.0.1/30 -i w0 --peer-ifname w1";
     host.netpipe(WIRE).status(0);
@@ -389,34 +339,23 @@ fn a_file_without_a_shape_clears_only_its_own_and_if_it_prunes() {
         std::fs::write(path, text).unwrap();
         host.netpipe([&["apply", "-f", path], more].concat().as_slice())
     };
-    let rate = || {
-        list_qdiscs(&blue, "eth1")
-            .first()
-            .map(|one| one["options"]["rate"].clone())
-    };
+    let rate = || list_qdiscs(&blue, "eth1").first().map(|one| one["options"]["rate"].clone());
     // Made by hand: an address and a shape more are nothing to this file.
-    host.netpipe("attach netns:blue br0 10.0.0.9/24 -i eth1")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.9/24 -i eth1").status(0);
     apply(&file(""), &["--prune"])
         .status(0)
         .stdout_has("0 added, 0 changed, 0 removed, 1 unchanged");
     assert_eq!(rate(), Some(json!(1_000_000)));
     // Made anew for the file it keeps the shape, ...
-    apply(&file(", mtu: 1400"), &["--replace"])
-        .status(0)
-        .stdout_has("replaced");
+    apply(&file(", mtu: 1400"), &["--replace"]).status(0).stdout_has("replaced");
     assert_eq!(rate(), Some(json!(1_000_000)));
-    apply(&file(", mtu: 1300"), &[])
-        .status(0)
-        .stdout_has("replaced");
+    apply(&file(", mtu: 1300"), &[]).status(0).stdout_has("replaced");
     assert_eq!(rate(), Some(json!(1_000_000)));
     // ... also if the file prunes, until the file itself has set one.
     apply(&file(", mtu: 1300"), &["--prune"]).status(0);
     assert_eq!(rate(), Some(json!(1_000_000)));
     apply(&file(", mtu: 1300, shape: {rate: 16mbit}"), &[]).status(0);
-    apply(&file(", mtu: 1300"), &["--prune"])
-        .status(0)
-        .stdout_has("1 changed");
+    apply(&file(", mtu: 1300"), &["--prune"]).status(0).stdout_has("1 changed");
     assert_eq!(rate(), None);
     host.netpipe("check").status(0);
 }

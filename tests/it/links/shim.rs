@@ -27,9 +27,7 @@ fn reaches_with_a_shim_alone(link: &str) {
     let attach = format!("attach netns:blue {link} 10.0.0.5/24 fd00::5/64");
     host.netpipe(&attach).status(0);
     assert!(!reaches(&host, "10.0.0.5") && !blue.reaches("10.0.0.2"));
-    host.netpipe(format!("{attach} -i eth1 --host-shim"))
-        .status(0)
-        .stderr("");
+    host.netpipe(format!("{attach} -i eth1 --host-shim")).status(0).stderr("");
     for _ in 0..2 {
         for address in ["10.0.0.5", "fd00::5"] {
             assert!(reaches(&host, address), "{address}");
@@ -53,8 +51,7 @@ fn reaches_with_a_shim_alone(link: &str) {
     let name = shim(&host).unwrap();
     assert!(name.len() <= 15);
     host.netpipe("check").status(0);
-    host.netpipe(format!("attach netns:red {link} 10.0.0.6/24 --host-shim"))
-        .status(0);
+    host.netpipe(format!("attach netns:red {link} 10.0.0.6/24 --host-shim")).status(0);
     host.netpipe(format!("attach netns:red {link} 10.0.0.7/24 -i eth1"))
         .status(0)
         .stdout_has("extended");
@@ -67,10 +64,7 @@ fn reaches_with_a_shim_alone(link: &str) {
     assert!(!reaches(&host, "10.0.0.5") && reaches(&host, "10.0.0.6"));
     host.sh(&format!("ip link show {name}"));
     let printed = host.netpipe("detach netns:red --dry-run").status(0).out;
-    assert!(
-        printed.contains(&format!("ip link del {name}")),
-        "{printed}"
-    );
+    assert!(printed.contains(&format!("ip link del {name}")), "{printed}");
     host.netpipe("detach netns:red").status(0).stderr("");
     before.assert_same(&host.snapshot());
 }
@@ -96,29 +90,19 @@ fn what_is_missing_of_it_is_put_back() {
     }
     let (host, _lan) = on_the_lan();
     let _blue = host.add_container("blue");
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim").status(0);
     let name = shim(&host).unwrap();
     let before = host.snapshot();
     for (damage, says) in [
         (format!("ip link del {name}"), "is missing or down"),
         (format!("ip link set {name} down"), "is missing or down"),
-        (
-            format!("ip route del 10.0.0.5 dev {name}"),
-            "no route to 10.0.0.5",
-        ),
-        (
-            format!("ip -6 route del fd00::5 dev {name}"),
-            "no route to fd00::5",
-        ),
+        (format!("ip route del 10.0.0.5 dev {name}"), "no route to 10.0.0.5"),
+        (format!("ip -6 route del fd00::5 dev {name}"), "no route to fd00::5"),
     ] {
         host.sh(&damage);
         host.netpipe("check").status(1).stdout_has(says);
         host.netpipe("check --repair").status(0);
-        assert!(
-            reaches(&host, "10.0.0.5") && reaches(&host, "fd00::5"),
-            "{damage}"
-        );
+        assert!(reaches(&host, "10.0.0.5") && reaches(&host, "fd00::5"), "{damage}");
         before.assert_same(&host.snapshot());
     }
 }
@@ -132,8 +116,7 @@ fn it_goes_with_the_last_container() {
     let before = host.snapshot();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (name, address) in [("blue", "10.0.0.5/24"), ("red", "10.0.0.6/24")] {
-        host.netpipe(format!("attach netns:{name} nic0 {address} --host-shim"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} nic0 {address} --host-shim")).status(0);
     }
     let name = shim(&host).unwrap();
     host.remove_container(blue);
@@ -153,8 +136,7 @@ fn one_without_records_is_collected() {
     let (host, _lan) = on_the_lan();
     let blue = host.add_container("blue");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --host-shim")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --host-shim").status(0);
     let name = shim(&host).unwrap();
     for entry in std::fs::read_dir(host.state_dir()).unwrap().flatten() {
         if entry.file_name() != "id" && entry.file_type().unwrap().is_file() {
@@ -164,8 +146,6 @@ fn one_without_records_is_collected() {
     host.sh("rm -r /run/netpipe/journal");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     blue.sh("ip link del eth1");
-    host.netpipe("gc")
-        .status(0)
-        .stdout_has(&format!("link {name}: removed"));
+    host.netpipe("gc").status(0).stdout_has(&format!("link {name}: removed"));
     before.assert_same_kernel(&host.snapshot());
 }

@@ -3,8 +3,7 @@
 use crate::support::{Host, needs, poll};
 
 fn is_snooping(host: &Host) -> bool {
-    host.sh("ip -d link show type bridge")
-        .contains("mcast_snooping 1")
+    host.sh("ip -d link show type bridge").contains("mcast_snooping 1")
 }
 
 #[test]
@@ -32,25 +31,19 @@ fn a_querier_leaves_ipv6_of_another_vlan_alone() {
     }
     let host = Host::new();
     let [router, web, _db] = ["router", "web", "db"].map(|name| host.add_container(name));
-    host.netpipe("attach netns:router br0 fd10::1/64 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:router br0 fd10::1/64 --vlan 10").status(0);
     // As release 0.5.0 left it, but it forgets the members of groups at once.
     host.sh("ip link set br0 type bridge mcast_snooping 1 mcast_membership_interval 1");
     host.netpipe("check").status(0);
-    host.netpipe("status --json")
-        .stdout_has("multicast-snooping");
-    host.netpipe("attach netns:web br0 fd20::1/64 --vlan 20")
-        .status(0);
-    host.netpipe("attach netns:db br0 fd20::2/64 --vlan 20")
-        .status(0);
+    host.netpipe("status --json").stdout_has("multicast-snooping");
+    host.netpipe("attach netns:web br0 fd20::1/64 --vlan 20").status(0);
+    host.netpipe("attach netns:db br0 fd20::2/64 --vlan 20").status(0);
 
     router.sh("set -e; echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad
         ip link add lan type bridge mcast_querier 1 mcast_startup_query_interval 100 mcast_query_interval 100 mcast_query_response_interval 1
         ip link set eth1 master lan; ip link set lan up");
     poll::until("the router has sent a query", || {
-        router
-            .try_sh("grep 'Icmp6InGroupMembQueries.*[1-9]' /proc/net/snmp6")
-            .into_result()
+        router.try_sh("grep 'Icmp6InGroupMembQueries.*[1-9]' /proc/net/snmp6").into_result()
     });
     web.sh("ip neigh flush all");
     assert!(web.eventually_reaches("fd20::2"));
@@ -65,17 +58,13 @@ fn a_foreign_bridge_keeps_snooping_and_has_a_finding() {
     let host = Host::new();
     host.add_container("web");
     host.sh("ip link add br0 up type bridge vlan_filtering 1");
-    host.netpipe("attach netns:web br0 fd20::1/64 --vlan 20")
-        .status(0);
+    host.netpipe("attach netns:web br0 fd20::1/64 --vlan 20").status(0);
     host.netpipe("check --repair").status(0);
 
     let remedy = "ip link set br0 type bridge mcast_snooping 0";
-    host.netpipe("status --json")
-        .stdout_has("multicast-snooping")
-        .stdout_has(remedy);
+    host.netpipe("status --json").stdout_has("multicast-snooping").stdout_has(remedy);
     host.sh(remedy);
-    host.netpipe("status --json")
-        .stdout_lacks("multicast-snooping");
+    host.netpipe("status --json").stdout_lacks("multicast-snooping");
 }
 
 #[test]

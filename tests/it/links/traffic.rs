@@ -45,12 +45,7 @@ impl Sniffer {
         });
         // Not one frame may be lost while megabytes pass.
         setsockopt(&socket, sockopt::RcvBufForce, &(128 << 20)).unwrap();
-        setsockopt(
-            &socket,
-            sockopt::ReceiveTimeout,
-            &TimeVal::milliseconds(100),
-        )
-        .unwrap();
+        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100)).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || see(&socket, &stopped));
@@ -90,10 +85,8 @@ impl SniffedFrames {
             *self.arps.entry(sender).or_default() += 1;
         }
         // Behind at most two tags, IPv6 and a few short headers.
-        let found = frame
-            .windows(PAYLOAD_MARKER.len())
-            .take(128)
-            .position(|at| at == PAYLOAD_MARKER);
+        let found =
+            frame.windows(PAYLOAD_MARKER.len()).take(128).position(|at| at == PAYLOAD_MARKER);
         let mark = found.and_then(|at| frame.get(at + PAYLOAD_MARKER.len()));
         self.marks.extend(mark);
     }
@@ -164,10 +157,8 @@ pub fn read_mac(container: &Container, ifname: &str) -> Mac {
 
 /// A MAC from its text.
 pub fn parse_mac(text: &str) -> Mac {
-    let bytes: Vec<u8> = text
-        .split(':')
-        .map(|byte| u8::from_str_radix(byte, 16).unwrap())
-        .collect();
+    let bytes: Vec<u8> =
+        text.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
     bytes.try_into().unwrap()
 }
 

@@ -27,11 +27,7 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
         "{VXLAN} --dev up0 --ttl 9 --tos 0x10 --port 4790 --no-learning --mtu 1300 \
          --address 10.0.0.1/24 --address fd10::1/64"
     );
-    let made = site
-        .netpipe(format!("{line} --json"))
-        .status(0)
-        .stderr("")
-        .json();
+    let made = site.netpipe(format!("{line} --json")).status(0).stderr("").json();
     assert_eq!(made["made"], true);
     let shown = site.netpipe("tunnel show vx10 --json").status(0).json();
     let expected = json!({
@@ -57,19 +53,11 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
     site.netpipe("tunnel list")
         .status(0)
         .stdout_has("vx10    vxlan  192.0.1.2  192.0.2.2  10  1300  -       active  netpipe");
-    site.netpipe("tunnel show vx10")
-        .status(0)
-        .stdout_has("  learning    off\n");
-    site.netpipe("tunnel del vx10 --dry-run")
-        .status(0)
-        .stdout("ip link del vx10\n");
-    site.netpipe("tunnel del vx10")
-        .status(0)
-        .stdout("removed: tunnel vx10\n");
+    site.netpipe("tunnel show vx10").status(0).stdout_has("  learning    off\n");
+    site.netpipe("tunnel del vx10 --dry-run").status(0).stdout("ip link del vx10\n");
+    site.netpipe("tunnel del vx10").status(0).stdout("removed: tunnel vx10\n");
     before.assert_same_kernel(&site.host.snapshot());
-    site.netpipe("tunnel del vx10")
-        .status(0)
-        .stdout("not there: tunnel vx10\n");
+    site.netpipe("tunnel del vx10").status(0).stdout("not there: tunnel vx10\n");
     site.netpipe("tunnel list --json").status(0).stdout("[]\n");
 }
 
@@ -80,12 +68,8 @@ fn a_repeat_changes_only_the_options_that_it_names() {
     let line = format!("{VXLAN} --bridge br0");
     site.netpipe(&line).status(0);
     let before = site.host.snapshot();
-    site.netpipe(&line)
-        .status(0)
-        .stdout("there already: tunnel vx10, MTU 1450\n");
-    site.netpipe(format!("{line} --dry-run"))
-        .status(0)
-        .stdout("");
+    site.netpipe(&line).status(0).stdout("there already: tunnel vx10, MTU 1450\n");
+    site.netpipe(format!("{line} --dry-run")).status(0).stdout("");
     site.netpipe(VXLAN).status(0).stdout_has("there already");
     before.assert_same(&site.host.snapshot());
 
@@ -132,9 +116,7 @@ fn the_commands_of_a_dry_run_make_the_same() {
         site.host.sh(&format!("set -e\n{commands}"));
         let by_hand = site.host.snapshot();
         // What they made has netpipe's marks and no record: gc takes it away.
-        site.netpipe("gc")
-            .status(0)
-            .stdout_has("link vx10: removed");
+        site.netpipe("gc").status(0).stdout_has("link vx10: removed");
         before.assert_same(&site.host.snapshot());
         site.netpipe(&line).status(0);
         // The firewall's table follows the records, and has no command.
@@ -158,8 +140,7 @@ fn the_mtu_is_what_the_way_leaves() {
     };
     assert_eq!(add("--remote 192.0.2.2"), (1450, json!("192.0.1.2")));
     assert_eq!(add("--remote fd00:2::2"), (1430, json!("fd00:1::2")));
-    site.host
-        .sh("ip route add 192.0.3.0/24 via 192.0.1.1 mtu 1280");
+    site.host.sh("ip route add 192.0.3.0/24 via 192.0.1.1 mtu 1280");
     assert_eq!(add("--remote 192.0.3.2").0, 1230);
     site.host.sh("ip link set up0 mtu 1400");
     assert_eq!(add("--remote 192.0.2.2").0, 1350);
@@ -182,9 +163,7 @@ fn a_bridge_of_netpipes_takes_the_tunnels_mtu_and_gets_its_own_back() {
         let own = if options.is_empty() { 1500 } else { 1490 };
         netpipe(&format!("bridge add lan0 {options}")).status(0);
         let before = host.snapshot();
-        netpipe(&format!("{VXLAN} --bridge lan0"))
-            .status(0)
-            .stderr("");
+        netpipe(&format!("{VXLAN} --bridge lan0")).status(0).stderr("");
         assert_eq!(mtu(host, "lan0"), 1450);
         let narrow = "tunnel add vxlan vx11 --remote fd00:2::2 --vni 11 --bridge lan0";
         netpipe(narrow).status(0);
@@ -206,10 +185,8 @@ fn ports_get_the_mtu_that_fits() {
     let site = &wan.hosts[0];
     site.netpipe("bridge add lan0 --mtu 1500").status(0);
     site.host.add_container("blue");
-    site.netpipe("attach netns:blue lan0 10.0.0.5/24 --host-ifname blue0")
-        .status(0);
-    site.host
-        .sh("ip link add port0 type veth peer name port1 && ip link set port0 master lan0");
+    site.netpipe("attach netns:blue lan0 10.0.0.5/24 --host-ifname blue0").status(0);
+    site.host.sh("ip link add port0 type veth peer name port1 && ip link set port0 master lan0");
     site.netpipe(format!("{VXLAN} --bridge lan0"))
         .status(0)
         .stderr_has("the MTU of `netns:blue` is now 1450");
@@ -220,9 +197,7 @@ fn ports_get_the_mtu_that_fits() {
     site.netpipe("check").status(0);
     // The MTU becomes its own, and it has as much of it as the tunnel allows.
     for verb in ["updated", "unchanged"] {
-        site.netpipe("attach netns:blue lan0 10.0.0.5/24 --mtu 1500")
-            .status(0)
-            .stdout_has(verb);
+        site.netpipe("attach netns:blue lan0 10.0.0.5/24 --mtu 1500").status(0).stdout_has(verb);
     }
     assert_eq!(site.netpipe("list --json").json()[0]["mtu"], 1450);
     site.netpipe("bridge del lan0").status(3);
@@ -240,11 +215,8 @@ fn ports_get_the_mtu_that_fits() {
 fn a_bridge_of_somebody_elses_keeps_what_it_has() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
-    site.host
-        .sh("ip link add lan9 type bridge && ip link set lan9 mtu 1490 up");
-    site.netpipe(format!("{VXLAN} --bridge lan9"))
-        .status(0)
-        .stderr("");
+    site.host.sh("ip link add lan9 type bridge && ip link set lan9 mtu 1490 up");
+    site.netpipe(format!("{VXLAN} --bridge lan9")).status(0).stderr("");
     assert_eq!(mtu(&site.host, "lan9"), 1490);
     site.netpipe("tunnel del vx10").status(0);
     site.host.sh("ip link show lan9");
@@ -283,8 +255,7 @@ fn the_holder_of_a_vni_is_named() {
         .status(1)
         .stderr_has("belongs to the tunnel `vx10`");
     site.netpipe("tunnel del vx10").status(0);
-    site.host
-        .sh("ip link add mine type vxlan id 10 remote 192.0.2.9 dstport 4789");
+    site.host.sh("ip link add mine type vxlan id 10 remote 192.0.2.9 dstport 4789");
     site.netpipe(other)
         .status(3)
         .stderr_has("is already in use by the link `mine`, which is not managed by netpipe")
@@ -317,10 +288,7 @@ fn a_udp_port_that_a_program_holds_is_no_conflict_of_macs() {
     let bind = || std::net::UdpSocket::bind("0.0.0.0:4789").unwrap();
     let _socket = site.host.namespaces().run(bind);
 
-    let run = site
-        .netpipe(VXLAN)
-        .status(1)
-        .stderr_has("Address already in use");
+    let run = site.netpipe(VXLAN).status(1).stderr_has("Address already in use");
 
     assert!(!run.err.contains("MAC address"), "{run:?}");
 }
@@ -329,15 +297,11 @@ fn a_udp_port_that_a_program_holds_is_no_conflict_of_macs() {
 fn others_tunnels_are_listed_and_left_alone() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
-    site.host
-        .sh("ip link add mine type vxlan id 7 remote 192.0.2.9 dstport 4789");
+    site.host.sh("ip link add mine type vxlan id 7 remote 192.0.2.9 dstport 4789");
     let before = site.host.snapshot();
     let listed = site.netpipe("tunnel list --json").status(0).json();
     assert_eq!(listed[0]["name"], "mine");
-    assert_eq!(
-        (&listed[0]["owned"], &listed[0]["vni"]),
-        (&json!(false), &json!(7))
-    );
+    assert_eq!((&listed[0]["owned"], &listed[0]["vni"]), (&json!(false), &json!(7)));
     site.netpipe("tunnel del mine")
         .status(3)
         .stderr_has("it is not managed by netpipe, so it was not removed")

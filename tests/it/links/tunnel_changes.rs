@@ -19,18 +19,14 @@ const VXLAN: &str = "tunnel add vxlan wan --vni 7";
 
 /// Sends datagrams back and forth during `change`, and fails if one is lost.
 fn assert_no_loss(ends: [(&Container, &str); 2], change: impl FnOnce()) {
-    let [near, far] = ends.map(|(container, ip)| {
-        container
-            .namespaces()
-            .run(|| UdpSocket::bind((ip, 0)).unwrap())
-    });
+    let [near, far] = ends
+        .map(|(container, ip)| container.namespaces().run(|| UdpSocket::bind((ip, 0)).unwrap()));
     let mut number = 0_u32;
     let mut exchange = move || {
         number += 1;
         for (from, to) in [(&near, &far), (&far, &near)] {
             to.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            from.send_to(&number.to_be_bytes(), to.local_addr().unwrap())
-                .unwrap();
+            from.send_to(&number.to_be_bytes(), to.local_addr().unwrap()).unwrap();
             // The duplicate of an earlier datagram must not hide a loss.
             let mut received = [0; 4];
             while received != number.to_be_bytes() {
@@ -58,16 +54,13 @@ fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
     let mut webs = Vec::new();
     let remotes = ["192.0.9.2 --remote 192.0.2.2", "192.0.1.2", "192.0.1.2"];
     for ((site, remotes), number) in wan.hosts.iter().zip(remotes).zip(1..) {
-        site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes}"))
-            .status(0);
+        site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes}")).status(0);
         webs.push(site.host.add_container("web"));
-        site.netpipe(format!("attach netns:web br0 10.0.0.{number}/24 {vlan}"))
-            .status(0);
+        site.netpipe(format!("attach netns:web br0 10.0.0.{number}/24 {vlan}")).status(0);
     }
     let site = &wan.hosts[0];
     let set_remotes = |remotes: &str| {
-        site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes} --exact"))
-            .status(0);
+        site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes} --exact")).status(0);
     };
 
     let ends = [(&webs[0], "10.0.0.1"), (&webs[1], "10.0.0.2")];
@@ -95,11 +88,7 @@ fn the_other_peer_of_vxlan_loses_no_packet() {
         change_around_a_peer(
             VXLAN,
             "",
-            &[
-                bridge,
-                "bridge add br0 --exact --stp",
-                "bridge add br0 --exact",
-            ],
+            &[bridge, "bridge add br0 --exact --stp", "bridge add br0 --exact"],
         );
     }
 }
@@ -109,11 +98,7 @@ fn the_other_peer_of_a_gre_mesh_loses_no_packet() {
     if needs("gretap") && needs("vlan_filtering") {
         let trunk =
             "tunnel add gretap wan --key 7 --bridge br0 --remote 192.0.2.2 --trunk 10,30 --exact";
-        change_around_a_peer(
-            "tunnel add gretap wan --key 7 --trunk 10,20",
-            "--vlan 10",
-            &[trunk],
-        );
+        change_around_a_peer("tunnel add gretap wan --key 7 --trunk 10,20", "--vlan 10", &[trunk]);
     }
 }
 
@@ -148,14 +133,11 @@ fn replace_first_peer(
     let [near, far] = [0, 1].map(|nth| &wan.hosts[nth]);
     let ipv6 = first.contains(':');
     let tunnel = format!("tunnel add {options} --bridge {bridge} --remote");
-    near.netpipe(format!("{tunnel} {first},{}", far.underlay_ip(ipv6)))
-        .status(0);
-    far.netpipe(format!("{tunnel} {}", near.underlay_ip(ipv6)))
-        .status(0);
+    near.netpipe(format!("{tunnel} {first},{}", far.underlay_ip(ipv6))).status(0);
+    far.netpipe(format!("{tunnel} {}", near.underlay_ip(ipv6))).status(0);
     let [web, db] = [(near, 1), (far, 2)].map(|(site, number)| {
         let container = site.host.add_container("web");
-        site.netpipe(format!("attach netns:web {bridge} 10.0.0.{number}/24"))
-            .status(0);
+        site.netpipe(format!("attach netns:web {bridge} 10.0.0.{number}/24")).status(0);
         container
     });
     assert!(web.eventually_reaches("10.0.0.2"));
@@ -200,19 +182,9 @@ fn the_other_peer_loses_no_packet_before_linux_6_2() {
     }
     // The kernel calls itself 2.6 to this thread's children.
     let usual = set_personality(UNAME26);
-    for (options, first) in [
-        ("", "192.0.9.2"),
-        ("--dev up0", "192.0.9.2"),
-        ("", "fd00:9::2"),
-    ] {
+    for (options, first) in [("", "192.0.9.2"), ("--dev up0", "192.0.9.2"), ("", "fd00:9::2")] {
         let wan = Wan::new(2, 1500);
-        replace_first_peer(
-            &wan,
-            &format!("gretap wan --key 7 {options}"),
-            "br0",
-            first,
-            None,
-        );
+        replace_first_peer(&wan, &format!("gretap wan --key 7 {options}"), "br0", first, None);
         let link = wan.hosts[0].host.sh("ip -d link show wan");
         assert!(link.contains(" port_no 0x1 "), "it was renamed: {link}");
         assert_eq!(link.contains("dev up0"), !options.is_empty(), "{link}");
@@ -228,14 +200,11 @@ fn geneve_without_a_bridge_changes_its_remote_in_place() {
     let wan = Wan::new(2, 1500);
     let [near, far] = [0, 1].map(|nth| &wan.hosts[nth].host);
     let tunnel = "tunnel add geneve wan --vni 7 --exact --address";
-    far.netpipe(format!("{tunnel} 10.0.0.2/24 --remote 192.0.1.2"))
-        .status(0);
-    near.netpipe(format!("{tunnel} 10.0.0.1/24 --remote 192.0.9.2"))
-        .status(0);
+    far.netpipe(format!("{tunnel} 10.0.0.2/24 --remote 192.0.1.2")).status(0);
+    near.netpipe(format!("{tunnel} 10.0.0.1/24 --remote 192.0.9.2")).status(0);
     near.sh("ip route add 10.7.0.0/24 dev wan");
 
-    near.netpipe(format!("{tunnel} 10.0.0.1/24 --remote 192.0.2.2"))
-        .status(0);
+    near.netpipe(format!("{tunnel} 10.0.0.1/24 --remote 192.0.2.2")).status(0);
     near.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     assert!(near.sh("ip route").contains("10.7.0.0/24"));
 }
@@ -256,9 +225,7 @@ fn vlan_add_refuses_a_half_changed_tunnel() {
     // As if the kill had come within the step that changes the remote.
     host.sh("bridge fdb append 00:00:00:00:00:00 dev wan dst 192.0.2.2 port 0 && ip link set wan type vxlan remote 192.0.3.2");
 
-    host.netpipe("vlan add br0 wan 10")
-        .status(3)
-        .stderr_has("check --repair");
+    host.netpipe("vlan add br0 wan 10").status(3).stderr_has("check --repair");
     host.netpipe("check --repair").status(0);
     host.sh("bridge fdb del 00:00:00:00:00:00 dev wan dst 192.0.2.2");
     assert!(!host.sh("bridge fdb").contains("192.0.2.2"));
@@ -274,10 +241,8 @@ fn a_narrowed_tunnel_limits_an_own_mtu_like_a_new_one() {
     attach_container(host, "web", "br0 10.0.0.5/24 --mtu 1400");
 
     for mtu in [1300, 1450, 1300] {
-        host.netpipe(format!(
-            "{VXLAN} --remote 192.0.2.2 --bridge br0 --exact --mtu {mtu}"
-        ))
-        .status(0);
+        host.netpipe(format!("{VXLAN} --remote 192.0.2.2 --bridge br0 --exact --mtu {mtu}"))
+            .status(0);
         assert_mtu(host, "web", mtu.min(1400));
     }
 }
@@ -314,10 +279,7 @@ fn a_named_remote_replaces_the_peers() {
     }
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
-    let add = |remotes: &str| {
-        host.netpipe(format!("{VXLAN} --remote {remotes}"))
-            .status(0)
-    };
+    let add = |remotes: &str| host.netpipe(format!("{VXLAN} --remote {remotes}")).status(0);
     let peers = || {
         host.sh(
             "bridge fdb | sed -n 's/^00:00:00:00:00:00 .*dst //p' | cut -d' ' -f1 | sort | xargs",
@@ -325,9 +287,7 @@ fn a_named_remote_replaces_the_peers() {
     };
     add("192.0.2.2,192.0.3.2 --bridge br0");
 
-    add("192.0.2.2,192.0.4.2")
-        .stdout_has("it has the peer 192.0.3.2")
-        .stderr("");
+    add("192.0.2.2,192.0.4.2").stdout_has("it has the peer 192.0.3.2").stderr("");
     assert_eq!(peers(), "192.0.2.2 192.0.4.2\n");
     add("192.0.5.2").stdout_has("it has the peer 192.0.2.2");
     assert_eq!(peers(), "192.0.5.2\n");
@@ -343,18 +303,14 @@ fn a_named_trunk_replaces_the_vlans() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     for (options, vlans) in [
-        (
-            "--remote 192.0.2.2 --key 7 --bridge br0 --trunk 10,20",
-            "10 20",
-        ),
+        ("--remote 192.0.2.2 --key 7 --bridge br0 --trunk 10,20", "10 20"),
         ("--trunk 10,30", "10 30"),
         ("--remote 192.0.3.2", "10 30"),
         ("--vlan 20", "20"),
         ("--key 8", "20"),
         ("--trunk 40", "40"),
     ] {
-        host.netpipe(format!("tunnel add gretap wan {options}"))
-            .status(0);
+        host.netpipe(format!("tunnel add gretap wan {options}")).status(0);
         let listed = host.sh("bridge vlan show dev wan | grep -oE '[0-9]+' | xargs");
         assert_eq!(listed.trim(), vlans, "{options}");
     }
@@ -368,13 +324,10 @@ fn no_fault_leaves_a_tunnel_without_its_guard() {
     }
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
-    host.netpipe("network add lab --bridge br0 --subnet 10.9.0.0/24 --nat")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.9.0.0/24 --nat").status(0);
     let before = host.snapshot();
     let add = |fault: String| {
-        host.command(format!("{VXLAN} --remote 192.0.2.2"))
-            .inject_fault(&fault)
-            .run()
+        host.command(format!("{VXLAN} --remote 192.0.2.2")).inject_fault(&fault).run()
     };
     let is_guarded = || host.sh("nft list ruleset").contains("192.0.2.2");
 
@@ -403,8 +356,7 @@ fn a_peer_that_became_the_first_can_be_removed() {
     let host = &wan.hosts[0].host;
 
     for remotes in ["192.0.2.2 --remote 192.0.3.2", "192.0.3.2", "192.0.4.2"] {
-        host.netpipe(format!("{VXLAN} --dev up0 --exact --remote {remotes}"))
-            .status(0);
+        host.netpipe(format!("{VXLAN} --dev up0 --exact --remote {remotes}")).status(0);
     }
     assert_eq!(host.sh("bridge fdb").matches(" dst ").count(), 1);
 }
@@ -417,19 +369,13 @@ fn an_mtu_below_1280_costs_the_bridge_no_address_and_no_guard() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     let set_mtu = |mtu: u32| {
-        host.netpipe(format!(
-            "{VXLAN} --remote 192.0.2.2 --bridge br0 --exact --mtu {mtu}"
-        ))
+        host.netpipe(format!("{VXLAN} --remote 192.0.2.2 --bridge br0 --exact --mtu {mtu}"))
     };
     set_mtu(1200).status(0);
 
     set_mtu(1400).status(0);
-    assert_eq!(
-        host.sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra").trim(),
-        "0"
-    );
-    host.netpipe("bridge add br0 --address fd01::1/64")
-        .status(0);
+    assert_eq!(host.sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra").trim(), "0");
+    host.netpipe("bridge add br0 --address fd01::1/64").status(0);
     set_mtu(1200).status(3).stderr_has("fd01::1/64");
 }
 
@@ -441,8 +387,7 @@ fn an_export_does_not_pin_the_tunnels_mtu() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     host.netpipe("bridge add br0").status(0);
-    host.netpipe(format!("{VXLAN} --remote 192.0.2.2 --bridge br0"))
-        .status(0);
+    host.netpipe(format!("{VXLAN} --remote 192.0.2.2 --bridge br0")).status(0);
 
     let path = host.directory().join("site.yaml");
     fs::write(&path, host.netpipe("export").out).unwrap();
@@ -453,9 +398,7 @@ fn an_export_does_not_pin_the_tunnels_mtu() {
 
 fn waits_for_a_lock(pid: u32) -> bool {
     let locks = fs::read_to_string("/proc/locks").unwrap();
-    locks
-        .lines()
-        .any(|line| line.contains("->") && line.contains(&format!(" {pid} ")))
+    locks.lines().any(|line| line.contains("->") && line.contains(&format!(" {pid} ")))
 }
 
 #[test]
@@ -481,10 +424,7 @@ fn a_repair_waits_for_a_running_change() {
                 .spawn_piped();
             let pid = Pid::from_raw(change.id().cast_signed());
             let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
-            if !matches!(
-                waitid(Id::Pid(pid), flags).unwrap(),
-                WaitStatus::Stopped(..)
-            ) {
+            if !matches!(waitid(Id::Pid(pid), flags).unwrap(), WaitStatus::Stopped(..)) {
                 finish(change);
                 break;
             }
@@ -505,11 +445,8 @@ fn an_unnamed_option_that_is_in_the_way_needs_exact() {
         return;
     }
     let wan = Wan::new(1, 1500);
-    let add = |options: &str| {
-        wan.hosts[0]
-            .host
-            .netpipe(format!("{VXLAN} --remote 192.0.2.2 {options}"))
-    };
+    let add =
+        |options: &str| wan.hosts[0].host.netpipe(format!("{VXLAN} --remote 192.0.2.2 {options}"));
     add("--address 10.8.0.1/24").status(0);
 
     add("--bridge br0").status(2).stderr_has("--exact");

@@ -8,20 +8,14 @@ use crate::support::{Container, Host, RunOutput, needs, poll};
 
 fn attach(host: &Host, number: usize) -> Container {
     let web = host.add_container(&format!("web{number}"));
-    host.netpipe(format!(
-        "attach netns:web{number} br0 10.0.0.{number}/24 --no-probe"
-    ))
-    .status(0);
+    host.netpipe(format!("attach netns:web{number} br0 10.0.0.{number}/24 --no-probe")).status(0);
     web
 }
 
 /// Returns whether an ARP request of `from` arrives at `to`, whether or not the answer returns.
 fn is_heard(from: (&Container, &str), to: (&Container, &str)) -> bool {
     to.0.sh("ip neigh flush all");
-    from.0.try_sh(&format!(
-        "ip neigh flush all; ping -n -q -c 1 -W 0.5 {}",
-        to.1
-    ));
+    from.0.try_sh(&format!("ip neigh flush all; ping -n -q -c 1 -W 0.5 {}", to.1));
     !to.0.sh(&format!("ip neigh show {}", from.1)).is_empty()
 }
 
@@ -43,27 +37,20 @@ fn assert_only_peers_are_heard(kind: &str, over_ipv6: bool) {
     let remotes = [&format!("{second},{third}"), &first, &first];
     let mut webs = Vec::new();
     for (nth, (site, remotes)) in wan.hosts.iter().zip(remotes).enumerate() {
-        site.host
-            .netpipe(format!("tunnel add {kind} --remote {remotes} --bridge br0"))
-            .status(0);
+        site.host.netpipe(format!("tunnel add {kind} --remote {remotes} --bridge br0")).status(0);
         webs.push(attach(&site.host, nth + 1));
     }
     let host = &wan.hosts[0].host;
     let hears = |number: usize| {
-        is_heard(
-            (&webs[number - 1], &format!("10.0.0.{number}")),
-            (&webs[0], "10.0.0.1"),
-        )
+        is_heard((&webs[number - 1], &format!("10.0.0.{number}")), (&webs[0], "10.0.0.1"))
     };
 
     for (number, peer, other) in [(3, &third, 2), (2, &second, 3)] {
         poll::until("a peer is heard", || hears(number));
-        host.netpipe(format!("tunnel peer del wan {peer}"))
-            .status(0);
+        host.netpipe(format!("tunnel peer del wan {peer}")).status(0);
         assert!(!hears(number), "{peer}");
         poll::until("the other peer is heard", || hears(other));
-        host.netpipe(format!("tunnel peer add wan {peer}"))
-            .status(0);
+        host.netpipe(format!("tunnel peer add wan {peer}")).status(0);
         host.netpipe("check").status(0);
     }
 }
@@ -92,30 +79,22 @@ fn a_container_behind_another_programs_nat_does_not_pass_for_its_host() {
     let wan = Wan::new(2, 1500);
     let [one, two] = [0, 1].map(|nth| &wan.hosts[nth].host);
     for (host, peer) in [(one, "192.0.2.2"), (two, "192.0.1.2")] {
-        host.netpipe(format!(
-            "tunnel add vxlan wan --vni 7 --remote {peer} --bridge br0"
-        ))
-        .status(0);
+        host.netpipe(format!("tunnel add vxlan wan --vni 7 --remote {peer} --bridge br0"))
+            .status(0);
     }
     let (near, far) = (attach(one, 1), attach(two, 2));
     let forger = one.add_container("forger");
-    one.sh(
-        "set -e; ip link add engine0 up type veth peer name eth0 netns forger
+    one.sh("set -e; ip link add engine0 up type veth peer name eth0 netns forger
         ip address add 172.17.0.1/24 dev engine0; echo 1 >/proc/sys/net/ipv4/ip_forward
         nft 'table ip engine { chain out { type nat hook postrouting priority srcnat;
-            ip saddr 172.17.0.0/24 masquerade; }; }'",
-    );
-    forger.sh(
-        "set -e; ip link set eth0 up; ip address add 172.17.0.2/24 dev eth0
+            ip saddr 172.17.0.0/24 masquerade; }; }'");
+    forger.sh("set -e; ip link set eth0 up; ip address add 172.17.0.2/24 dev eth0
         ip route add default via 172.17.0.1
         ip link add forged up type vxlan id 7 remote 192.0.2.2 dstport 4789
-        ip address add 10.0.0.66/24 dev forged",
-    );
+        ip address add 10.0.0.66/24 dev forged");
     let is_forger_heard = || is_heard((&forger, "10.0.0.66"), (&far, "10.0.0.2"));
 
-    poll::until("the peer is heard", || {
-        is_heard((&near, "10.0.0.1"), (&far, "10.0.0.2"))
-    });
+    poll::until("the peer is heard", || is_heard((&near, "10.0.0.1"), (&far, "10.0.0.2")));
     assert!(forger.eventually_reaches("192.0.2.2"));
     assert!(!is_forger_heard());
 
@@ -135,8 +114,7 @@ fn the_peer_of_one_tunnel_is_a_stranger_to_another() {
         (one, "wan --vni 7 --local 192.0.1.2 --bridge br0"),
         (two, "wan --vni 7 --remote 192.0.1.2 --bridge br0"),
     ] {
-        host.netpipe(format!("tunnel add vxlan {options}"))
-            .status(0);
+        host.netpipe(format!("tunnel add vxlan {options}")).status(0);
     }
     let (near, far) = (attach(one, 1), attach(two, 2));
     let is_open = || is_heard((&far, "10.0.0.2"), (&near, "10.0.0.1"));
@@ -173,11 +151,7 @@ impl VpnScene {
             "nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; };
              add rule inet t c meta l4proto { udp, gre } counter'",
         );
-        let subnet = if over_ipv6 {
-            ("fd70::", 64)
-        } else {
-            ("100.70.0.", 24)
-        };
+        let subnet = if over_ipv6 { ("fd70::", 64) } else { ("100.70.0.", 24) };
         let scene = Self { wan, subnet };
         scene.start_vpn(1);
         scene
@@ -190,9 +164,7 @@ impl VpnScene {
     fn start_vpn(&self, own_number: u8) {
         let (start, prefix) = self.subnet;
         let far = self.host(1).namespaces().netns_path();
-        self.host(0).sh(&format!(
-            "ip link add vpn0 type veth peer name vpn0 netns {far}"
-        ));
+        self.host(0).sh(&format!("ip link add vpn0 type veth peer name vpn0 netns {far}"));
         for (nth, number) in [(0, own_number), (1, 2)] {
             self.host(nth).sh(&format!(
                 "ip address add {start}{number}/{prefix} dev vpn0 nodad && ip link set vpn0 up"
@@ -227,9 +199,7 @@ fn assert_tunnel_stays_in_its_vpn(kind: &str, over_ipv6: bool) {
     // The VPN loses its routes, and then its interface.
     host.sh("ip route flush dev vpn0; ip -6 route flush dev vpn0");
     scene.assert_nothing_leaks(&web);
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("through `up0`, not `vpn0`");
+    host.netpipe("check").status(1).stdout_has("through `up0`, not `vpn0`");
     host.sh("ip link del vpn0");
     scene.assert_nothing_leaks(&web);
     host.netpipe("check --repair").status(1);
@@ -308,18 +278,13 @@ fn a_tunnel_follows_its_address_into_a_bridge_and_back() {
     let wan = Wan::new(2, 1500);
     let [one, two] = [0, 1].map(|nth| &wan.hosts[nth].host);
     for (host, remote) in [(one, "192.0.2.2"), (two, "192.0.1.2")] {
-        host.netpipe(format!(
-            "tunnel add vxlan wan --vni 7 --remote {remote} --bridge br0"
-        ))
-        .status(0);
+        host.netpipe(format!("tunnel add vxlan wan --vni 7 --remote {remote} --bridge br0"))
+            .status(0);
     }
     let (web, _far) = (attach(one, 1), attach(two, 2));
 
     one.netpipe("bridge add lan").status(0);
-    for line in [
-        "bridge port add lan up0 --take-address",
-        "bridge port del lan up0",
-    ] {
+    for line in ["bridge port add lan up0 --take-address", "bridge port del lan up0"] {
         one.netpipe(line).status(0);
         assert!(web.eventually_reaches("10.0.0.2"), "{line}");
         one.netpipe("check").status(0);
@@ -333,17 +298,13 @@ fn routing_rules_and_a_loopback_address_choose_the_interface() {
     }
     let scene = VpnScene::new(false);
     let [one, two] = [0, 1].map(|nth| scene.host(nth));
-    one.sh(
-        "ip address add 10.9.9.1/32 dev lo && ip route add default via 100.70.0.2 table 7 && \
-            ip rule add from 100.70.0.1 table 7",
-    );
+    one.sh("ip address add 10.9.9.1/32 dev lo && ip route add default via 100.70.0.2 table 7 && \
+            ip rule add from 100.70.0.1 table 7");
     for (number, local) in [(7, "100.70.0.1"), (8, "10.9.9.1")] {
         let add = format!("tunnel add vxlan t{number} --vni {number} --address 10.{number}.0");
-        one.netpipe(format!("{add}.1/24 --local {local} --remote 192.0.2.2"))
-            .status(0);
+        one.netpipe(format!("{add}.1/24 --local {local} --remote 192.0.2.2")).status(0);
         two.sh("ip route replace 10.9.9.1 via 100.70.0.1");
-        two.netpipe(format!("{add}.2/24 --local 192.0.2.2 --remote {local}"))
-            .status(0);
+        two.netpipe(format!("{add}.2/24 --local 192.0.2.2 --remote {local}")).status(0);
     }
 
     one.sh("ping -n -q -c 1 -w 10 10.7.0.2");
@@ -366,10 +327,8 @@ fn add_second_uplink(wan: &Wan) {
 fn join_hosts(wan: &Wan, first: &str, second: &str) -> [Container; 2] {
     [(0, second), (1, first)].map(|(nth, remote)| {
         let host = &wan.hosts[nth].host;
-        host.netpipe(format!(
-            "tunnel add vxlan wan --vni 7 --remote {remote} --bridge br0"
-        ))
-        .status(0);
+        host.netpipe(format!("tunnel add vxlan wan --vni 7 --remote {remote} --bridge br0"))
+            .status(0);
         attach(host, nth + 1)
     })
 }
@@ -379,27 +338,22 @@ fn a_tunnel_uses_every_next_hop() {
     if !needs("vxlan") || !needs("nftables") {
         return;
     }
-    for (over_ipv6, gateways) in [
-        (false, ["192.0.1.1", "192.0.9.1"]),
-        (true, ["fd00:1::1", "fd00:9::1"]),
-    ] {
+    for (over_ipv6, gateways) in
+        [(false, ["192.0.1.1", "192.0.9.1"]), (true, ["fd00:1::1", "fd00:9::1"])]
+    {
         let wan = Wan::new(2, 1500);
         let host = &wan.hosts[0].host;
         let [first, second] = [0, 1].map(|nth| wan.hosts[nth].underlay_ip(over_ipv6));
         let [web, _far] = join_hosts(&wan, &first, &second);
         add_second_uplink(&wan);
         let [one, two] = gateways;
-        host.sh(&format!(
-            "ip route add {second} nexthop via {one} nexthop via {two}"
-        ));
+        host.sh(&format!("ip route add {second} nexthop via {one} nexthop via {two}"));
         forget_paths_as_0_6_0(host);
         host.netpipe("check --repair").status(0);
 
         // The kernel's hash cannot be steered, so each next hop takes all flows in turn.
         for gateway in gateways {
-            host.sh(&format!(
-                "ip route del {second} && ip route add {second} via {gateway}"
-            ));
+            host.sh(&format!("ip route del {second} && ip route add {second} via {gateway}"));
             assert!(web.eventually_reaches("10.0.0.2"), "{gateway}");
             host.netpipe("check").status(0);
         }
@@ -441,10 +395,7 @@ fn an_unbound_peer_does_not_free_the_peer_behind_a_vpn() {
     scene.host(1).sh("ip route add 10.9.9.1 via 100.70.0.1");
     host.netpipe("tunnel add vxlan wan --vni 7 --remote 100.70.0.2,192.0.2.2 --bridge br0")
         .status(0);
-    scene
-        .host(1)
-        .netpipe("tunnel add vxlan wan --vni 7 --remote 10.9.9.1 --bridge br0")
-        .status(0);
+    scene.host(1).netpipe("tunnel add vxlan wan --vni 7 --remote 10.9.9.1 --bridge br0").status(0);
     let (web, _far) = (attach(host, 1), attach(scene.host(1), 2));
     reload_rules(host);
 

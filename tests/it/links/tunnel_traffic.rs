@@ -18,11 +18,9 @@ fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
             .stderr("")
             .stdout(&format!("created: tunnel tun1, MTU {mtu}\n"));
         here.netpipe(&line).status(0).stdout_has("there already");
-        here.netpipe(format!(
-            "attach netns:c{number} br0 10.0.0.{number}/24 fd10::{number}/64"
-        ))
-        .status(0)
-        .stderr("");
+        here.netpipe(format!("attach netns:c{number} br0 10.0.0.{number}/24 fd10::{number}/64"))
+            .status(0)
+            .stderr("");
         here.netpipe("check").status(0);
     }
     assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
@@ -128,34 +126,22 @@ fn dockers_firewall_lets_direct_routes_over_gre_pass() {
         let (site, other) = (&wan.hosts[at], &wan.hosts[1 - at]);
         let (host, there) = (&site.host, 3 - number);
         fixtures::add_docker_firewall(host);
-        site.netpipe(format!("bridge add br0 --address 10.{number}.0.1/24"))
-            .status(0);
+        site.netpipe(format!("bridge add br0 --address 10.{number}.0.1/24")).status(0);
         all.push(host.add_container("web"));
-        site.netpipe(format!(
-            "attach netns:web br0 10.{number}.0.2/24@10.{number}.0.1 --mtu 1476"
-        ))
-        .status(0);
+        site.netpipe(format!("attach netns:web br0 10.{number}.0.2/24@10.{number}.0.1 --mtu 1476"))
+            .status(0);
         let before = host.snapshot();
-        let add = format!(
-            "tunnel add gre gre1 {}",
-            site.tunnel_endpoint_args(other, false)
-        );
+        let add = format!("tunnel add gre gre1 {}", site.tunnel_endpoint_args(other, false));
         site.netpipe(format!("{add} --route 10.{there}.0.0/24"))
             .status(0)
-            .stderr_has(&format!(
-                "firewall may drop what is forwarded to 10.{there}.0.0/24"
-            ))
+            .stderr_has(&format!("firewall may drop what is forwarded to 10.{there}.0.0/24"))
             .stderr_has(&format!("netpipe direct-route add 10.{there}.0.0/24 via"));
         site.netpipe("tunnel del gre1").status(0);
         before.assert_same_kernel(&host.snapshot());
-        site.netpipe(format!("{add} --address 10.255.0.{number}/30"))
+        site.netpipe(format!("{add} --address 10.255.0.{number}/30")).status(0).stderr("");
+        site.netpipe(format!("direct-route add 10.{there}.0.0/24 via 10.255.0.{there}"))
             .status(0)
-            .stderr("");
-        site.netpipe(format!(
-            "direct-route add 10.{there}.0.0/24 via 10.255.0.{there}"
-        ))
-        .status(0)
-        .stdout_has("dev gre1");
+            .stdout_has("dev gre1");
     }
     assert_connected((&all[0], "10.1.0.2"), (&all[1], "10.2.0.2"), 1476);
 }
@@ -220,9 +206,7 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
             let ends = here.tunnel_endpoint_args(there, over_ipv6);
             let line =
                 format!("tunnel add {kind} {name} {ends} {id} {key} --bridge br0 --vlan {vlan}");
-            here.netpipe(&line)
-                .status(0)
-                .stdout(&format!("created: tunnel {name}, MTU {mtu}\n"));
+            here.netpipe(&line).status(0).stdout(&format!("created: tunnel {name}, MTU {mtu}\n"));
             here.netpipe(&line).status(0).stdout_has("there already");
         }
     }
@@ -240,11 +224,8 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     assert!(!both[0][0].reaches("10.0.0.2"));
     assert!(both[1][0].eventually_reaches("10.0.0.2"));
     // The port of a tunnel is put back into its VLAN.
-    h1.host
-        .sh("bridge vlan del dev emca vid 20 && bridge vlan add dev emca vid 10 pvid untagged");
-    h1.netpipe("check")
-        .status(1)
-        .stdout_has("port `emca` is not in VLAN 20 alone");
+    h1.host.sh("bridge vlan del dev emca vid 20 && bridge vlan add dev emca vid 10 pvid untagged");
+    h1.netpipe("check").status(1).stdout_has("port `emca` is not in VLAN 20 alone");
     assert!(both[0][0].eventually_reaches("10.0.0.2"));
     h1.netpipe("check --repair").status(0);
     h1.netpipe("check").status(0);

@@ -22,26 +22,15 @@ fn what_is_damaged_is_told_and_repaired() {
     let site = &wan.hosts[0];
     add(site);
     let good = site.host.snapshot();
-    site.netpipe("check")
-        .status(0)
-        .stdout("tunnel vx10: ok\ntunnel vx11: ok\n");
+    site.netpipe("check").status(0).stdout("tunnel vx10: ok\ntunnel vx11: ok\n");
     for (damage, says) in [
         ("ip link del vx10", "the link `vx10` is missing"),
         ("ip link set vx10 down", "`vx10` is down"),
         ("ip link set vx10 nomaster", "`vx10` is not a port of `br0`"),
         ("ip link set vx10 mtu 1300", "its MTU is 1300, not 1450"),
-        (
-            "ip link set br0 mtu 1500",
-            "the MTU of bridge `br0` is 1500, the tunnel's 1450",
-        ),
-        (
-            "ip address del 10.9.0.1/24 dev vx11",
-            "address 10.9.0.1/24 is missing",
-        ),
-        (
-            "bridge fdb del 00:00:00:00:00:00 dev vx10 dst 192.0.3.2",
-            "peer 192.0.3.2 is missing",
-        ),
+        ("ip link set br0 mtu 1500", "the MTU of bridge `br0` is 1500, the tunnel's 1450"),
+        ("ip address del 10.9.0.1/24 dev vx11", "address 10.9.0.1/24 is missing"),
+        ("bridge fdb del 00:00:00:00:00:00 dev vx10 dst 192.0.3.2", "peer 192.0.3.2 is missing"),
         (
             "ip link set vx10 type vxlan id 10 remote 192.0.4.2 local 192.0.1.2 ttl 64",
             "the endpoints of link `vx10` differ from the record",
@@ -92,8 +81,7 @@ fn a_boot_leaves_the_records_and_a_repair_makes_the_links() {
     add(site);
     let good = site.host.snapshot();
     // What a boot does to the kernel and to what the records say of it.
-    site.host
-        .sh("for link in vx10 vx11 br0; do ip link del $link; done");
+    site.host.sh("for link in vx10 vx11 br0; do ip link del $link; done");
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     site.host.rewrite_store_values(|value| {
         value.replace(boot.trim(), "00000000-0000-0000-0000-000000000000")
@@ -123,18 +111,11 @@ fn a_link_that_lost_its_record_is_collected_and_others_are_not() {
     add(site);
     // Another host's name and another store judge their own.
     let other = |name: &str, value: &str| {
-        let call = site
-            .host
-            .command("gc")
-            .env("NETPIPE_HOST", "h1")
-            .env(name, value);
+        let call = site.host.command("gc").env("NETPIPE_HOST", "h1").env(name, value);
         call.run().status(0).stdout("nothing to collect\n");
     };
     other("NETPIPE_HOST", "h9");
-    other(
-        "NETPIPE_STATE_DIR",
-        site.host.directory().join("x").to_str().unwrap(),
-    );
+    other("NETPIPE_STATE_DIR", site.host.directory().join("x").to_str().unwrap());
     site.netpipe("tunnel del vx11").status(0);
     let id = std::fs::read_link(site.host.state_dir().join("id")).unwrap();
     std::fs::remove_file(site.host.state_dir().join("kv.redb")).unwrap();
@@ -143,10 +124,7 @@ fn a_link_that_lost_its_record_is_collected_and_others_are_not() {
         .status(3)
         .stderr_has("it has lost its record")
         .stderr_has("hint: `netpipe gc` removes it");
-    assert_eq!(
-        std::fs::read_link(site.host.state_dir().join("id")).unwrap(),
-        id
-    );
+    assert_eq!(std::fs::read_link(site.host.state_dir().join("id")).unwrap(), id);
     site.netpipe("gc")
         .status(0)
         .stdout_has("link vx10: removed, it has no record")
@@ -163,21 +141,11 @@ fn a_record_that_cannot_be_read_hides_no_other() {
     let site = &wan.hosts[0];
     add(site);
     site.host.rewrite_store_values(|value| {
-        if value.contains("\"vx10\"") {
-            "{\"version\":1}".into()
-        } else {
-            value.into()
-        }
+        if value.contains("\"vx10\"") { "{\"version\":1}".into() } else { value.into() }
     });
-    site.netpipe("check")
-        .status(1)
-        .stdout_has("tunnel vx10: drift")
-        .stdout_has("tunnel vx11: ok");
+    site.netpipe("check").status(1).stdout_has("tunnel vx10: drift").stdout_has("tunnel vx11: ok");
     site.netpipe("gc").status(1);
-    site.netpipe("tunnel list")
-        .status(0)
-        .stdout_has("vx11")
-        .stderr_has("is not a netpipe record");
+    site.netpipe("tunnel list").status(0).stdout_has("vx11").stderr_has("is not a netpipe record");
     site.netpipe("tunnel del vx10").status(1);
     site.host.sh("ip link show vx10");
 }

@@ -44,9 +44,7 @@ fn a_wire_joins_two_containers() {
     is_connected(&blue, &red);
     let after = host.snapshot();
     host.netpipe(WIRE).status(0).stdout_has("unchanged");
-    host.netpipe("attach netns:blue veth:netns:red 10.0.0.1/30")
-        .status(0)
-        .stdout_has("unchanged");
+    host.netpipe("attach netns:blue veth:netns:red 10.0.0.1/30").status(0).stdout_has("unchanged");
     after.assert_same(&host.snapshot());
     host.netpipe("check").status(0);
     host.netpipe("check netns:red").status(0).stdout_has("ok");
@@ -72,14 +70,8 @@ fn both_ends_are_listed_and_shown() {
             "netns:blue eth1 veth:netns:red/eth1 10.0.0.1/30,fd00::1/64",
             "netns:red eth1 veth:netns:blue/eth1 10.0.0.2/30,fd00::2/64",
         );
-        assert!(
-            all[1].starts_with(near) && all[1].ends_with("active up"),
-            "{all:?}"
-        );
-        assert!(
-            all[2].starts_with(far) && all[2].ends_with("active up"),
-            "{all:?}"
-        );
+        assert!(all[1].starts_with(near) && all[1].ends_with("active up"), "{all:?}");
+        assert!(all[2].starts_with(far) && all[2].ends_with("active up"), "{all:?}");
     }
     let json = host.netpipe("list --json").status(0).json();
     assert_eq!(json.as_array().unwrap().len(), 1);
@@ -94,10 +86,7 @@ fn both_ends_are_listed_and_shown() {
             .stdout_has("10.0.0.2/30,fd00::2/64");
     }
     host.netpipe("show netns:red eth7").status(4);
-    host.netpipe("ip list")
-        .status(0)
-        .stdout_has("10.0.0.2")
-        .stdout_has("fd00::2");
+    host.netpipe("ip list").status(0).stdout_has("10.0.0.2").stdout_has("fd00::2");
 }
 
 #[test]
@@ -121,16 +110,11 @@ fn names_macs_and_mtu_of_both_ends_are_as_asked() {
     for (option, says) in [
         ("--peer-ifname other", "its other end is right0, not other"),
         ("--peer-mac 02:00:00:00:00:0b", "its other end's MAC is"),
-        (
-            "--peer-address 10.0.0.9/30",
-            "its other end has the address 10.0.0.2/30",
-        ),
+        ("--peer-address 10.0.0.9/30", "its other end has the address 10.0.0.2/30"),
     ] {
-        host.netpipe(format!(
-            "attach netns:blue veth:netns:red 10.0.0.1/30 -i left0 {option}"
-        ))
-        .status(0)
-        .stdout_has(says);
+        host.netpipe(format!("attach netns:blue veth:netns:red 10.0.0.1/30 -i left0 {option}"))
+            .status(0)
+            .stdout_has(says);
     }
     red.sh("ip link show other | grep -q 'mtu 9000'");
     host.netpipe("attach netns:blue br0 10.0.0.1/30 -i left0")
@@ -147,9 +131,7 @@ fn wires_have_addresses_of_their_own() {
         .status(0);
     assert!(blue.eventually_reaches("10.0.0.2") && green.eventually_reaches("10.0.0.2"));
     // Within one namespace they may not be told apart.
-    host.netpipe("attach netns:blue veth:netns:green 10.0.0.1/30")
-        .status(3)
-        .stderr_has("10.0.0.1");
+    host.netpipe("attach netns:blue veth:netns:green 10.0.0.1/30").status(3).stderr_has("10.0.0.1");
     host.netpipe("attach netns:blue veth:netns:green 10.0.8.1/30 --peer-address 10.0.0.2/30")
         .status(3)
         .stderr_has("in `netns:green`");
@@ -196,9 +178,7 @@ fn a_wire_is_detached_by_either_end() {
     }
     host.netpipe(WIRE).status(0);
     host.netpipe("attach netns:red br0 10.5.0.1/24").status(0);
-    host.netpipe("detach netns:red")
-        .status(2)
-        .stderr_has("it has several interfaces: eth2, eth1");
+    host.netpipe("detach netns:red").status(2).stderr_has("it has several interfaces: eth2, eth1");
     host.netpipe("detach netns:red eth2").status(0);
     assert!(blue.eventually_reaches("10.0.0.2"));
     host.netpipe("attach netns:red br0 10.5.0.1/24").status(0);
@@ -221,9 +201,7 @@ fn what_somebody_changed_is_repaired() {
         "ip link set eth1 down && ip link set eth1 name other",
     ] {
         red.sh(damage);
-        host.netpipe("check")
-            .status(1)
-            .stdout_has("at the other end");
+        host.netpipe("check").status(1).stdout_has("at the other end");
         host.netpipe("check --repair").status(0);
         host.netpipe("check").status(0);
         is_connected(&blue, &red);
@@ -239,12 +217,8 @@ fn a_container_that_comes_back_is_wired_again() {
     let (host, _blue, red) = scene();
     host.netpipe(WIRE).status(0);
     host.remove_container(red);
-    host.netpipe("check")
-        .status(1)
-        .stdout_has("at the other end, the target does not exist");
-    host.netpipe("check --repair")
-        .status(1)
-        .stdout_has("the other end does not exist");
+    host.netpipe("check").status(1).stdout_has("at the other end, the target does not exist");
+    host.netpipe("check --repair").status(1).stdout_has("the other end does not exist");
     let red = host.add_container("red");
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);
@@ -264,22 +238,11 @@ fn a_wire_goes_with_either_container() {
     for gone in ["blue", "red"] {
         let (host, blue, red) = scene();
         host.netpipe(WIRE).status(0);
-        let keeps = if gone == "blue" {
-            red.clone()
-        } else {
-            blue.clone()
-        };
+        let keeps = if gone == "blue" { red.clone() } else { blue.clone() };
         let goes = if gone == "blue" { blue } else { red };
         host.remove_container(goes);
-        host.netpipe("gc")
-            .status(0)
-            .stderr("")
-            .stdout_has("netns:blue eth1: released");
-        assert!(
-            host.dump_store().is_empty(),
-            "{gone}: {:?}",
-            host.dump_store()
-        );
+        host.netpipe("gc").status(0).stderr("").stdout_has("netns:blue eth1: released");
+        assert!(host.dump_store().is_empty(), "{gone}: {:?}", host.dump_store());
         assert_eq!(keeps.try_sh("ip link show eth1").code(), Some(1), "{gone}");
         host.netpipe("gc").status(0).stdout("nothing to collect\n");
     }
@@ -319,9 +282,7 @@ fn wires_in_opposite_directions_do_not_wait_for_each_other() {
         assert!(blue.eventually_reaches("10.1.0.2") && red.eventually_reaches("10.2.0.2"));
         thread::scope(|scope| {
             for target in ["blue", "red"] {
-                let call = host
-                    .command(format!("detach netns:{target} --all"))
-                    .spawn_piped();
+                let call = host.command(format!("detach netns:{target} --all")).spawn_piped();
                 scope.spawn(move || call.wait_with_output().unwrap());
             }
         });
@@ -333,11 +294,8 @@ fn wires_in_opposite_directions_do_not_wait_for_each_other() {
 #[test]
 fn a_wire_replaces_and_is_replaced() {
     let (host, blue, red) = scene();
-    host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1")
-        .status(0);
-    host.netpipe(format!("{WIRE} -i eth1"))
-        .status(3)
-        .stderr_has("pass --exact");
+    host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1").status(0);
+    host.netpipe(format!("{WIRE} -i eth1")).status(3).stderr_has("pass --exact");
     host.netpipe(format!("{WIRE} -i eth1 --exact")).status(0);
     is_connected(&blue, &red);
     let green = host.add_container("green");
@@ -348,11 +306,8 @@ fn a_wire_replaces_and_is_replaced() {
     .status(0);
     assert!(green.eventually_reaches("10.0.0.1"));
     assert_eq!(red.try_sh("ip link show eth1").code(), Some(1));
-    host.netpipe("list netns:red")
-        .status(0)
-        .stdout_lacks("netns:blue");
-    host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1 --exact")
-        .status(0);
+    host.netpipe("list netns:red").status(0).stdout_lacks("netns:blue");
+    host.netpipe("attach netns:blue br0 10.0.0.1/30 -i eth1 --exact").status(0);
     assert_eq!(green.try_sh("ip link show eth1").code(), Some(1));
     host.netpipe("detach netns:blue").status(0);
     assert!(host.dump_store().is_empty());
@@ -365,14 +320,10 @@ fn the_far_end_keeps_its_name_while_its_container_is_away() {
     host.remove_container(red);
     let red = host.add_container("red");
     // The far end is missing, but recorded.
-    host.netpipe("attach netns:red br0 10.7.0.1/24")
-        .status(0)
-        .stdout_has("netns:red eth2");
-    host.netpipe("attach netns:red br0 10.8.0.1/24 -i eth1")
-        .status(3)
-        .stderr_has(
-            "`eth1` of `netns:red` is the other end of the veth pair of `eth1` of `netns:blue`",
-        );
+    host.netpipe("attach netns:red br0 10.7.0.1/24").status(0).stdout_has("netns:red eth2");
+    host.netpipe("attach netns:red br0 10.8.0.1/24 -i eth1").status(3).stderr_has(
+        "`eth1` of `netns:red` is the other end of the veth pair of `eth1` of `netns:blue`",
+    );
     host.netpipe("check --repair").status(0);
     assert!(red.eventually_reaches("10.0.0.1"));
 }
@@ -380,10 +331,8 @@ fn the_far_end_keeps_its_name_while_its_container_is_away() {
 #[test]
 fn settings_of_the_far_end_come_back() {
     let (host, _blue, red) = scene();
-    red.sh(
-        "sysctl -qw net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.lo.disable_ipv6=1 \
-            net.ipv6.conf.default.disable_ipv6=1",
-    );
+    red.sh("sysctl -qw net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.lo.disable_ipv6=1 \
+            net.ipv6.conf.default.disable_ipv6=1");
     let before = host.snapshot();
     host.netpipe(WIRE).status(0);
     assert!(red.eventually_reaches("fd00::1"));
@@ -414,9 +363,7 @@ fn settings_of_a_target_that_others_need_too_come_back_with_the_last_one() {
         }
         for at in 0..detach.len() {
             let one = detach[(first + at) % detach.len()];
-            host.netpipe(format!("detach netns:{one}"))
-                .status(0)
-                .stderr("");
+            host.netpipe(format!("detach netns:{one}")).status(0).stderr("");
         }
         before.assert_same(&host.snapshot());
     }
@@ -440,8 +387,7 @@ fn a_dry_run_shows_what_the_far_end_gets_back() {
 #[test]
 fn a_name_that_the_far_end_of_a_wire_has_is_netpipes() {
     let (host, _blue, _red) = scene();
-    host.netpipe(format!("{WIRE} -i eth1 --peer-ifname eth2"))
-        .status(0);
+    host.netpipe(format!("{WIRE} -i eth1 --peer-ifname eth2")).status(0);
     host.add_container("green");
     for what in ["br0 10.9.0.1/24", "veth:netns:green 10.9.0.1/24"] {
         host.netpipe(format!("attach netns:red {what} -i eth2 --exact"))

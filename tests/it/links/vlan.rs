@@ -8,10 +8,7 @@ use crate::support::{Host, needs, needs_no};
 fn host(options: &str) -> Host {
     let host = Host::new();
     host.sh("for n in 0 1; do ip link add port$n type veth peer name far$n; done");
-    host.netpipe(format!(
-        "bridge add br0 --port port0 --port port1 {options}"
-    ))
-    .status(0);
+    host.netpipe(format!("bridge add br0 --port port0 --port port1 {options}")).status(0);
     host
 }
 
@@ -60,8 +57,7 @@ fn a_bridge_is_made_that_tells_them_apart() {
         .stdout_has("ip link set br0 type bridge vlan_filtering 1\n");
     before.assert_same(&host.snapshot());
     host.netpipe("bridge add br0 --vlan-filtering").status(0);
-    host.netpipe("bridge add br1 --vlan-filtering --vlan-protocol 802.1ad")
-        .status(0);
+    host.netpipe("bridge add br1 --vlan-filtering --vlan-protocol 802.1ad").status(0);
     for (name, protocol) in [("br0", "802.1Q"), ("br1", "802.1ad")] {
         let shown = host.netpipe(format!("bridge show {name} --json")).json();
         assert_eq!(shown["vlan_filtering"], true);
@@ -70,15 +66,11 @@ fn a_bridge_is_made_that_tells_them_apart() {
         host.netpipe(format!("bridge show {name}"))
             .stdout_has(&format!("vlans       {protocol}\n"));
     }
-    host.netpipe("bridge add br0 --vlan-filtering")
-        .status(0)
-        .stdout("there already: bridge br0\n");
+    host.netpipe("bridge add br0 --vlan-filtering").status(0).stdout("there already: bridge br0\n");
     host.netpipe("bridge add br0 --vlan-filtering --vlan-protocol 802.1ad")
         .status(0)
         .stdout_has("its VLAN filtering is 802.1Q, not 802.1ad");
-    host.netpipe("bridge add br0 --vlan-filtering")
-        .status(0)
-        .stdout("there already: bridge br0\n");
+    host.netpipe("bridge add br0 --vlan-filtering").status(0).stdout("there already: bridge br0\n");
 }
 
 #[test]
@@ -126,9 +118,7 @@ fn a_port_that_would_be_cut_off_is_named() {
         .stderr_has("`port1` would be cut off");
     let filtering = || host.netpipe("bridge show br0 --json").json()["vlan_filtering"].clone();
     assert_eq!(filtering(), false);
-    host.netpipe("vlan add br0 port1 1 --pvid --untagged")
-        .status(0)
-        .stderr("");
+    host.netpipe("vlan add br0 port1 1 --pvid --untagged").status(0).stderr("");
     assert_eq!(filtering(), true);
 }
 
@@ -139,12 +129,10 @@ fn add_and_del_do_what_they_say_and_once() {
     }
     let host = host("--vlan-filtering");
     let before = host.snapshot();
-    host.netpipe("vlan add br0 port0 10,20-29 --dry-run")
-        .status(0)
-        .stdout(
-            "bridge vlan add dev port0 vid 10\n\
+    host.netpipe("vlan add br0 port0 10,20-29 --dry-run").status(0).stdout(
+        "bridge vlan add dev port0 vid 10\n\
              bridge vlan add dev port0 vid 20-29\n",
-        );
+    );
     before.assert_same(&host.snapshot());
     host.netpipe("vlan add br0 port0 10,20-29")
         .status(0)
@@ -155,34 +143,24 @@ fn add_and_del_do_what_they_say_and_once() {
         .status(0)
         .stdout("unchanged: port0 of br0, VLANs 10,25\n");
     added.assert_same(&host.snapshot());
-    host.netpipe("vlan add br0 port0 5 --pvid --untagged --json")
-        .status(0);
+    host.netpipe("vlan add br0 port0 5 --pvid --untagged --json").status(0);
     assert_eq!(vlans(&host, "port0"), "5 PVID Egress Untagged; 10; 20-29");
     host.netpipe("vlan del br0 port0 1,5").status(0);
     host.netpipe("vlan del br0 port0 20-25").status(0);
     assert_eq!(vlans(&host, "port0"), "10; 26-29");
-    host.netpipe("vlan del br0 port0 1-4094 --dry-run")
-        .status(0)
-        .stdout(
-            "bridge vlan del dev port0 vid 10\n\
+    host.netpipe("vlan del br0 port0 1-4094 --dry-run").status(0).stdout(
+        "bridge vlan del dev port0 vid 10\n\
              bridge vlan del dev port0 vid 26-29\n",
-        );
+    );
     host.netpipe("vlan del br0 port0 1-4094")
         .status(0)
         .stdout("removed: port0 of br0, VLANs 1-4094\n");
-    host.netpipe("vlan del br0 port0 10")
-        .status(0)
-        .stdout("unchanged: port0 of br0, VLANs 10\n");
-    host.netpipe("vlan add br0 port0 1 --pvid --untagged")
-        .status(0);
+    host.netpipe("vlan del br0 port0 10").status(0).stdout("unchanged: port0 of br0, VLANs 10\n");
+    host.netpipe("vlan add br0 port0 1 --pvid --untagged").status(0);
     before.assert_same_kernel(&host.snapshot());
     // All that there are, in one go, with the one of untagged frames among them.
-    host.netpipe("vlan add br0 port0 1-4094 --untagged")
-        .status(0);
-    assert_eq!(
-        vlans(&host, "port0"),
-        "1 PVID Egress Untagged; 2-4094 Egress Untagged"
-    );
+    host.netpipe("vlan add br0 port0 1-4094 --untagged").status(0);
+    assert_eq!(vlans(&host, "port0"), "1 PVID Egress Untagged; 2-4094 Egress Untagged");
 }
 
 #[test]
@@ -208,19 +186,13 @@ fn the_host_itself_is_in_vlans_too() {
     }
     let host = host("--vlan-filtering");
     let before = host.snapshot();
-    host.netpipe("vlan add br0 br0 10,20")
-        .status(0)
-        .stdout("added: br0 of br0, VLANs 10,20\n");
+    host.netpipe("vlan add br0 br0 10,20").status(0).stdout("added: br0 of br0, VLANs 10,20\n");
     assert_eq!(vlans(&host, "br0"), "1 PVID Egress Untagged; 10; 20");
-    host.netpipe("vlan add br0 br0 10,20 --dry-run")
-        .status(0)
-        .stdout("");
-    host.netpipe("vlan del br0 br0 10,20 --dry-run")
-        .status(0)
-        .stdout(
-            "bridge vlan del dev br0 vid 10 self\n\
+    host.netpipe("vlan add br0 br0 10,20 --dry-run").status(0).stdout("");
+    host.netpipe("vlan del br0 br0 10,20 --dry-run").status(0).stdout(
+        "bridge vlan del dev br0 vid 10 self\n\
              bridge vlan del dev br0 vid 20 self\n",
-        );
+    );
     host.netpipe("vlan del br0 br0 10,20").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -231,10 +203,8 @@ fn on_a_bridge_of_somebody_elses_only_what_is_asked() {
         return;
     }
     let host = Host::new();
-    host.sh(
-        "ip link add br9 type bridge && ip link add port0 type veth peer name far0 && \
-         ip link set port0 master br9",
-    );
+    host.sh("ip link add br9 type bridge && ip link add port0 type veth peer name far0 && \
+         ip link set port0 master br9");
     let before = host.snapshot();
     host.netpipe("vlan add br9 port0 10")
         .status(3)
@@ -261,16 +231,11 @@ fn list_tells_who_is_where() {
     }
     let host = host("--vlan-filtering");
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname blue0")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname blue0").status(0);
     host.netpipe("vlan add br0 port0 10,20-29").status(0);
     host.netpipe("vlan del br0 port1 1").status(0);
     let table = host.netpipe("vlan list").status(0).stderr("").out;
-    let words = |line: &str| {
-        line.split_whitespace()
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
-    };
+    let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let rows: Vec<_> = table.lines().map(words).collect();
     let expected = [
         "BRIDGE PORT VLANS PVID UNTAGGED TARGET IFNAME",
@@ -305,19 +270,14 @@ fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
         return;
     }
     let host = host("");
-    host.netpipe("vlan add br0 port0 10 --dry-run")
-        .status(0)
-        .stdout(
-            "bridge vlan add dev port0 vid 10\n\
+    host.netpipe("vlan add br0 port0 10 --dry-run").status(0).stdout(
+        "bridge vlan add dev port0 vid 10\n\
              ip link set br0 type bridge vlan_filtering 1\n",
-        );
+    );
     // Half way it is undone, and the same command completes it after a crash.
     let before = host.snapshot();
     for fault in ["fail:1", "fail:2", "int:1", "int:2"] {
-        let run = host
-            .command("vlan add br0 port0 10")
-            .inject_fault(fault)
-            .run();
+        let run = host.command("vlan add br0 port0 10").inject_fault(fault).run();
         assert!([Some(1), Some(130)].contains(&run.code()), "{run:?}");
         before.assert_same(&host.snapshot());
     }
@@ -326,10 +286,7 @@ fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
     for fault in ["kill:1", "kill:2"] {
         host.sh("bridge vlan del dev port0 vid 10; ip link set br0 type bridge vlan_filtering 0");
         before.assert_same_kernel(&host.snapshot());
-        host.command("vlan add br0 port0 10")
-            .inject_fault(fault)
-            .run()
-            .assert_killed();
+        host.command("vlan add br0 port0 10").inject_fault(fault).run().assert_killed();
         host.netpipe("gc").status(0);
         host.netpipe("vlan add br0 port0 10").status(0);
         after.assert_same(&host.snapshot());

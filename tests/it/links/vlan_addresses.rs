@@ -7,10 +7,7 @@ use crate::support::wan::{Wan, WanHost};
 
 fn attach_auto(site: &WanHost, name: &str, network: &str) -> String {
     site.host.add_container(name);
-    let run = site
-        .netpipe(format!("attach netns:{name} net:{network} auto"))
-        .status(0)
-        .stderr("");
+    let run = site.netpipe(format!("attach netns:{name} net:{network} auto")).status(0).stderr("");
     run.out.trim().rsplit_once(" with ").unwrap().1.to_owned()
 }
 
@@ -21,10 +18,7 @@ fn assert_addresses_are_unique(wan: &Wan, bridge: &str, tunnel: &str) {
     };
     for (site, other) in [(one, two), (two, one)] {
         let remote = other.underlay_ip(false);
-        site.netpipe(format!(
-            "tunnel add {tunnel} --remote {remote} --bridge {bridge}"
-        ))
-        .status(0);
+        site.netpipe(format!("tunnel add {tunnel} --remote {remote} --bridge {bridge}")).status(0);
         for (name, vlan) in [("acme", 10), ("emca", 20)] {
             site.netpipe(format!(
                 "network add {name} --bridge {bridge} --vlan {vlan} --subnet 10.0.0.0/24 --subnet fd10::/64"
@@ -34,21 +28,13 @@ fn assert_addresses_are_unique(wan: &Wan, bridge: &str, tunnel: &str) {
     }
     for (site, name, last) in [(one, "near", 101), (two, "far", 102)] {
         site.host.add_container(name);
-        site.netpipe(format!("attach netns:{name} net:acme 10.0.0.{last}/24"))
-            .status(0);
+        site.netpipe(format!("attach netns:{name} net:acme 10.0.0.{last}/24")).status(0);
     }
-    assert!(
-        one.host
-            .get_container("near")
-            .eventually_reaches("10.0.0.102")
-    );
+    assert!(one.host.get_container("near").eventually_reaches("10.0.0.102"));
 
     let first = attach_auto(one, "a", "acme");
     let second = attach_auto(two, "a", "acme");
-    assert!(
-        second.contains("10.0.0.2/") && second.contains("fd10::2/"),
-        "{first}; {second}"
-    );
+    assert!(second.contains("10.0.0.2/") && second.contains("fd10::2/"), "{first}; {second}");
     assert_eq!(attach_auto(two, "b", "emca"), first);
     two.netpipe("attach netns:b net:acme 10.0.0.101/24 --same-subnet")
         .status(3)
@@ -58,10 +44,7 @@ fn assert_addresses_are_unique(wan: &Wan, bridge: &str, tunnel: &str) {
         serde_json::json!({ "type": "bridge", "ipam": { "type": "netpipe", "network": "acme" } });
     let runtime = FakeCniRuntime::new(&one.host, &ipam);
     let call = runtime.call("netpipe", "ADD", "one", "/run/netns/a");
-    call.env("NETPIPE_HOST", "h1")
-        .run()
-        .status(0)
-        .stdout_has("10.0.0.3/24");
+    call.env("NETPIPE_HOST", "h1").run().status(0).stdout_has("10.0.0.3/24");
 }
 
 #[test]
@@ -86,7 +69,5 @@ fn on_open_vswitch() {
     let site = &wan.hosts[0];
     site.host.sh("ip link set ovs0 down");
     site.host.add_container("late");
-    site.netpipe("attach netns:late net:acme auto")
-        .status(1)
-        .stderr_has("ip link set ovs0 up");
+    site.netpipe("attach netns:late net:acme auto").status(1).stderr_has("ip link set ovs0 up");
 }

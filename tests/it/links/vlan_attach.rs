@@ -15,9 +15,7 @@ fn vlans(host: &Host, port: &str) -> String {
 }
 
 fn filters(host: &Host, bridge: &str) -> bool {
-    let shown = host
-        .netpipe(format!("bridge show {bridge} --json"))
-        .status(0);
+    let shown = host.netpipe(format!("bridge show {bridge} --json")).status(0);
     shown.json()["vlan_filtering"] == true
 }
 
@@ -46,8 +44,7 @@ fn a_named_trunk_replaces_the_list() {
     }
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("attach netns:blue br0 none -i eth1 --trunk 10,20 --host-ifname blue0")
-        .status(0);
+    host.netpipe("attach netns:blue br0 none -i eth1 --trunk 10,20 --host-ifname blue0").status(0);
     host.netpipe("attach netns:blue br0 none -i eth1 --trunk 10")
         .status(0)
         .stdout_has("its VLAN is trunk:10,20, not trunk:10");
@@ -76,8 +73,7 @@ fn an_access_port_comes_and_goes() {
     assert_eq!(attached["network"], "br0.10");
     assert!(filters(&host, "br0"));
     assert_eq!(vlans(&host, "blue0"), "10 PVID Egress Untagged");
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --vlan 10").status(0);
     assert!(blue.eventually_reaches("10.0.0.6"));
     assert_tcp_transfer(&red, &blue, "10.0.0.5");
     let now = host.snapshot();
@@ -114,10 +110,7 @@ fn a_trunk_port_has_its_vlans_and_no_other() {
     let shown = host.netpipe("list --json").json();
     assert_eq!(shown[0]["vlan"], "trunk:10,20-29,native=5");
     for (name, vlan) in [("five", 5), ("ten", 10), ("twenty", 20)] {
-        host.netpipe(format!(
-            "attach netns:{name} br0 10.{vlan}.0.2/24 --vlan {vlan}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} br0 10.{vlan}.0.2/24 --vlan {vlan}")).status(0);
     }
     for id in [10, 20, 30] {
         router.sh(&format!(
@@ -132,13 +125,11 @@ fn a_trunk_port_has_its_vlans_and_no_other() {
     assert_tcp_transfer(&router, &ten, "10.10.0.2");
     assert_tcp_transfer(&twenty, &router, "10.20.0.1");
     // 30 is no VLAN of the trunk's.
-    host.netpipe("attach netns:five br0 10.30.0.2/24 --vlan 30")
-        .status(0);
+    host.netpipe("attach netns:five br0 10.30.0.2/24 --vlan 30").status(0);
     assert!(!router.reaches("10.30.0.2"));
     // Without a native VLAN nothing untagged comes in.
     host.add_container("bare");
-    host.netpipe("attach netns:bare br0 none --trunk 10 --host-ifname bare0")
-        .status(0);
+    host.netpipe("attach netns:bare br0 none --trunk 10 --host-ifname bare0").status(0);
     assert_eq!(vlans(&host, "bare0"), "10");
 }
 
@@ -151,11 +142,9 @@ fn a_port_without_any_is_in_the_default_one() {
     let names = ["one", "two", "ten"];
     let [one, two, ten] = names.map(|name| host.add_container(name));
     host.netpipe("bridge add br0 --vlan-filtering").status(0);
-    host.netpipe("attach netns:one br0 10.0.0.1/24 --host-ifname one0")
-        .status(0);
+    host.netpipe("attach netns:one br0 10.0.0.1/24 --host-ifname one0").status(0);
     host.netpipe("attach netns:two br0 10.0.0.2/24").status(0);
-    host.netpipe("attach netns:ten br0 10.0.0.3/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:ten br0 10.0.0.3/24 --vlan 10").status(0);
     assert_eq!(vlans(&host, "one0"), "1 PVID Egress Untagged");
     assert!(one.eventually_reaches("10.0.0.2") && two.eventually_reaches("10.0.0.1"));
     assert!(!ten.reaches("10.0.0.1") && !one.reaches("10.0.0.3"));
@@ -171,12 +160,10 @@ fn the_first_one_turns_it_on_where_netpipe_may_and_nobody_is_cut_off() {
     }
     let host = Host::new();
     let [one, two, ten] = ["one", "two", "ten"].map(|name| host.add_container(name));
-    host.netpipe("attach netns:one br0 10.0.0.1/24 --host-ifname one0")
-        .status(0);
+    host.netpipe("attach netns:one br0 10.0.0.1/24 --host-ifname one0").status(0);
     host.netpipe("attach netns:two br0 10.0.0.2/24").status(0);
     assert!(!filters(&host, "br0"));
-    host.netpipe("attach netns:ten br0 10.0.0.3/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:ten br0 10.0.0.3/24 --vlan 10").status(0);
     assert!(filters(&host, "br0"));
     assert!(one.eventually_reaches("10.0.0.2") && !ten.reaches("10.0.0.1"));
     drop(two);
@@ -201,23 +188,18 @@ fn a_bridge_of_somebody_elses_is_asked_for_and_given_back() {
         .stderr_has("`br9` has VLAN filtering off, and it is not managed by netpipe")
         .stderr_has("hint: pass --vlan-filtering to turn it on");
     before.assert_same_kernel(&host.snapshot());
-    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering")
-        .status(0);
-    host.netpipe("attach netns:red br9 10.0.0.6/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering").status(0);
+    host.netpipe("attach netns:red br9 10.0.0.6/24 --vlan 10").status(0);
     host.netpipe("attach netns:black br9 10.0.0.7/24").status(0);
     // The first one goes, the second one needs it still, and so it is with a replacement.
     host.netpipe("detach netns:blue").status(0);
     assert!(filters(&host, "br9"));
-    host.netpipe("attach netns:red br9 10.0.0.6/24 -i eth1 --vlan 20")
-        .status(0);
+    host.netpipe("attach netns:red br9 10.0.0.6/24 -i eth1 --vlan 20").status(0);
     assert!(filters(&host, "br9"));
     host.netpipe("check").status(0);
     // Somebody turned it off: a repair may turn it on again.
     host.sh("ip link set br9 type bridge vlan_filtering 0");
-    host.netpipe("check --repair")
-        .status(0)
-        .stdout_has("bridge `br9` has VLAN filtering off");
+    host.netpipe("check --repair").status(0).stdout_has("bridge `br9` has VLAN filtering off");
     assert!(filters(&host, "br9"));
     host.netpipe("detach netns:red --dry-run")
         .status(0)
@@ -237,23 +219,19 @@ fn one_of_somebody_elses_that_is_used_otherwise_stays_on() {
     host.add_container("blue");
     host.sh("ip link add br9 type bridge && ip link set br9 up && \
          ip link add port0 type veth peer name far0 && ip link set port0 master br9");
-    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering")
-        .status(0);
+    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering").status(0);
     host.netpipe("vlan add br9 port0 10").status(0);
     host.netpipe("detach netns:blue").status(0);
     assert!(filters(&host, "br9"));
     // One that was on already is not turned off.
     host.netpipe("vlan del br9 port0 10").status(0);
-    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10").status(0);
     host.netpipe("detach netns:blue").status(0);
     assert!(filters(&host, "br9"));
     // And where a replacement has none, nobody needs it.
     host.sh("ip link set br9 type bridge vlan_filtering 0");
-    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering")
-        .status(0);
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --exact")
-        .status(0);
+    host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering").status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --exact").status(0);
     assert!(!filters(&host, "br9"));
 }
 
@@ -264,10 +242,8 @@ fn drift_is_told_and_mended() {
     }
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    host.netpipe("attach netns:blue br0 10.0.0.5/24 --vlan 10 --host-ifname blue0")
-        .status(0);
-    host.netpipe("attach netns:red br0 10.0.0.6/24 --trunk 20,native=10")
-        .status(0);
+    host.netpipe("attach netns:blue br0 10.0.0.5/24 --vlan 10 --host-ifname blue0").status(0);
+    host.netpipe("attach netns:red br0 10.0.0.6/24 --trunk 20,native=10").status(0);
     assert!(blue.eventually_reaches("10.0.0.6") && red.eventually_reaches("10.0.0.5"));
     let good = host.snapshot();
     for (damage, told) in [
@@ -279,14 +255,8 @@ fn drift_is_told_and_mended() {
             "bridge vlan del dev blue0 vid 10",
             "the VLANs of `blue0` are none, not 10 untagged, PVID 10",
         ),
-        (
-            "ip link set br0 type bridge vlan_filtering 0",
-            "bridge `br0` has VLAN filtering off",
-        ),
-        (
-            "ip link set blue0 nomaster",
-            "the host's end is not in bridge `br0`",
-        ),
+        ("ip link set br0 type bridge vlan_filtering 0", "bridge `br0` has VLAN filtering off"),
+        ("ip link set blue0 nomaster", "the host's end is not in bridge `br0`"),
     ] {
         host.sh(damage);
         host.netpipe("check").status(1).stdout_has(told);
@@ -331,12 +301,9 @@ fn a_network_that_is_a_vlan() {
     }
     let host = Host::new();
     let [one, two] = ["one", "two"].map(|name| host.add_container(name));
-    host.netpipe("network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")
-        .status(0);
-    host.netpipe("attach netns:one net:acme auto --host-ifname one0")
-        .status(0);
-    host.netpipe("attach netns:two net:acme 10.0.0.77/24")
-        .status(0);
+    host.netpipe("network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24").status(0);
+    host.netpipe("attach netns:one net:acme auto --host-ifname one0").status(0);
+    host.netpipe("attach netns:two net:acme 10.0.0.77/24").status(0);
     assert_eq!(vlans(&host, "one0"), "10 PVID Egress Untagged");
     assert!(one.eventually_reaches("10.0.0.77"));
     drop(two);

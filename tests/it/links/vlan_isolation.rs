@@ -85,10 +85,7 @@ impl Tenant {
                 let known = known || ends.contains(sender);
                 assert!(known, "{name} {nth}: {count} frames of {sender:02x?}");
             }
-            assert!(
-                seen.senders[&self.macs[1 - nth]] > 50,
-                "{name} {nth}: {seen:?}"
-            );
+            assert!(seen.senders[&self.macs[1 - nth]] > 50, "{name} {nth}: {seen:?}");
             if nth == 1 {
                 // The other one sent them, and so saw all of them go.
                 let seen: Vec<u8> = seen.marks.into_iter().collect();
@@ -100,14 +97,8 @@ impl Tenant {
 
 /// The MACs of the host's ends of a container's interface.
 fn end(host: &Host, container: &str) -> Mac {
-    let shown = host
-        .netpipe(format!("show netns:{container}"))
-        .status(0)
-        .out;
-    let line = shown
-        .lines()
-        .find(|line| line.contains("host end"))
-        .unwrap();
+    let shown = host.netpipe(format!("show netns:{container}")).status(0).out;
+    let line = shown.lines().find(|line| line.contains("host end")).unwrap();
     parse_mac(line.split_whitespace().last().unwrap())
 }
 
@@ -128,8 +119,7 @@ fn on_one_bridge() {
     let containers = ["r1", "r2", "b1", "b2"].map(|name| host.add_container(name));
     let [r1, r2, b1, b2] = containers.clone();
     let (mut red, mut blue) = (sniffed([r1, r2]), sniffed([b1, b2]));
-    host.netpipe("bridge add br0 --address 10.0.0.9/24 --vlan-filtering")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.9/24 --vlan-filtering").status(0);
     for (name, nth, tenant, vlan) in [
         ("r1", 1, "tenantA", 10),
         ("r2", 2, "tenantA", 10),
@@ -173,10 +163,8 @@ fn wired(options: &str, vlans: &str) -> [Host; 2] {
         hosts[1].namespaces().netns_path()
     ));
     for host in &hosts {
-        host.netpipe(format!(
-            "bridge add br0 --mtu 1500 --vlan-filtering {options} --port nic0"
-        ))
-        .status(0);
+        host.netpipe(format!("bridge add br0 --mtu 1500 --vlan-filtering {options} --port nic0"))
+            .status(0);
         host.sh("ip link set nic0 up");
         host.netpipe(format!("vlan add br0 nic0 {vlans}")).status(0);
         host.netpipe("vlan del br0 nic0 1").status(0);
@@ -226,20 +214,15 @@ fn in_vlans_that_have_vlans_in_them() {
         return;
     }
     let hosts = wired("--vlan-protocol 802.1ad", "100,200");
-    let (here, there) = (
-        hosts[0].add_container("here"),
-        hosts[1].add_container("there"),
-    );
+    let (here, there) = (hosts[0].add_container("here"), hosts[1].add_container("there"));
     let other = hosts[1].add_container("other");
     for (host, name, address, vlan) in [
         (&hosts[0], "here", "10.0.0.1/24", 100),
         (&hosts[1], "there", "10.0.0.2/24", 100),
         (&hosts[1], "other", "10.0.0.2/24", 200),
     ] {
-        host.netpipe(format!(
-            "attach netns:{name} br0 {address} --vlan {vlan} --mtu 1496"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} br0 {address} --vlan {vlan} --mtu 1496"))
+            .status(0);
     }
     assert!(here.eventually_reaches("10.0.0.2") && there.eventually_reaches("10.0.0.1"));
     assert_tcp_transfer(&here, &there, "10.0.0.2");

@@ -37,15 +37,10 @@ fn a_vlan_is_made_and_goes_with_its_last_user() {
         .stderr_has("its VLAN is 10, not 20");
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["network"], "nic0.10");
-    assert_eq!(
-        (&shown[0]["link"], &shown[0]["parent"]),
-        (&"nic0".into(), &"nic0.10".into())
-    );
+    assert_eq!((&shown[0]["link"], &shown[0]["parent"]), (&"nic0".into(), &"nic0.10".into()));
     // By the VLAN's own name it is the same one, with the same addresses.
-    host.netpipe("attach netns:red nic0.10 10.0.0.5/24")
-        .status(3);
-    host.netpipe("attach netns:red nic0.10 10.0.0.6/24")
-        .status(0);
+    host.netpipe("attach netns:red nic0.10 10.0.0.5/24").status(3);
+    host.netpipe("attach netns:red nic0.10 10.0.0.6/24").status(0);
     assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
     host.netpipe("detach netns:blue").status(0).stderr("");
     assert!(red.eventually_reaches("10.0.0.1"));
@@ -64,8 +59,7 @@ fn one_that_is_there_is_used_and_stays() {
     let blue = host.add_container("blue");
     host.sh("ip link add link nic0 name tenth type vlan id 10 && ip link set tenth up");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10").status(0);
     assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["parent"], "tenth");
@@ -80,26 +74,16 @@ fn a_name_that_is_something_else_is_told() {
     }
     let (host, _lan) = setup_host_with_nic();
     host.add_container("blue");
-    host.sh(
-        "ip link add nic0.10 type dummy && ip link add nic9 type veth peer name nic8 && \
+    host.sh("ip link add nic0.10 type dummy && ip link add nic9 type veth peer name nic8 && \
          ip link add link nic9 name nic0.20 type vlan id 7 && \
-         ip link add link nic0 name nic0.30 type vlan proto 802.1ad id 30",
-    );
+         ip link add link nic0 name nic0.30 type vlan proto 802.1ad id 30");
     let before = host.snapshot();
     for (id, says) in [
         (10, "`nic0.10` is a dummy, not VLAN 10 (802.1Q) of `nic0`"),
-        (
-            20,
-            "`nic0.20` is VLAN 7 (802.1Q) of `nic9`, not VLAN 20 (802.1Q) of `nic0`",
-        ),
-        (
-            30,
-            "`nic0.30` is VLAN 30 (802.1ad) of `nic0`, not VLAN 30 (802.1Q) of `nic0`",
-        ),
+        (20, "`nic0.20` is VLAN 7 (802.1Q) of `nic9`, not VLAN 20 (802.1Q) of `nic0`"),
+        (30, "`nic0.30` is VLAN 30 (802.1ad) of `nic0`, not VLAN 30 (802.1Q) of `nic0`"),
     ] {
-        host.netpipe(format!("attach netns:blue nic0 none --vlan {id}"))
-            .status(3)
-            .stderr_has(says);
+        host.netpipe(format!("attach netns:blue nic0 none --vlan {id}")).status(3).stderr_has(says);
     }
     before.assert_same(&host.snapshot());
     host.sh("ip link set nic0 down");
@@ -121,8 +105,7 @@ fn a_nic_with_a_long_name_has_vlans_too() {
          ip link add link far0 name far0.10 type vlan id 10 && \
          ip address add 10.9.0.1/24 dev far0.10 && ip link set far0.10 up");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue enp0s31f6u1u2 10.9.0.5/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue enp0s31f6u1u2 10.9.0.5/24 --vlan 10").status(0);
     assert!(blue.eventually_reaches("10.9.0.1"));
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     let name = shown[0]["parent"].as_str().unwrap();
@@ -142,8 +125,7 @@ fn what_is_missing_is_put_back() {
     }
     let (host, ten, _twenty) = trunk();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10").status(0);
     let before = host.snapshot();
     for damage in ["ip link del nic0.10", "ip link set nic0.10 down"] {
         host.sh(damage);
@@ -162,13 +144,10 @@ fn ipvlans_and_the_host_use_a_vlan_too() {
     let (host, ten, _twenty) = trunk();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
-    host.netpipe("attach netns:blue ipvlan:nic0 10.0.0.5/24 --vlan 10")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:blue ipvlan:nic0 10.0.0.5/24 --vlan 10").status(0).stderr("");
     assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
     // Another VLAN of the NIC may have the other kind, and a way for the host.
-    host.netpipe("attach netns:red nic0 10.0.1.6/24 --vlan 20 --host-shim")
-        .status(0);
+    host.netpipe("attach netns:red nic0 10.0.1.6/24 --vlan 20 --host-shim").status(0);
     host.sh("ip address add 10.0.1.2/24 dev nic0.20 && ping -n -q -c 1 -W 2 10.0.1.6");
     assert!(red.eventually_reaches("10.0.1.2"));
     // It has an address of the administrator's now, and stays for that.
@@ -187,16 +166,11 @@ fn it_goes_when_its_containers_are_gone() {
     let (host, _ten, _twenty) = trunk();
     let before = host.snapshot();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10 --host-shim")
-        .status(0);
-    host.netpipe("attach netns:red nic0 10.0.0.6/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10 --host-shim").status(0);
+    host.netpipe("attach netns:red nic0 10.0.0.6/24 --vlan 10").status(0);
     host.remove_container(blue);
     host.netpipe("gc").status(0);
-    assert!(
-        !host.sh("ip -br link").contains("nh"),
-        "the host's link stayed"
-    );
+    assert!(!host.sh("ip -br link").contains("nh"), "the host's link stayed");
     assert!(red.eventually_reaches("10.0.0.1"));
     host.remove_container(red);
     host.netpipe("gc").status(0);
@@ -211,25 +185,16 @@ fn vlans_of_one_wire_never_see_each_other() {
     let (host, ten, twenty) = trunk();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     for (name, vlan) in [("blue", 10), ("red", 20)] {
-        host.netpipe(format!(
-            "attach netns:{name} nic0 10.0.0.5/24 fd00::5/64 --vlan {vlan}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} nic0 10.0.0.5/24 fd00::5/64 --vlan {vlan}"))
+            .status(0);
     }
     // VLANs of one NIC have its MAC, and so the same one, unless they are told.
     ten.sh("ip link set eth1 address 02:00:00:00:aa:10");
     twenty.sh("ip link set eth1 address 02:00:00:00:aa:20");
     // The same addresses on both; who answers is told by the MAC.
     for (near, far, id) in [(&blue, &ten, 10), (&red, &twenty, 20)] {
-        let others = if id == 10 {
-            [&red, &twenty]
-        } else {
-            [&blue, &ten]
-        };
-        let watch: Vec<_> = others
-            .iter()
-            .map(|one| Tcpdump::start(one, "eth1"))
-            .collect();
+        let others = if id == 10 { [&red, &twenty] } else { [&blue, &ten] };
+        let watch: Vec<_> = others.iter().map(|one| Tcpdump::start(one, "eth1")).collect();
         // A network that only this VLAN uses, so that its frames are known.
         let net = format!("10.77.{id}");
         near.sh(&format!("ip address add {net}.5/24 brd + dev eth1"));
@@ -246,9 +211,7 @@ fn vlans_of_one_wire_never_see_each_other() {
         // What ends the captures comes behind all of that.
         let marker = "10.99.99.99";
         let sender = others[1];
-        sender.try_sh(&format!(
-            "ip route add {marker} dev eth1; ping -n -q -c 1 -W 1 {marker}"
-        ));
+        sender.try_sh(&format!("ip route add {marker} dev eth1; ping -n -q -c 1 -W 1 {marker}"));
         let own: Vec<String> = [near, far]
             .iter()
             .map(|one| {
@@ -292,25 +255,15 @@ fn two_at_once_make_one_vlan() {
     let all: Vec<_> = names.iter().map(|name| host.add_container(name)).collect();
     let before = host.snapshot();
     let run = |words: &dyn Fn(usize) -> String| {
-        let children: Vec<_> = (0..all.len())
-            .map(|nth| host.command(words(nth)).spawn_piped())
-            .collect();
+        let children: Vec<_> =
+            (0..all.len()).map(|nth| host.command(words(nth)).spawn_piped()).collect();
         for child in children {
             let done = child.wait_with_output().unwrap();
-            assert!(
-                done.status.success(),
-                "{}",
-                String::from_utf8_lossy(&done.stderr)
-            );
+            assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
         }
     };
     for _ in 0..3 {
-        run(&|nth| {
-            format!(
-                "attach netns:c{nth} nic0 10.0.0.{}/24 --vlan 10 --host-shim",
-                nth + 5
-            )
-        });
+        run(&|nth| format!("attach netns:c{nth} nic0 10.0.0.{}/24 --vlan 10 --host-shim", nth + 5));
         assert!(all.iter().all(|one| one.eventually_reaches("10.0.0.1")));
         run(&|nth| format!("detach netns:c{nth}"));
         before.assert_same(&host.snapshot());

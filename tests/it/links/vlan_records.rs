@@ -8,18 +8,15 @@ use crate::support::{Host, RunOutput, needs};
 const NIC: &str = "ip link add eth1 type veth peer name switch1";
 
 fn vlans(host: &Host, port: &str) -> String {
-    host.sh(&format!(
-        "bridge vlan show dev {port} | tail -n +2 | xargs | cut -s -d ' ' -f 2-"
-    ))
-    .trim()
-    .to_owned()
+    host.sh(&format!("bridge vlan show dev {port} | tail -n +2 | xargs | cut -s -d ' ' -f 2-"))
+        .trim()
+        .to_owned()
 }
 
 fn with_file(host: &Host, command: &str, file: &str) -> RunOutput {
     let path = host.directory().join("site.yaml");
     fs::write(&path, file).unwrap();
-    host.netpipe(format!("{command} -f {}", path.display()))
-        .status(0)
+    host.netpipe(format!("{command} -f {}", path.display())).status(0)
 }
 
 #[test]
@@ -45,17 +42,12 @@ fn vlans_come_back_after_a_reboot_and_from_a_topology() {
         let has_them = |host: &Host| {
             assert_eq!(vlans(host, "eth1"), "5 PVID Egress Untagged 10");
             assert_eq!(vlans(host, "br0"), "1 PVID Egress Untagged 10");
-            assert_eq!(
-                vlans(host, "wan"),
-                "1 PVID Egress Untagged 10 Egress Untagged"
-            );
+            assert_eq!(vlans(host, "wan"), "1 PVID Egress Untagged 10 Egress Untagged");
             host.sh("ip -d link show br0 | grep 'vlan_filtering 1'");
             host.netpipe("check").status(0);
         };
         host.sh("bridge vlan del dev eth1 vid 10");
-        host.netpipe("check")
-            .status(1)
-            .stdout_has("the VLANs of port `eth1`");
+        host.netpipe("check").status(1).stdout_has("the VLANs of port `eth1`");
         host.sh("ip link del br0 && ip link del wan");
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
         host.rewrite_store_values(|text| text.replace(boot.trim(), "earlier"));
@@ -113,16 +105,12 @@ fn filtering_is_turned_on_and_off_without_raising_another_programs_bridge() {
     let host = Host::new();
     let _web = host.add_container("web");
     host.sh("ip link add br0 type bridge");
-    for (command, filtering) in [
-        ("attach netns:web br0 none --vlan 10 --vlan-filtering", 1),
-        ("detach netns:web", 0),
-    ] {
+    for (command, filtering) in
+        [("attach netns:web br0 none --vlan 10 --vlan-filtering", 1), ("detach netns:web", 0)]
+    {
         host.netpipe(command).status(0);
         let link = host.sh("ip -d link show br0");
-        assert!(
-            link.contains(&format!("vlan_filtering {filtering}")),
-            "{link}"
-        );
+        assert!(link.contains(&format!("vlan_filtering {filtering}")), "{link}");
         assert!(!link.contains(",UP"), "{link}");
     }
 }
@@ -135,10 +123,9 @@ fn the_record_goes_with_the_port() {
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
     let before = host.dump_store();
-    for (first, command) in [
-        ("ip link del eth1", "vlan del br0 eth1 10"),
-        ("true", "bridge port del br0 eth1"),
-    ] {
+    for (first, command) in
+        [("ip link del eth1", "vlan del br0 eth1 10"), ("true", "bridge port del br0 eth1")]
+    {
         host.sh(&format!("{NIC} && ip link set eth1 master br0"));
         host.netpipe("vlan add br0 eth1 10").status(0);
         assert_ne!(host.dump_store(), before);
@@ -154,12 +141,8 @@ fn a_topology_gives_ports_their_vlans_before_they_can_close_a_loop() {
         return;
     }
     let host = Host::new();
-    host.sh(&format!(
-        "{NIC} && ip link set eth1 up && ip link set switch1 up"
-    ));
-    host.netpipe("bridge add br0 --port eth1 --port switch1")
-        .status(3)
-        .stderr_has("loop");
+    host.sh(&format!("{NIC} && ip link set eth1 up && ip link set switch1 up"));
+    host.netpipe("bridge add br0 --port eth1 --port switch1").status(3).stderr_has("loop");
     with_file(
         &host,
         "apply",
@@ -184,8 +167,7 @@ fn a_new_pvid_takes_the_port_out_of_the_old_one() {
     }
     let host = Host::new();
     host.sh(NIC);
-    host.netpipe("bridge add br0 --vlan-filtering --port eth1")
-        .status(0);
+    host.netpipe("bridge add br0 --vlan-filtering --port eth1").status(0);
     let file = "version: 1\nname: site\n";
     let with_pvid = format!("{file}vlans: {{eth1: {{bridge: br0, untagged: 4, pvid: 4}}}}");
     with_file(&host, "apply", &with_pvid);
@@ -194,9 +176,7 @@ fn a_new_pvid_takes_the_port_out_of_the_old_one() {
     assert_eq!(vlans(&host, "eth1"), "1 PVID Egress Untagged");
 
     for id in [5, 6] {
-        host.netpipe(format!("vlan add br0 eth1 {id} --pvid --untagged"))
-            .status(0)
-            .stderr("");
+        host.netpipe(format!("vlan add br0 eth1 {id} --pvid --untagged")).status(0).stderr("");
         host.netpipe("check --repair").status(0);
         assert_eq!(vlans(&host, "eth1"), format!("{id} PVID Egress Untagged"));
     }
@@ -204,10 +184,7 @@ fn a_new_pvid_takes_the_port_out_of_the_old_one() {
     host.netpipe("vlan del br0 eth1 6").status(0);
     host.sh("bridge vlan add dev eth1 vid 30 pvid untagged");
     let before = host.snapshot();
-    let (add, remedy) = (
-        "vlan add br0 eth1 7 --pvid --untagged",
-        "vlan del br0 eth1 30 --pvid",
-    );
+    let (add, remedy) = ("vlan add br0 eth1 7 --pvid --untagged", "vlan del br0 eth1 30 --pvid");
     host.netpipe(add).status(3).stderr_has(remedy);
     before.assert_same(&host.snapshot());
     host.netpipe(remedy).status(0);
@@ -223,13 +200,11 @@ fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     host.sh(NIC);
-    host.netpipe("bridge add br0 --vlan-filtering --port eth1")
-        .status(0);
+    host.netpipe("bridge add br0 --vlan-filtering --port eth1").status(0);
     host.sh("bridge vlan add dev eth1 vid 5 pvid untagged && bridge vlan del dev eth1 vid 1");
     host.sh("ip link set br0 type bridge vlan_filtering 0");
     host.netpipe("check --repair").status(0);
-    host.netpipe("export")
-        .stderr_has("left out: VLANs of `eth1`");
+    host.netpipe("export").stderr_has("left out: VLANs of `eth1`");
     let advice = "vlan add br0 eth1 5 --untagged";
     host.netpipe("doctor").stdout_has(advice);
     host.netpipe(advice).status(0);
@@ -237,8 +212,7 @@ fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
     host.netpipe("check --repair").status(0);
     assert_eq!(vlans(host, "eth1"), "5 PVID Egress Untagged");
     host.sh("ip link del eth1");
-    host.netpipe("tunnel add gretap eth1 --remote 192.0.2.2 --bridge br0 --trunk 20")
-        .status(0);
+    host.netpipe("tunnel add gretap eth1 --remote 192.0.2.2 --bridge br0 --trunk 20").status(0);
     host.netpipe("check --repair").status(0);
     assert_eq!(vlans(host, "eth1"), "20");
 }
@@ -252,14 +226,8 @@ fn the_vlans_of_an_automatic_bridge_go_with_it() {
     let host = &wan.hosts[0].host;
     let _web = host.add_container("web");
     for (add, remove) in [
-        (
-            "tunnel add vxlan vx --remote 192.0.2.2 --vni 7 --bridge br1",
-            "tunnel del vx",
-        ),
-        (
-            "attach netns:web br1 10.0.0.1/24 --vlan 10",
-            "detach netns:web",
-        ),
+        ("tunnel add vxlan vx --remote 192.0.2.2 --vni 7 --bridge br1", "tunnel del vx"),
+        ("attach netns:web br1 10.0.0.1/24 --vlan 10", "detach netns:web"),
         (
             "network add lan --tenant acme --bridge br1 --vlan 20 --subnet 10.2.0.0/24",
             "network del lan",

@@ -13,10 +13,8 @@ fn other(host: &Host, line: &str) -> RunOutput {
 /// A NIC whose VLAN 10 has 10.9.0.1 at the far end.
 fn trunk() -> (Host, Container) {
     let (host, lan) = setup_host_with_nic();
-    lan.sh(
-        "ip link add link eth0 name ten type vlan id 10 && ip link set ten up && \
-         ip address add 10.9.0.1/24 dev ten",
-    );
+    lan.sh("ip link add link eth0 name ten type vlan id 10 && ip link set ten up && \
+         ip address add 10.9.0.1/24 dev ten");
     (host, lan)
 }
 
@@ -29,12 +27,9 @@ fn one_that_another_store_uses_stays_until_it_does_not() {
     host.add_container("blue");
     let red = host.add_container("red");
     let before = host.snapshot();
-    host.netpipe("attach netns:blue nic0 10.9.0.5/24 --vlan 10")
-        .status(0);
+    host.netpipe("attach netns:blue nic0 10.9.0.5/24 --vlan 10").status(0);
     other(&host, "attach netns:red nic0 10.9.0.6/24 --vlan 10").status(0);
-    host.netpipe("detach netns:blue --dry-run")
-        .status(0)
-        .stdout_lacks("nic0.10");
+    host.netpipe("detach netns:blue --dry-run").status(0).stdout_lacks("nic0.10");
     host.netpipe("detach netns:blue").status(0).stderr("");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     assert!(red.eventually_reaches("10.9.0.1"));

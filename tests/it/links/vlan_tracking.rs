@@ -25,8 +25,7 @@ fn list_ports(host: &Host, set: &str) -> Vec<String> {
 fn await_large_pings(from: &Container, number: u8) {
     for to in [format!("10.0.0.{number}"), format!("fd10::{number}")] {
         poll::until(&format!("{to} answers a large ping"), || {
-            from.try_sh(&format!("ping -n -c 1 -W 2 -s 3000 {to}"))
-                .into_result()
+            from.try_sh(&format!("ping -n -c 1 -W 2 -s 3000 {to}")).into_result()
         });
     }
 }
@@ -46,8 +45,7 @@ fn the_table_follows_the_ports_and_goes_with_the_last() {
     host.netpipe("tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0 --trunk 1,10")
         .status(0);
     assert_eq!(list_ports(&host, "fragments6"), ["end2"]);
-    host.try_sh("nft list ruleset")
-        .stdout_has("ether daddr 02:00:00:00:00:99 accept");
+    host.try_sh("nft list ruleset").stdout_has("ether daddr 02:00:00:00:00:99 accept");
 
     host.sh(r#"set -e; saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
     host.netpipe("check").status(0);
@@ -72,10 +70,8 @@ fn a_repeated_command_lists_the_port_that_a_killed_one_has_missed() {
     let host = Host::new();
     host.sh("ip link add nic0 up type veth peer name nic1; ip address add 192.0.2.1/24 dev nic0");
     host.sh("ip link add lan0 up type veth peer name lan1");
-    host.netpipe("bridge add br0 --vlan-filtering --port lan0")
-        .status(0);
-    host.netpipe("tunnel add vxlan old --vni 6 --remote 192.0.2.2 --bridge br0")
-        .status(0);
+    host.netpipe("bridge add br0 --vlan-filtering --port lan0").status(0);
+    host.netpipe("tunnel add vxlan old --vni 6 --remote 192.0.2.2 --bridge br0").status(0);
     let list_table = || host.try_sh(&format!("nft list table {TABLE}")).out;
 
     for (command, reset) in [
@@ -114,21 +110,14 @@ fn the_agent_restores_the_table_and_adds_foreign_ports() {
     attach(&host, 1, 10);
 
     host.sh("nft flush ruleset");
-    poll::until("the table is back", || {
-        list_ports(&host, "ports4") == ["end1"]
-    });
+    poll::until("the table is back", || list_ports(&host, "ports4") == ["end1"]);
     host.sh("ip link add vm0 master br0 type veth peer name vm1; bridge vlan add dev vm0 vid 10 pvid untagged");
-    poll::until("the table has the new port", || {
-        list_ports(&host, "ports4") == ["end1", "vm0"]
-    });
+    poll::until("the table has the new port", || list_ports(&host, "ports4") == ["end1", "vm0"]);
 }
 
 #[test]
 fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
-    if !["vlan_filtering", "gretap", "br_netfilter"]
-        .into_iter()
-        .all(needs)
-    {
+    if !["vlan_filtering", "gretap", "br_netfilter"].into_iter().all(needs) {
         return;
     }
     let wan = Wan::new(2, 1500);
@@ -138,10 +127,8 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
         "sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0",
     );
     for (host, remote) in [(first, "192.0.2.2"), (second, "192.0.1.2")] {
-        host.netpipe(format!(
-            "tunnel add gretap wan --remote {remote} --bridge br0 --trunk 10,20"
-        ))
-        .status(0);
+        host.netpipe(format!("tunnel add gretap wan --remote {remote} --bridge br0 --trunk 10,20"))
+            .status(0);
     }
     let client = attach(first, 1, 10);
     let neighbour = attach(first, 3, 10);
@@ -153,10 +140,8 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
 
     // The kernel takes each frame from GRE over IPv6 for one to the host.
     for (host, remote) in [(first, "fd00:2::2"), (second, "fd00:1::2")] {
-        host.netpipe(format!(
-            "tunnel add gretap six --remote {remote} --bridge br0 --vlan 30"
-        ))
-        .status(0);
+        host.netpipe(format!("tunnel add gretap six --remote {remote} --bridge br0 --vlan 30"))
+            .status(0);
     }
     attach(second, 5, 30);
     await_large_pings(&attach(first, 4, 30), 5);
@@ -210,13 +195,10 @@ fn assert_stateful_rules_apply(host: &Host, client: &Container, neighbour: &Cont
     assert!(!neighbour.reaches("10.0.0.1"));
 
     let remedy = "iptables -I FORWARD -i br0 -o br0 -j ACCEPT";
-    host.netpipe("status --json")
-        .stdout_has("vlan-tracked")
-        .stdout_has(remedy);
+    host.netpipe("status --json").stdout_has("vlan-tracked").stdout_has(remedy);
     host.sh(remedy);
     host.sh(&format!("nft delete table {TABLE}"));
-    host.netpipe("status --json")
-        .stdout_has("table for them is missing");
+    host.netpipe("status --json").stdout_has("table for them is missing");
     host.netpipe("check --repair").status(0);
     await_large_pings(client, 2);
     host.netpipe("status --json").stdout_lacks("vlan-tracked");

@@ -6,18 +6,15 @@ use crate::support::{Container, needs};
 /// A container on each host.
 fn containers(wan: &Wan) -> Vec<Container> {
     let all = wan.hosts.iter().zip(1..);
-    all.map(|(site, number)| site.host.add_container(&format!("c{number}")))
-        .collect()
+    all.map(|(site, number)| site.host.add_container(&format!("c{number}"))).collect()
 }
 
 /// Attaches each host's container to its `br0`, as 10.0.0.N and fd10::N.
 fn attach(wan: &Wan) {
     for (site, number) in wan.hosts.iter().zip(1..) {
-        site.netpipe(format!(
-            "attach netns:c{number} br0 10.0.0.{number}/24 fd10::{number}/64"
-        ))
-        .status(0)
-        .stderr("");
+        site.netpipe(format!("attach netns:c{number} br0 10.0.0.{number}/24 fd10::{number}/64"))
+            .status(0)
+            .stderr("");
     }
 }
 
@@ -31,12 +28,10 @@ fn two_hosts(over_ipv6: bool, mtu: u32) {
     let before = [h1.host.snapshot(), h2.host.snapshot()];
     for (here, there) in [(h1, h2), (h2, h1)] {
         let ends = here.tunnel_endpoint_args(there, over_ipv6);
-        here.netpipe(format!(
-            "tunnel add vxlan vx10 {ends} --vni 10 --bridge br0"
-        ))
-        .status(0)
-        .stderr("")
-        .stdout(&format!("created: tunnel vx10, MTU {mtu}\n"));
+        here.netpipe(format!("tunnel add vxlan vx10 {ends} --vni 10 --bridge br0"))
+            .status(0)
+            .stderr("")
+            .stdout(&format!("created: tunnel vx10, MTU {mtu}\n"));
     }
     attach(&wan);
     assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
@@ -44,10 +39,7 @@ fn two_hosts(over_ipv6: bool, mtu: u32) {
     for (site, (number, before)) in wan.hosts.iter().zip((1..).zip(before)) {
         site.netpipe("check").status(0);
         site.netpipe(format!("detach netns:c{number}")).status(0);
-        site.netpipe("tunnel del vx10")
-            .status(0)
-            .stdout("removed: tunnel vx10\n")
-            .stderr("");
+        site.netpipe("tunnel del vx10").status(0).stdout("removed: tunnel vx10\n").stderr("");
         before.assert_same_kernel(&site.host.snapshot());
     }
 }
@@ -69,15 +61,9 @@ fn peers(over_ipv6: bool) {
     let wan = Wan::new(3, 1400);
     for site in &wan.hosts {
         let local = site.underlay_ip(over_ipv6);
-        site.netpipe(format!(
-            "tunnel add vxlan vx10 --local {local} --vni 10 --bridge br0"
-        ))
-        .status(0);
-        for other in wan
-            .hosts
-            .iter()
-            .filter(|other| other.underlay_ip(over_ipv6) != local)
-        {
+        site.netpipe(format!("tunnel add vxlan vx10 --local {local} --vni 10 --bridge br0"))
+            .status(0);
+        for other in wan.hosts.iter().filter(|other| other.underlay_ip(over_ipv6) != local) {
             let ip = other.underlay_ip(over_ipv6);
             site.netpipe(format!("tunnel peer add vx10 {ip}"))
                 .status(0)
@@ -102,8 +88,7 @@ fn peers(over_ipv6: bool) {
     h1.netpipe(format!("tunnel peer del vx10 {third}"))
         .status(0)
         .stdout(&format!("not there: peer {third} of vx10\n"));
-    h1.host
-        .sh("bridge fdb flush dev vx10 dynamic 2>/dev/null || true");
+    h1.host.sh("bridge fdb flush dev vx10 dynamic 2>/dev/null || true");
     let listed = h1.netpipe("tunnel peer list vx10 --json").status(0).json();
     assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
     assert_eq!(listed[0]["there"], true, "{listed}");
@@ -130,8 +115,7 @@ fn group(group: &str, mtu: u32) {
          for n in 1 2 3; do ip link set to$n master seg; done && ip link set seg up",
     );
     for site in &wan.hosts {
-        site.host
-            .sh("ip route add 192.0.0.0/16 dev up0 && ip -6 route add fd00::/16 dev up0");
+        site.host.sh("ip route add 192.0.0.0/16 dev up0 && ip -6 route add fd00::/16 dev up0");
         site.netpipe(format!(
             "tunnel add vxlan vx10 --group {group} --dev up0 --vni 10 --bridge br0 --ttl 4"
         ))
@@ -176,19 +160,14 @@ fn learning_is_as_asked_for() {
     let learnt = |site: &crate::support::wan::WanHost| {
         let fdb = site.host.sh("bridge fdb show dev vx10");
         let unicast = fdb.lines().filter(|line| line.contains(" dst "));
-        unicast
-            .filter(|line| !line.starts_with("00:00:00:00:00:00"))
-            .count()
+        unicast.filter(|line| !line.starts_with("00:00:00:00:00:00")).count()
     };
     assert_eq!((learnt(h1), learnt(h2)), (0, 0));
     let shown = h1.netpipe("tunnel show vx10 --json").json();
     assert_eq!(shown["learning"], false);
     h1.netpipe("tunnel del vx10").status(0);
     let ends = h1.tunnel_endpoint_args(h2, false);
-    h1.netpipe(format!(
-        "tunnel add vxlan vx10 {ends} --vni 10 --bridge br0"
-    ))
-    .status(0);
+    h1.netpipe(format!("tunnel add vxlan vx10 {ends} --vni 10 --bridge br0")).status(0);
     assert!(all[0].eventually_reaches("10.0.0.2"));
     assert_ne!(learnt(h1), 0);
 }
@@ -202,27 +181,12 @@ fn a_trunk_to_several_hosts_warns_that_it_learns_macs_without_their_vlan() {
     let one = "--bridge br0 --remote 192.0.2.2";
     let two = format!("{one} --remote 192.0.3.2");
     for (line, warns) in [
-        (
-            format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20"),
-            true,
-        ),
-        (
-            format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20 --no-learning --exact"),
-            false,
-        ),
-        (
-            format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20 --exact"),
-            true,
-        ),
-        (
-            format!("tunnel add vxlan b --vni 2 {one} --trunk 30,40"),
-            false,
-        ),
+        (format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20"), true),
+        (format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20 --no-learning --exact"), false),
+        (format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20 --exact"), true),
+        (format!("tunnel add vxlan b --vni 2 {one} --trunk 30,40"), false),
         ("tunnel peer add b 192.0.3.2".into(), true),
-        (
-            format!("tunnel add vxlan c --vni 3 {two} --trunk 50"),
-            false,
-        ),
+        (format!("tunnel add vxlan c --vni 3 {two} --trunk 50"), false),
         ("vlan add br0 c 60".into(), true),
     ] {
         let said = wan.hosts[0].netpipe(&line).status(0).err;

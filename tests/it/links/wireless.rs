@@ -36,9 +36,7 @@ fn a_wireless_nic_moves_with_its_radio() {
         .stdout_has("iw 'phy#")
         .stdout_has("set netns name /run/netns/blue");
     before.assert_same(&host.snapshot());
-    host.netpipe("attach netns:blue phys:wlan0 10.6.0.5/24 -i air0")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:blue phys:wlan0 10.6.0.5/24 -i air0").status(0).stderr("");
     assert!(has_radio(&blue));
     blue.sh("ip link show air0 | grep -q 'was wlan0'");
     host.netpipe("check").status(0);
@@ -106,8 +104,7 @@ fn a_radio_comes_home_when_its_namespace_dies() {
     host.sh("ip address add 192.168.5.5/24 dev wlan0 && ip link set wlan0 up");
     let before = host.snapshot();
     let blue = host.add_container("blue");
-    host.netpipe("attach netns:blue phys:wlan0 10.6.0.5/24")
-        .status(0);
+    host.netpipe("attach netns:blue phys:wlan0 10.6.0.5/24").status(0);
     host.remove_container(blue);
     host.netpipe("gc").status(0).stderr("");
     before.assert_same(&host.snapshot());

@@ -17,21 +17,9 @@ struct Segment {
 }
 
 const SEGMENTS: [Segment; 3] = [
-    Segment {
-        link: "br0",
-        network: "lab",
-        prefix: "10.0.0.",
-    },
-    Segment {
-        link: "br1",
-        network: "dmz",
-        prefix: "10.1.0.",
-    },
-    Segment {
-        link: NIC,
-        network: NIC,
-        prefix: "192.168.7.",
-    },
+    Segment { link: "br0", network: "lab", prefix: "10.0.0." },
+    Segment { link: "br1", network: "dmz", prefix: "10.1.0." },
+    Segment { link: NIC, network: NIC, prefix: "192.168.7." },
 ];
 
 /// What one step is about, as far as it needs it.
@@ -110,11 +98,7 @@ impl Choice {
             ModelStep::netpipe(line).expect_address(on, link, address)
         };
         let address = self.address(self.segment);
-        let net = if link == NIC {
-            NIC.into()
-        } else {
-            format!("net:{network}")
-        };
+        let net = if link == NIC { NIC.into() } else { format!("net:{network}") };
         match random.u8(..8) {
             0..=2 => attach(link, &address, ""),
             3 => attach(link, &address, " --exact").allow_address_loss([on]),
@@ -154,19 +138,8 @@ impl Choice {
     }
 
     fn network(&self, random: &mut Rng) -> ModelStep {
-        let (
-            Segment {
-                link,
-                network,
-                prefix,
-            },
-            ip,
-        ) = (self.segment, self.ip(self.segment));
-        let bridge = if link == NIC {
-            String::new()
-        } else {
-            format!("--bridge {link}")
-        };
+        let (Segment { link, network, prefix }, ip) = (self.segment, self.ip(self.segment));
+        let bridge = if link == NIC { String::new() } else { format!("--bridge {link}") };
         let add = format!("network add {network} {bridge} --subnet {prefix}0/24");
         ModelStep::netpipe(match random.u8(..7) {
             0 | 1 => add,
@@ -195,37 +168,18 @@ impl Choice {
             .allow_address_loss([on])
             .non_atomic();
         let all = CONTAINERS.map(|name| LinkSelector(name, on.1));
-        if self.coin {
-            step.allow_address_loss(all).allow_address_loss(bridges())
-        } else {
-            step
-        }
+        if self.coin { step.allow_address_loss(all).allow_address_loss(bridges()) } else { step }
     }
 
     fn plugin(&self, random: &mut Rng) -> ModelStep {
-        let (
-            name,
-            Segment {
-                link,
-                network,
-                prefix,
-            },
-        ) = (self.container, self.bridge);
+        let (name, Segment { link, network, prefix }) = (self.container, self.bridge);
         let (cni, ipam, podman) = (
             LinkSelector(name, Some("cni0")),
             LinkSelector(name, Some("ipam0")),
             LinkSelector(name, Some("pod0")),
         );
-        let wish = if self.coin {
-            self.ip(self.bridge)
-        } else {
-            "auto".into()
-        };
-        let ips = if self.coin {
-            vec![wish.as_str()]
-        } else {
-            Vec::new()
-        };
+        let wish = if self.coin { self.ip(self.bridge) } else { "auto".into() };
+        let ips = if self.coin { vec![wish.as_str()] } else { Vec::new() };
         // A runtime disconnects with the configuration that it connected with, so these have one network each.
         let whole = json!({
             "cniVersion": "1.0.0", "name": "whole", "type": "netpipe", "network": network,
@@ -267,19 +221,13 @@ impl Choice {
     fn docker(&self, random: &mut Rng) -> ModelStep {
         let name = DOCKER_CONTAINERS[random.usize(..DOCKER_CONTAINERS.len())];
         let (all, lab) = (LinkSelector(name, None), SEGMENTS[0]);
-        let wish = if self.coin {
-            self.ip(lab)
-        } else {
-            "auto".into()
-        };
+        let wish = if self.coin { self.ip(lab) } else { "auto".into() };
         let docker = |line: String| ModelStep::new(ModelAction::Docker(name, line));
         let run = |options: &str, address: String| {
             let address = if self.coin { &address } else { "" };
-            docker(format!(
-                "run -d --name {name} {options} {address} local/busybox"
-            ))
-            .expect_address(all, lab.link, &wish)
-            .allow_address_loss([all])
+            docker(format!("run -d --name {name} {options} {address} local/busybox"))
+                .expect_address(all, lab.link, &wish)
+                .allow_address_loss([all])
         };
         // The agent ends the work of each, at a time of its own.
         let step = match random.u8(..7) {
@@ -301,9 +249,9 @@ impl Choice {
         let ifname = ["eth1", "eth1", "eth2", "top0"][random.usize(..4)];
         ModelStep::new(match random.u8(..9) {
             0 => ModelAction::Damage(format!("ip -n {name} link del {ifname}")),
-            1 => ModelAction::Damage(format!(
-                "ip -n {name} address flush dev {ifname} scope global"
-            )),
+            1 => {
+                ModelAction::Damage(format!("ip -n {name} address flush dev {ifname} scope global"))
+            }
             2 => ModelAction::Damage(format!("ip -n {name} link set {ifname} down")),
             3 => ModelAction::Damage(format!("ip link del {bridge}")),
             4 | 5 => ModelAction::Damage(format!("ip address flush dev {bridge} scope global")),

@@ -153,14 +153,8 @@ impl AddressModel {
             Err(_) => return Ok(()),
         }
         self.is_in_order |= scene.docker_fixture().is_some() || is_done && step.is_command("gc");
-        let left = self
-            .addresses
-            .iter()
-            .filter(|one| one.place == UNOWNED_LOCATION);
-        none(
-            "no port or router is left over",
-            left.filter(|_| self.is_in_order),
-        )
+        let left = self.addresses.iter().filter(|one| one.place == UNOWNED_LOCATION);
+        none("no port or router is left over", left.filter(|_| self.is_in_order))
     }
 }
 
@@ -171,21 +165,11 @@ fn success_is_true(step: &ModelStep, now: &BTreeSet<ObservedAddress>) -> Verdict
     none("the kernel has what a success gives", unmet)?;
     let is_left =
         |one: &&ObservedAddress| step.takes.is_some_and(|links| links.matches_address(one));
-    none(
-        "the kernel lacks what a success takes",
-        now.iter().filter(is_left),
-    )
+    none("the kernel lacks what a success takes", now.iter().filter(is_left))
 }
 
 /// The rule holds if there are no exceptions.
 fn none(rule: &'static str, exceptions: impl IntoIterator<Item = impl Debug>) -> Verdict {
-    let lines: Vec<_> = exceptions
-        .into_iter()
-        .map(|one| format!("{one:?}"))
-        .collect();
-    if lines.is_empty() {
-        Ok(())
-    } else {
-        Err((rule, lines.join("\n")))
-    }
+    let lines: Vec<_> = exceptions.into_iter().map(|one| format!("{one:?}")).collect();
+    if lines.is_empty() { Ok(()) } else { Err((rule, lines.join("\n"))) }
 }

@@ -115,10 +115,7 @@ fn of_links(
     for (name, place) in containers {
         for link in place.run(links) {
             let leads_to = |one: &&Router| link.lower_in == place.run(|| number_of(&one.place));
-            if let Some(router) = routers
-                .iter()
-                .filter(|_| link.lower_in.is_some())
-                .find(leads_to)
+            if let Some(router) = routers.iter().filter(|_| link.lower_in.is_some()).find(leads_to)
             {
                 let is_open = |port: &Link| Some(port.index) == link.lower && port.is_up;
                 let is_open = link.is_up && router.links.iter().any(is_open);
@@ -136,9 +133,7 @@ fn of_links(
 /// A router's gateways, each under its network's name. Without its table the router is no gateway.
 fn gateways(router: &Router) -> Vec<ObservedAddress> {
     let own = router.links.iter().filter(|link| link.name == "lo");
-    let own = own
-        .flat_map(|link| &link.addresses)
-        .filter(|ip| ip.is_ipv4());
+    let own = own.flat_map(|link| &link.addresses).filter(|ip| ip.is_ipv4());
     let gateway = |ip: &IpAddr| {
         let mut all = NETWORKS.iter().filter(|one| one.segment == router.tenant);
         let network = all.find(|one| ip.to_string().starts_with(one.prefix));
@@ -186,10 +181,7 @@ fn follow(
         |one: &&ObservedAddress| Some(one.ip) == to && one.segment.as_deref() == Some(segment);
     let port = Some(port);
     match all.iter().find(is_it) {
-        Some(found) => ObservedAddress {
-            port,
-            ..found.clone()
-        },
+        Some(found) => ObservedAddress { port, ..found.clone() },
         None => nobodys(segment, to.unwrap_or(ip), port),
     }
 }

@@ -31,11 +31,7 @@ const SHRINKING: Duration = Duration::from_mins(3);
 
 #[test]
 fn commands_and_plugins_keep_their_promises() {
-    try_seeds(
-        3,
-        choose::random_step_without_engine,
-        ModelFixture::without_engine,
-    );
+    try_seeds(3, choose::random_step_without_engine, ModelFixture::without_engine);
 }
 
 #[test]
@@ -45,11 +41,7 @@ fn so_do_tenants_and_their_ports() {
 
 #[test]
 fn so_they_do_beside_docker_and_the_agent() {
-    try_seeds(
-        1,
-        choose::random_step_with_docker,
-        ModelFixture::with_docker,
-    );
+    try_seeds(1, choose::random_step_with_docker, ModelFixture::with_docker);
 }
 
 fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> ModelStep, scene: fn() -> ModelFixture) {
@@ -64,10 +56,7 @@ fn try_seeds(runs: u64, choose: fn(&mut fastrand::Rng) -> ModelStep, scene: fn()
             continue;
         };
         let (rule, end) = (fault.rule, Instant::now() + SHRINKING);
-        eprintln!(
-            "NETPIPE_TEST_SEED={seed}: {rule}\n{}\nshrinking",
-            fault.detail
-        );
+        eprintln!("NETPIPE_TEST_SEED={seed}: {rule}\n{}\nshrinking", fault.detail);
         let mut last = fault;
         let length = last.story.len();
         shrink_failing_steps(steps[..length].to_vec(), |fewer| {
@@ -97,11 +86,7 @@ fn play(mut scene: ModelFixture, steps: &[ModelStep], tell: fn(&str)) -> Result<
         tell(&told);
         story.push(told);
         if let Err((rule, detail)) = model.verify_step(&scene, step, &outcome) {
-            return Err(Fault {
-                rule,
-                detail,
-                story,
-            });
+            return Err(Fault { rule, detail, story });
         }
     }
     Ok(())

@@ -61,18 +61,12 @@ impl ModelFixture {
         fs::create_dir(root.join("etc")).unwrap();
         symlink(site.private.directory().join("cdi"), root.join("etc/cdi")).unwrap();
         let scene = Self::on(Ground::Docker(Box::new(site)));
-        scene
-            .netpipe(&format!("setup --root {}", root.display()))
-            .status(0);
+        scene.netpipe(&format!("setup --root {}", root.display())).status(0);
         scene
     }
 
     fn on(ground: Ground) -> Self {
-        let scene = Self {
-            of_docker: BTreeMap::new(),
-            ground,
-            backup: None,
-        };
+        let scene = Self { of_docker: BTreeMap::new(), ground, backup: None };
         let host = scene.host();
         fixtures::create_lan(host);
         for name in CONTAINERS.into_iter().chain(["still"]) {
@@ -107,9 +101,7 @@ impl ModelFixture {
     }
 
     fn finish(&self, call: TestCommand<'_>, fault: Option<&str>) -> RunOutput {
-        let engine = self
-            .docker_fixture()
-            .map(|site| ("NETPIPE_ENGINE", &site.engine.url));
+        let engine = self.docker_fixture().map(|site| ("NETPIPE_ENGINE", &site.engine.url));
         call.envs(engine).inject_fault(fault.unwrap_or("")).run()
     }
 
@@ -178,11 +170,7 @@ impl ModelFixture {
             && !why.contains("already exists")
         {
             // As runtimes do, for the reference plugin cleans up only when it is told to.
-            self.run_step(&ModelStep::new(ModelAction::Cni(
-                "DEL",
-                *links,
-                config.clone(),
-            )));
+            self.run_step(&ModelStep::new(ModelAction::Cni("DEL", *links, config.clone())));
         }
         outcome
     }
@@ -274,8 +262,6 @@ impl fmt::Display for ModelStepOutcome {
             Self::Outside => return Ok(()),
         };
         write!(f, "  # {word}")?;
-        text.lines()
-            .take(8)
-            .try_for_each(|line| write!(f, "\n    {line}"))
+        text.lines().take(8).try_for_each(|line| write!(f, "\n    {line}"))
     }
 }

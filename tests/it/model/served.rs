@@ -27,24 +27,14 @@ pub const NETWORKS: [ModelNetwork; 4] = [
         prefix: "10.5.0.",
         options: "--tenant acme --subnet fd05::/64",
     },
-    ModelNetwork {
-        name: "blog",
-        segment: "emca",
-        prefix: "10.5.0.",
-        options: "--tenant emca",
-    },
+    ModelNetwork { name: "blog", segment: "emca", prefix: "10.5.0.", options: "--tenant emca" },
     ModelNetwork {
         name: "back",
         segment: "emca",
         prefix: "10.6.0.",
         options: "--tenant emca --internal",
     },
-    ModelNetwork {
-        name: "out",
-        segment: BRIDGE,
-        prefix: "10.7.0.",
-        options: "--nat --bridge br3",
-    },
+    ModelNetwork { name: "out", segment: BRIDGE, prefix: "10.7.0.", options: "--nat --bridge br3" },
 ];
 
 /// A bystander has the last.

@@ -100,20 +100,14 @@ impl ModelStep {
     ) -> Self {
         let ip = address.split('/').next().and_then(|ip| ip.parse().ok());
         let port = None;
-        self.gives.push(ExpectedAddress {
-            on,
-            segment,
-            ip,
-            port,
-        });
+        self.gives.push(ExpectedAddress { on, segment, ip, port });
         self
     }
 
     /// The port leads to the address that was given last.
     pub fn expect_published_port(mut self, port: Option<u16>) -> Self {
         let last = self.gives.last().cloned().filter(|_| port.is_some());
-        self.gives
-            .extend(last.map(|wish| ExpectedAddress { port, ..wish }));
+        self.gives.extend(last.map(|wish| ExpectedAddress { port, ..wish }));
         self
     }
 

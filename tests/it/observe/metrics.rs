@@ -15,13 +15,10 @@ use crate::support::{Host, TestCommand};
 #[test]
 fn of_netpipe_itself() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.0.0.1/29")
-        .status(0);
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/29")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/29").status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/29").status(0);
     host.add_container("blue");
-    host.netpipe("attach netns:blue net:lab 10.0.0.5/29")
-        .status(0);
+    host.netpipe("attach netns:blue net:lab 10.0.0.5/29").status(0);
     let file = host.directory().join("netpipe.prom");
     let line = format!("metrics --output {}", file.display());
     host.netpipe(&line).status(0).stdout("");
@@ -35,10 +32,7 @@ fn of_netpipe_itself() {
         "netpipe_problems 0",
         "netpipe_store_up 1",
     ] {
-        assert!(
-            text.contains(&format!("\n{sample}\n")),
-            "{sample} in {text}"
-        );
+        assert!(text.contains(&format!("\n{sample}\n")), "{sample} in {text}");
     }
     host.netpipe("agent --metrics 0.0.0.0:9273")
         .status(2)
@@ -82,10 +76,7 @@ fn of_cadvisor() {
     let host = engine.host();
     let programs = require_env_var("NETPIPE_TEST_MONITORING");
     let program = |name: &str| format!("{programs}/{name}");
-    let web = engine.create_named(
-        &Engine::unique_name(),
-        "--memory 64m --cpus 0.5 --label team=a",
-    );
+    let web = engine.create_named(&Engine::unique_name(), "--memory 64m --cpus 0.5 --label team=a");
     web.run_cli("start");
     let cadvisor = format!(
         "-port 9281 -listen_ip 127.0.0.1 -docker {} -docker_only -housekeeping_interval 1s -logtostderr",
@@ -118,10 +109,7 @@ scrape_configs:
     for (query, some) in [
         (of_web.as_str(), "container_network"),
         (r#"{id="/"}"#, "container_fs_inodes"),
-        (
-            r#"{__name__=~"machine_.*|container_scrape_error"}"#,
-            "machine_cpu_sockets",
-        ),
+        (r#"{__name__=~"machine_.*|container_scrape_error"}"#, "machine_cpu_sockets"),
     ] {
         comes_to_agree(&host, query, some);
     }
@@ -144,9 +132,7 @@ fn the_alert_rules_fire() {
     fs::write(directory.join("alerts.yml"), rules).unwrap();
     fs::write(
         directory.join("now.yml"),
-        rules
-            .replace("for: ", "# ")
-            .replace("alert: Netpipe", "alert: "),
+        rules.replace("for: ", "# ").replace("alert: Netpipe", "alert: "),
     )
     .unwrap();
     let config = "global: {scrape_interval: 5s, evaluation_interval: 1s}
@@ -167,10 +153,7 @@ scrape_configs: [{job_name: hosts, static_configs: [{targets: ['127.0.0.1:9282']
         });
     };
     awaits("firing Problem netpipe: list-mistake wroker.shop on ", true);
-    awaits(
-        "firing Warning netpipe: list-doubtful nightly.shop on ",
-        true,
-    );
+    awaits("firing Warning netpipe: list-doubtful nightly.shop on ", true);
     awaits("pending NetpipeWarning", true);
     attach("5432 from worker").status(0);
     awaits("Problem", false);
@@ -207,11 +190,7 @@ fn comes_to_agree(host: &Host, query: &str, some: &str) {
 fn is_near(labels: &str, own: f64, theirs: f64) -> bool {
     // A packet or a write more is a large part of few.
     let moves = labels.contains("container_network") || labels.contains("io_current");
-    let slack = if labels.contains("container_cpu") {
-        0.2
-    } else {
-        0.0
-    };
+    let slack = if labels.contains("container_cpu") { 0.2 } else { 0.0 };
     moves || (own - theirs).abs() <= theirs.abs() * 0.2 + slack
 }
 

@@ -13,10 +13,7 @@ use crate::support::{Host, RunOutput, TestCommand};
 
 fn stats(host: &Host, engine: &Engine, words: &str) -> Value {
     let call = host.command(format!("stats --json {words}"));
-    call.env("NETPIPE_ENGINE", &engine.url)
-        .run()
-        .status(0)
-        .json()
+    call.env("NETPIPE_ENGINE", &engine.url).run().status(0).json()
 }
 
 fn of_an_engine(engine: &Engine, net: u8) {
@@ -34,10 +31,7 @@ fn of_an_engine(engine: &Engine, net: u8) {
     assert!(all["host"]["memory"]["total_bytes"].as_u64() > Some(1 << 20));
     let of = |name: &str| {
         let mut containers = all["containers"].as_array().unwrap().iter();
-        containers
-            .find(|one| one["target"] == name)
-            .unwrap()
-            .clone()
+        containers.find(|one| one["target"] == name).unwrap().clone()
     };
     let told = of(&busy.name);
     // Others may have the processors for longer than one look.
@@ -49,10 +43,7 @@ fn of_an_engine(engine: &Engine, net: u8) {
     assert_eq!(told["memory_limit_bytes"], 64 << 20);
     assert!(told["memory_bytes"].as_u64() > Some(10_000), "{told}");
     let eth = &told["interfaces"][0];
-    assert_eq!(
-        (&eth["ifname"], &eth["link"]),
-        (&"eth1".into(), &format!("br{net}").into())
-    );
+    assert_eq!((&eth["ifname"], &eth["link"]), (&"eth1".into(), &format!("br{net}").into()));
     assert!(eth["sent"]["packets"].as_u64() > Some(0), "{told}");
     assert_ne!(of(&stopped.name)["state"], "running");
     let mut images = all["images"].as_array().unwrap().iter();
@@ -61,12 +52,8 @@ fn of_an_engine(engine: &Engine, net: u8) {
 
     let one = stats(&host, engine, &busy.name);
     assert_eq!(one["containers"].as_array().unwrap().len(), 1);
-    let call = host
-        .command("stats nosuch")
-        .env("NETPIPE_ENGINE", &engine.url);
-    call.run()
-        .status(4)
-        .stderr_has("no such running container: nosuch");
+    let call = host.command("stats nosuch").env("NETPIPE_ENGINE", &engine.url);
+    call.run().status(4).stderr_has("no such running container: nosuch");
     let call = host.command(format!("stats {}", busy.name));
     let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0);
     text.stdout_has("CONTAINER").stdout_has(&format!("br{net}"));
@@ -91,9 +78,7 @@ fn of_namespaces() {
     let all = host.netpipe("stats --json").status(0).json();
     // The control groups of other tests' containers are seen too.
     let mut containers = all["containers"].as_array().unwrap().iter();
-    let blue = containers
-        .find(|one| one["target"] == "netns:blue")
-        .unwrap();
+    let blue = containers.find(|one| one["target"] == "netns:blue").unwrap();
     assert_eq!(blue["state"], "running");
     assert_eq!(blue["interfaces"][0]["network"], "br0");
     let mistaken = host.netpipe("stats --watch 300").status(2);
@@ -107,19 +92,13 @@ fn saved_lists_of_many_containers_hide_no_change() {
     let private = PrivateEngine::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
-    host.netpipe("network add lan --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lan --subnet 10.0.0.0/24").status(0);
     for _ in 0..32 {
         engine.run_cli("create local/busybox").status(0);
     }
     let web = engine.create("--network none");
     let state = || stats(&host, &engine, &web.name)["containers"][0]["state"].clone();
-    let saved = || {
-        host.sh(&format!(
-            "cat {}/stats.list-* || true",
-            host.state_dir().display()
-        ))
-    };
+    let saved = || host.sh(&format!("cat {}/stats.list-* || true", host.state_dir().display()));
     let comes_to_be_saved = |now: &str| {
         let is_saved = (0..200).any(|_| {
             assert_eq!(state(), now);
@@ -167,10 +146,7 @@ fn a_linked_container_has_its_name_and_its_last_start() {
     // Docker sorts the names, and this one comes first.
     let app = engine.create_named(&format!("a-{}", db.name), &format!("--link {}", db.name));
     app.run_cli("start");
-    assert_eq!(
-        stats(&host, &engine, &db.name)["containers"][0]["target"],
-        db.name
-    );
+    assert_eq!(stats(&host, &engine, &db.name)["containers"][0]["target"], db.name);
     let started = || -> f64 {
         let call = host.command("metrics --cadvisor");
         let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0).out;
@@ -182,10 +158,7 @@ fn a_linked_container_has_its_name_and_its_last_start() {
     let first = started();
     app.run_cli("restart -t 2");
     let (second, now) = (started(), crate::support::unix_now() as f64);
-    assert!(
-        first < second && (second - now).abs() < 60.0,
-        "{first} {second} {now}"
-    );
+    assert!(first < second && (second - now).abs() < 60.0, "{first} {second} {now}");
 }
 
 #[test]
@@ -193,21 +166,14 @@ fn a_container_in_a_pod_is_measured() {
     let engine = Engine::podman();
     let podman = |line: String| {
         let line = format!("--url {} {line}", engine.url);
-        TestCommand::new(engine.namespaces(), "podman", line)
-            .run()
-            .status(0);
+        TestCommand::new(engine.namespaces(), "podman", line).run().status(0);
     };
     let (pod, web) = (Engine::unique_name(), Engine::unique_name());
     podman(format!("pod create --infra=false --name {pod}"));
-    podman(format!(
-        "run -d --pod {pod} --name {web} --network none local/busybox"
-    ));
+    podman(format!("run -d --pod {pod} --name {web} --network none local/busybox"));
     let told = stats(&engine.host(), &engine, &web);
     podman(format!("pod rm -f -t 0 {pod}"));
-    assert!(
-        told["containers"][0]["memory_bytes"].as_u64() > Some(0),
-        "{told}"
-    );
+    assert!(told["containers"][0]["memory_bytes"].as_u64() > Some(0), "{told}");
 }
 
 #[test]
@@ -216,9 +182,7 @@ fn of_a_group_as_lxc_names_it() {
     let name = format!("stats-{}", std::process::id());
     // Version 1 has a hierarchy by which containers are found, and one that counts processor time.
     let roots = host.sh("cd /sys/fs/cgroup; ls -d $PWD/cpuacct $PWD/devices || pwd");
-    let groups = roots
-        .lines()
-        .map(|root| format!("{root}/lxc.payload.{name}"));
+    let groups = roots.lines().map(|root| format!("{root}/lxc.payload.{name}"));
     let groups = groups.collect::<Vec<_>>().join(" ");
     let script = format!(
         "for one in {groups}; do mkdir $one; echo $$ >$one/cgroup.procs; done; /bin/echo ready; exec sleep 600"

@@ -19,29 +19,22 @@ fn site() -> Host {
         host.netpipe(format!("network add {line}")).status(0);
     }
     for (name, line) in [
-        (
-            "web",
-            "net:shop 10.1.0.5/24 fd01::5/64 --publish 8080:80 --alias www",
-        ),
+        ("web", "net:shop 10.1.0.5/24 fd01::5/64 --publish 8080:80 --alias www"),
         ("api", "net:shop 10.1.0.6/24 fd01::6/64"),
         ("db", "net:vault 10.2.0.5/24"),
         ("twin", "net:blog 10.1.0.5/24"),
         ("plain", "net:lan 10.3.0.5/24 --publish 8081:80"),
     ] {
         host.add_container(name);
-        host.netpipe(format!("attach netns:{name} {line}"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} {line}")).status(0);
     }
     host
 }
 
 fn delete_router(host: &Host, tenant: &str) {
-    host.sh(&format!(
-        "ip netns del $(cd /run/netns && echo netpipe-{tenant}-*)"
-    ));
+    host.sh(&format!("ip netns del $(cd /run/netns && echo netpipe-{tenant}-*)"));
     // The kernel takes the links of a namespace away after a while.
-    host.get_container("twin")
-        .sh("while ip link show eth1; do sleep 0.05; done");
+    host.get_container("twin").sh("while ip link show eth1; do sleep 0.05; done");
 }
 
 #[track_caller]
@@ -66,25 +59,17 @@ fn in_lists_and_numbers() {
         assert_eq!(web[field], value, "{web}");
     }
     list("").stdout_has("KERNEL  TENANT  PORTS        ALIASES\n");
-    list("--tenant emca")
-        .stdout_has("KERNEL  TENANT\n")
-        .stdout_lacks("netns:web");
+    list("--tenant emca").stdout_has("KERNEL  TENANT\n").stdout_lacks("netns:web");
     list("netns:plain").stdout_lacks("TENANT");
-    host.netpipe("list --tenant nobody")
-        .stderr_has("no such tenant: nobody");
+    host.netpipe("list --tenant nobody").stderr_has("no such tenant: nobody");
     let shown = host.netpipe("show netns:web").status(0);
     shown
         .stdout_has("tenant      acme")
         .stdout_has("ports       8080:80/tcp")
         .stdout_lacks("drift");
     let taken = host.netpipe("ip list blog --json").json();
-    assert_eq!(
-        one(&taken, "address", "10.1.0.5")["owner"]["target"],
-        "netns:twin"
-    );
-    host.netpipe("ip list shop")
-        .stdout_has("netns:web")
-        .stdout_lacks("netns:twin");
+    assert_eq!(one(&taken, "address", "10.1.0.5")["owner"]["target"], "netns:twin");
+    host.netpipe("ip list shop").stdout_has("netns:web").stdout_lacks("netns:twin");
 
     assert!(host.get_container("web").eventually_reaches("192.168.7.9"));
     let stats = host.netpipe("stats --json").json();
@@ -95,9 +80,7 @@ fn in_lists_and_numbers() {
     one(&stats["host"]["interfaces"], "tenant", "emca");
     let has = |samples: &[&str]| {
         let run = host.netpipe("metrics").status(0);
-        samples.iter().fold(run, |run, sample| {
-            run.stdout_has(&format!("\nnetpipe_{sample}"))
-        })
+        samples.iter().fold(run, |run, sample| run.stdout_has(&format!("\nnetpipe_{sample}")))
     };
     let labels = r#"target="netns:web",ifname="eth1",link="net:shop",network="shop",tenant="acme""#;
     has(&[
@@ -132,15 +115,10 @@ fn drawn(host: &Host) {
     assert_eq!(web["to"], "network:h1/shop");
     assert_eq!(web["publish"], json!(["8080:80/tcp"]));
     assert_eq!(one(&graph["edges"], "to", "router:h1/acme")["state"], "up");
-    assert_eq!(
-        one(&graph["edges"], "from", "uplink:h1/lan")["to"],
-        "bridge:h1/br0"
-    );
+    assert_eq!(one(&graph["edges"], "from", "uplink:h1/lan")["to"], "bridge:h1/br0");
     for format in ["svg", "dot", "mermaid"] {
         let run = host.netpipe(format!("graph --format {format}")).status(0);
-        run.stdout_has("emca")
-            .stdout_has("outbound NAT")
-            .stdout_has("8080:80/tcp");
+        run.stdout_has("emca").stdout_has("outbound NAT").stdout_has("8080:80/tcp");
     }
 }
 
@@ -166,16 +144,12 @@ fn routed_links_are_shaped() {
 
 #[track_caller]
 fn reaches(host: &Host, way: &str) -> RunOutput {
-    host.netpipe(format!("trace {way}"))
-        .status(0)
-        .stdout_has("reaches: ")
+    host.netpipe(format!("trace {way}")).status(0).stdout_has("reaches: ")
 }
 
 #[track_caller]
 fn ends(host: &Host, way: &str, why: &str) -> RunOutput {
-    host.netpipe(format!("trace {way}"))
-        .status(1)
-        .stdout_has(why)
+    host.netpipe(format!("trace {way}")).status(1).stdout_has(why)
 }
 
 fn listen(host: &Host, name: &str) -> TcpListener {
@@ -202,39 +176,20 @@ fn open_ways_are_traced() {
     reaches(&host, "netns:web 2001:db8::1").stdout_has("NAT to fd07::2");
     reaches(&host, "netns:plain 203.0.113.1").stdout_has("br0 to eth0, NAT to 192.168.7.2");
 
-    ends(
-        &host,
-        "host host 8080",
-        "ends at netns:web: nothing listens on port 80",
-    );
+    ends(&host, "host host 8080", "ends at netns:web: nothing listens on port 80");
     let _listeners = [listen(&host, "web"), listen(&host, "plain")];
     for from in ["host", "netns:web", "netns:twin", "netns:plain"] {
         let run = reaches(&host, &format!("{from} 192.168.7.2 8080"));
-        run.stdout_has("NAT to 10.1.0.5:80")
-            .stdout_has("to netns:web");
+        run.stdout_has("NAT to 10.1.0.5:80").stdout_has("to netns:web");
     }
     reaches(&host, "netns:api host 8081").stdout_has("to netns:plain");
 
     host.sh("ip netns exec $(cd /run/netns && echo netpipe-emca-*) nft flush ruleset");
-    ends(
-        &host,
-        "netns:twin 192.168.7.9",
-        "the router of tenant `emca` differs from the records",
-    );
+    ends(&host, "netns:twin 192.168.7.9", "the router of tenant `emca` differs from the records");
     host.sh("nft delete table inet netpipe-nat");
     let repair = "hint: netpipe check --repair";
-    ends(
-        &host,
-        "host 192.168.7.2 8080",
-        "NAT differs from the records",
-    )
-    .stdout_has(repair);
-    ends(
-        &host,
-        "netns:web 203.0.113.1",
-        "NAT differs from the records",
-    )
-    .stdout_has(repair);
+    ends(&host, "host 192.168.7.2 8080", "NAT differs from the records").stdout_has(repair);
+    ends(&host, "netns:web 203.0.113.1", "NAT differs from the records").stdout_has(repair);
 }
 
 #[test]
@@ -244,43 +199,24 @@ fn closed_ways_are_explained() {
     ends(&host, "netns:api netns:twin", apart).stdout_has("10.1.0.5 is the address of `netns:web`");
     ends(&host, "netns:twin netns:web 80", apart).stdout_has("netpipe trace netns:twin host 8080");
     for from in ["host", "netns:plain"] {
-        ends(
-            &host,
-            &format!("{from} netns:api"),
-            "reachable only at published ports",
-        );
+        ends(&host, &format!("{from} netns:api"), "reachable only at published ports");
     }
-    ends(
-        &host,
-        "netns:twin 10.1.0.6",
-        "no running container of network `blog` has 10.1.0.6",
-    )
-    .stdout_has("in tenant `acme`, 10.1.0.6 is the address of `netns:api`");
+    ends(&host, "netns:twin 10.1.0.6", "no running container of network `blog` has 10.1.0.6")
+        .stdout_has("in tenant `acme`, 10.1.0.6 is the address of `netns:api`");
     let internal = "network `vault` is internal: it has no";
     ends(&host, "netns:db 203.0.113.1", internal).stdout_has("has no outbound access");
     let report = host.netpipe("trace netns:db 203.0.113.1 --json").json();
     let why = report["stop"]["why"].as_str().unwrap();
     assert!(why.contains("it has no outbound access"), "{report}");
-    let _service = host
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:22").unwrap());
+    let _service = host.namespaces().run(|| TcpListener::bind("0.0.0.0:22").unwrap());
     ends(&host, "netns:web host 22", "blocked from its own services");
-    host.get_container("gateway")
-        .sh("ip address add 169.254.9.9/32 dev lo");
+    host.get_container("gateway").sh("ip address add 169.254.9.9/32 dev lo");
     ends(&host, "netns:web 169.254.9.9", "169.254.9.9 is link-local");
 
     host.sh("ip link set $(ip -o link | grep 'router:.*:acme' | grep -o 'npr[0-9]*') down");
-    ends(
-        &host,
-        "netns:web 203.0.113.1",
-        "the uplink of tenant `acme`, is down",
-    );
+    ends(&host, "netns:web 203.0.113.1", "the uplink of tenant `acme`, is down");
     delete_router(&host, "emca");
-    ends(
-        &host,
-        "netns:twin 203.0.113.1",
-        "the router of tenant `emca` is missing",
-    );
+    ends(&host, "netns:twin 203.0.113.1", "the router of tenant `emca` is missing");
 }
 
 #[test]
@@ -302,18 +238,10 @@ fn a_vlan_is_traced_and_drawn() {
         host.netpipe(line).status(0);
     }
     assert!(host.get_container("a").eventually_reaches("10.2.0.5"));
-    reaches(&host, "netns:a netns:b")
-        .stdout_has("VLAN 10")
-        .stdout_has("routed from old to new");
+    reaches(&host, "netns:a netns:b").stdout_has("VLAN 10").stdout_has("routed from old to new");
     reaches(&host, "netns:b 10.1.0.5").stdout_has("to netns:a");
     ends(&host, "netns:a netns:c", "tenants are kept apart");
-    let leg = || {
-        one(
-            &host.netpipe("graph --json").json()["edges"],
-            "from",
-            "network:h1/old",
-        )
-    };
+    let leg = || one(&host.netpipe("graph --json").json()["edges"], "from", "network:h1/old");
     let up = leg();
     assert_eq!([&up["to"], &up["state"]], ["vlan:h1/ovs0/10", "up"]);
     host.sh(&format!("ip link set {} down", up["ifname"]));

@@ -10,8 +10,7 @@ use crate::support::{Host, TestCommand};
 fn it_draws_and_leaves() {
     let host = Host::new();
     host.add_container("blue");
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     // When the screen has the verdict of `status`: find the container, show its path, and leave by any key and `q`.
     let script = format!(
@@ -38,10 +37,7 @@ fn a_new_container_appears_without_any_change_of_links() {
     let top = format!("stty cols 200 rows 30; timeout --foreground 90 {program} top");
     let (input, mut keys) = std::io::pipe().unwrap();
     let call = host.command_as("script", ["-qec", &top, "/dev/null"]);
-    let mut top = call
-        .env("NETPIPE_ENGINE", &engine.url)
-        .stdin(input)
-        .spawn_piped();
+    let mut top = call.env("NETPIPE_ENGINE", &engine.url).stdin(input).spawn_piped();
     let mut screen = top.stdout.take().unwrap();
     let mut shows = |piece: &str| {
         let (mut seen, mut part) = (String::new(), [0; 4096]);

@@ -19,15 +19,11 @@ impl Site {
         let host = Host::new();
         host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward");
         for (bridge, net) in [("br0", 0), ("br1", 1)] {
-            host.netpipe(format!("bridge add {bridge} --address 10.0.{net}.1/24"))
-                .status(0);
+            host.netpipe(format!("bridge add {bridge} --address 10.0.{net}.1/24")).status(0);
         }
         let container = |name: &str, bridge: &str, address: &str, gateway: &str| {
             let container = host.add_container(name);
-            host.netpipe(format!(
-                "attach netns:{name} {bridge} {address}/24@{gateway}"
-            ))
-            .status(0);
+            host.netpipe(format!("attach netns:{name} {bridge} {address}/24@{gateway}")).status(0);
             container
         };
         let a = container("a", "br0", "10.0.0.5", "10.0.0.1");
@@ -69,9 +65,7 @@ const MAC: &str = "ip -o link show eth1 | sed 's/.*ether //;s/ .*//'";
 fn in_another_subnet() {
     let site = Site::new();
     site.host.add_container("d");
-    site.host
-        .netpipe("attach netns:d br0 10.0.9.8/24")
-        .status(0);
+    site.host.netpipe("attach netns:d br0 10.0.9.8/24").status(0);
     let why = "are in different subnets";
     // By a gateway that has no way there, and without one.
     site.says(&site.a, "true", "true", "netns:d", why);
@@ -94,13 +88,7 @@ fn on_one_bridge() {
     );
     let back = "ip route add 10.0.0.0/24 dev eth1 && ip route add default via 10.0.0.1";
     let flush = "ip route flush dev eth1";
-    site.says(
-        a,
-        flush,
-        back,
-        "netns:b",
-        "its route to its own subnet 10.0.0.0/24 is missing",
-    );
+    site.says(a, flush, back, "netns:b", "its route to its own subnet 10.0.0.0/24 is missing");
     site.says(
         a,
         "ip neighbour replace 10.0.0.6 lladdr 02:00:00:00:00:77 dev eth1",
@@ -127,20 +115,8 @@ fn on_one_bridge() {
         "netns:b",
         "packets of 1500 bytes are lost: `eth1` has the MTU 1400",
     );
-    site.says(
-        a,
-        "true",
-        "true",
-        "10.0.0.99",
-        "no ARP reply from 10.0.0.99 on `eth1`",
-    );
-    site.says(
-        a,
-        "true",
-        "true",
-        "netns:b --port 80",
-        "nothing listens on port 80",
-    );
+    site.says(a, "true", "true", "10.0.0.99", "no ARP reply from 10.0.0.99 on `eth1`");
+    site.says(a, "true", "true", "netns:b --port 80", "nothing listens on port 80");
     let mac = a.sh(MAC);
     let own = b.sh(MAC);
     let take = |mac: &str| format!("ip link set eth1 address {}", mac.trim());
@@ -148,9 +124,7 @@ fn on_one_bridge() {
 
     // Whoever answers first is heard.
     site.host.netpipe("detach netns:c").status(0);
-    site.host
-        .netpipe("attach netns:c br0 10.0.0.7/24")
-        .status(0);
+    site.host.netpipe("attach netns:c br0 10.0.0.7/24").status(0);
     site.says(
         c,
         "ip address add 10.0.0.6/24 dev eth1",
@@ -172,15 +146,11 @@ fn only_a_bridge_without_strangers_shortens_the_wait_for_a_second_owner() {
         let calls = site.host.command_as("strace", line).run().status(0).err;
         let timeouts = calls.lines().filter(|call| call.contains("(Timeout)"));
         let waits = timeouts.filter_map(|call| call.split(')').next()?.rsplit(' ').next());
-        waits
-            .filter_map(|wait| wait.parse().ok())
-            .max()
-            .unwrap_or(0)
+        waits.filter_map(|wait| wait.parse().ok()).max().unwrap_or(0)
     };
     assert!(longest_wait() <= 10);
 
-    site.host
-        .sh("ip link add nic0 up master br0 type veth peer name nic1");
+    site.host.sh("ip link add nic0 up master br0 type veth peer name nic1");
     assert!(longest_wait() > 10);
 }
 
@@ -190,21 +160,11 @@ fn at_a_port_of_the_bridge() {
     // The spanning tree listens for a while before a port forwards.
     let tree = |on: u8| format!("ip link set br0 type bridge stp_state {on}");
     let port = site.port("b");
-    site.host.sh(&format!(
-        "{} && ip link set {port} down && ip link set {port} up",
-        tree(1)
-    ));
-    let told = site
-        .host
-        .netpipe("trace netns:a netns:b --json")
-        .status(1)
-        .json();
+    site.host.sh(&format!("{} && ip link set {port} down && ip link set {port} up", tree(1)));
+    let told = site.host.netpipe("trace netns:a netns:b --json").status(1).json();
     let why = told["stop"]["why"].as_str().unwrap();
     assert!(why.contains("is listening, not forwarding"), "{told}");
-    assert_eq!(
-        (&told["reached"], &told["address"]),
-        (&false.into(), &"10.0.0.6".into())
-    );
+    assert_eq!((&told["reached"], &told["address"]), (&false.into(), &"10.0.0.6".into()));
     site.host.sh(&tree(0));
     site.host.sh(&format!("bridge link set dev {port} state 3"));
     site.reaches("netns:b");
@@ -218,10 +178,7 @@ fn in_another_vlan() {
     let host = Host::new();
     for (name, vlan) in [("a", 10), ("b", 20)] {
         host.add_container(name);
-        host.netpipe(format!(
-            "attach netns:{name} br0 10.0.0.{vlan}/24 --vlan {vlan}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} br0 10.0.0.{vlan}/24 --vlan {vlan}")).status(0);
     }
     host.netpipe("trace netns:a netns:b")
         .status(1)
@@ -236,25 +193,16 @@ fn in_the_hosts_firewall() {
     let site = Site::new();
     fixtures::add_docker_firewall(&site.host);
     let says = |to: &str, piece: &str| {
-        site.host
-            .netpipe(format!("trace netns:a {to}"))
-            .status(1)
-            .stdout_has(piece);
+        site.host.netpipe(format!("trace netns:a {to}")).status(1).stdout_has(piece);
     };
-    says(
-        "netns:b",
-        "br_netfilter passes frames on `br0` to the FORWARD chain",
-    );
+    says("netns:b", "br_netfilter passes frames on `br0` to the FORWARD chain");
     site.host.netpipe("check --repair").status(0);
     site.reaches("netns:b");
     // One that rejects answers in the other side's name.
     for target in ["DROP", "REJECT"] {
         let rule = format!("FORWARD -s 10.0.0.5 -j {target}");
         site.host.sh(&format!("iptables -w 10 -I {rule}"));
-        says(
-            "netns:b",
-            "a rule of chain `FORWARD` of table `filter` drops packets to 10.0.0.6",
-        );
+        says("netns:b", "a rule of chain `FORWARD` of table `filter` drops packets to 10.0.0.6");
         site.host.sh(&format!("iptables -w 10 -D {rule}"));
     }
     // A rule for one port alone.
@@ -262,10 +210,7 @@ fn in_the_hosts_firewall() {
     let _listener = site.b.namespaces().run(listen);
     let rule = "FORWARD -p tcp --dport 8080 -j DROP";
     site.host.sh(&format!("iptables -w 10 -I {rule}"));
-    says(
-        "netns:b --port 8080",
-        "nft delete rule ip filter FORWARD handle ",
-    );
+    says("netns:b --port 8080", "nft delete rule ip filter FORWARD handle ");
     site.host.sh(&format!("iptables -w 10 -D {rule}"));
     site.reaches("netns:b --port 8080");
     site.reaches("netns:b");
@@ -275,16 +220,10 @@ fn in_the_hosts_firewall() {
 fn where_the_host_routes() {
     let site = Site::new();
     site.reaches("netns:c");
-    site.host
-        .netpipe("trace netns:a netns:c")
-        .status(0)
-        .stdout_has("routed from br0 to br1");
+    site.host.netpipe("trace netns:a netns:c").status(0).stdout_has("routed from br0 to br1");
     let says = |broken: &str, right: &str, piece: &str| {
         site.host.sh(broken);
-        site.host
-            .netpipe("trace netns:a netns:c")
-            .status(1)
-            .stdout_has(piece);
+        site.host.netpipe("trace netns:a netns:c").status(1).stdout_has(piece);
         site.host.sh(right);
     };
     let forward = "/proc/sys/net/ipv4/ip_forward";
@@ -324,25 +263,15 @@ fn in_a_tunnel() {
         site.host.add_container(&name);
         netpipe(nth, &format!("attach netns:{name} br0 10.0.0.{nth}/24")).status(0);
         let ends = site.tunnel_endpoint_args(other, false);
-        netpipe(
-            nth,
-            &format!("tunnel add vxlan vx0 --vni {vni} {ends} --bridge br0"),
-        )
-        .status(0);
+        netpipe(nth, &format!("tunnel add vxlan vx0 --vni {vni} {ends} --bridge br0")).status(0);
     }
     netpipe(1, "trace netns:c1 netns:c2")
         .status(1)
         .stdout_has("tunnel `vx0` has key 100, and `vx0` of host `h2` has 200");
     netpipe(2, "tunnel del vx0").status(0);
     let ends = two.tunnel_endpoint_args(one, false);
-    netpipe(
-        2,
-        &format!("tunnel add vxlan vx0 --vni 100 {ends} --bridge br0"),
-    )
-    .status(0);
-    netpipe(1, "trace netns:c1 netns:c2")
-        .status(0)
-        .stdout_has("tunnel to 192.0.2.2");
+    netpipe(2, &format!("tunnel add vxlan vx0 --vni 100 {ends} --bridge br0")).status(0);
+    netpipe(1, "trace netns:c1 netns:c2").status(0).stdout_has("tunnel to 192.0.2.2");
     wan.router_sh("ip link set to2 down");
     netpipe(1, "trace netns:c1 netns:c2")
         .status(1)
@@ -372,8 +301,7 @@ fn on_the_way_out_of_the_host() {
     host.add_container("a");
     host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward");
     // A public subnet is meant to be routed, so `--nat` is not advised for it.
-    host.netpipe("bridge add br0 --address 203.0.113.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 203.0.113.1/24").status(0);
     host.netpipe("attach netns:a br0 203.0.113.2/24").status(0);
     host.sh("iptables -w 10 -P FORWARD DROP");
     let trace = || host.netpipe("trace netns:a 192.0.1.1");
@@ -421,8 +349,7 @@ fn a_bridge_without_a_way_out_gets_one_from_the_first_hint() {
         let _container = host.add_container("a");
         host.sh(script);
         host.netpipe(prepare).status(0);
-        host.netpipe(format!("attach netns:a br0 {addresses}"))
-            .status(0);
+        host.netpipe(format!("attach netns:a br0 {addresses}")).status(0);
 
         let trace = || host.netpipe("trace netns:a 192.0.1.1");
         let run = trace().status(1).stdout_has(why);
@@ -448,8 +375,7 @@ fn nat_is_not_advised_in_the_place_of_another_router() {
     let wan = Wan::new(1, 1500);
     let host = &wan.hosts[0].host;
     let _container = host.add_container("a");
-    host.netpipe("attach netns:a br0 10.7.0.2/24@10.7.0.1")
-        .status(0);
+    host.netpipe("attach netns:a br0 10.7.0.2/24@10.7.0.1").status(0);
     host.sh("ip link add lan0 master br0 up type veth peer name lan1");
     host.netpipe("trace netns:a 192.0.1.1")
         .status(1)
@@ -458,21 +384,14 @@ fn nat_is_not_advised_in_the_place_of_another_router() {
 
 #[test]
 fn nat_is_not_advised_if_it_would_harm_a_neighbour() {
-    for neighbour in [
-        "br0 203.0.113.5/24",
-        "br0 none",
-        "br1 10.8.0.5/24 --network br0",
-    ] {
+    for neighbour in ["br0 203.0.113.5/24", "br0 none", "br1 10.8.0.5/24 --network br0"] {
         let wan = Wan::new(1, 1500);
         let host = &wan.hosts[0].host;
         let _containers = ["a", "b"].map(|name| host.add_container(name));
         host.netpipe("attach netns:a br0 10.7.0.2/24").status(0);
-        host.netpipe(format!("attach netns:b {neighbour}"))
-            .status(0);
+        host.netpipe(format!("attach netns:b {neighbour}")).status(0);
 
-        host.netpipe("trace netns:a 192.0.1.1")
-            .status(1)
-            .stdout_lacks("--nat --");
+        host.netpipe("trace netns:a 192.0.1.1").status(1).stdout_lacks("--nat --");
     }
 }
 
@@ -481,16 +400,13 @@ fn between_tenants_with_one_address() {
     let host = Host::new();
     for (name, bridge, last) in [("a", 1, 2), ("b", 2, 2), ("c", 2, 3), ("d", 1, 4)] {
         host.add_container(name);
-        host.netpipe(format!("attach netns:{name} br{bridge} 10.0.0.{last}/24"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} br{bridge} 10.0.0.{last}/24")).status(0);
     }
     host.netpipe("trace netns:a netns:b")
         .status(1)
         .stdout_has("are in separate networks")
         .stdout_lacks("another address");
-    host.netpipe("trace netns:c 10.0.0.2")
-        .status(0)
-        .stdout_has("reaches: netns:c to netns:b");
+    host.netpipe("trace netns:c 10.0.0.2").status(0).stdout_has("reaches: netns:c to netns:b");
     host.netpipe("trace 10.0.0.2 netns:c")
         .status(2)
         .stderr_has("several targets: netns:a, netns:b");
@@ -504,16 +420,10 @@ fn in_open_vswitch() {
     host.start_ovs();
     for (name, vlan) in [("a", 10), ("b", 20)] {
         host.add_container(name);
-        host.netpipe(format!(
-            "attach netns:{name} ovs0 10.0.0.{vlan}/24 --vlan {vlan}"
-        ))
-        .status(0);
+        host.netpipe(format!("attach netns:{name} ovs0 10.0.0.{vlan}/24 --vlan {vlan}")).status(0);
     }
     let trace = || host.netpipe("trace netns:a netns:b");
-    follow(
-        &host,
-        &trace().status(1).stdout_has("are in different VLANs"),
-    );
+    follow(&host, &trace().status(1).stdout_has("are in different VLANs"));
     trace().status(0).stdout_has("ovs0");
 
     host.add_container("c");
@@ -535,11 +445,7 @@ fn in_a_tunnel_without_the_peer_or_the_port() {
     let _containers = [one.host.add_container("a"), two.host.add_container("b")];
     netpipe(1, "attach netns:a br0 10.0.0.1/24").status(0);
     netpipe(2, "attach netns:b br0 10.0.0.2/24").status(0);
-    netpipe(
-        1,
-        "tunnel add vxlan vx0 --vni 7 --remote 192.0.1.1 --bridge br0",
-    )
-    .status(0);
+    netpipe(1, "tunnel add vxlan vx0 --vni 7 --remote 192.0.1.1 --bridge br0").status(0);
     let trace = || netpipe(1, "trace netns:a netns:b").status(1);
     let theirs = "tunnel add vxlan vx0 --remote 192.0.1.2 --vni 7 --bridge br0";
     trace().stdout_has(&format!("on `h2`: netpipe {theirs}"));
@@ -564,9 +470,7 @@ fn between_two_networks_of_docker() {
         let line = format!("network create --subnet 10.{}.0.0/24 {name}", 188 + nth);
         engine.run_cli(&line).status(0);
     }
-    let [one, two] = names
-        .each_ref()
-        .map(|name| engine.run(&format!("--network {name}")));
+    let [one, two] = names.each_ref().map(|name| engine.run(&format!("--network {name}")));
     let call = host.command(format!("trace {} {}", one.name, two.name));
     let run = call.env("NETPIPE_ENGINE", &engine.url).run();
     run.status(1).stdout_has("Docker keeps its networks apart");

@@ -12,18 +12,13 @@ struct Tunnelled {
 
 impl Tunnelled {
     fn new(hosts: usize, is_shared: bool) -> Self {
-        Self {
-            wan: Wan::new(hosts, 1500),
-            is_shared,
-        }
+        Self { wan: Wan::new(hosts, 1500), is_shared }
     }
 
     fn run(&self, nth: usize, line: &str) -> RunOutput {
         let store = &self.wan.hosts[if self.is_shared { 0 } else { nth - 1 }];
-        let call = self.wan.hosts[nth - 1]
-            .host
-            .command(line)
-            .env("NETPIPE_HOST", format!("h{nth}"));
+        let call =
+            self.wan.hosts[nth - 1].host.command(line).env("NETPIPE_HOST", format!("h{nth}"));
         call.env("NETPIPE_STATE_DIR", store.host.state_dir()).run()
     }
 
@@ -38,13 +33,8 @@ impl Tunnelled {
 
     /// Attaches a container whose name and address end with the host's number.
     fn guest(&self, nth: usize, name: &str, link: &str) {
-        self.wan.hosts[nth - 1]
-            .host
-            .add_container(&format!("{name}{nth}"));
-        self.ok(
-            nth,
-            &format!("attach netns:{name}{nth} {link} 10.0.0.{nth}/24"),
-        );
+        self.wan.hosts[nth - 1].host.add_container(&format!("{name}{nth}"));
+        self.ok(nth, &format!("attach netns:{name}{nth} {link} 10.0.0.{nth}/24"));
     }
 
     #[track_caller]
@@ -55,9 +45,7 @@ impl Tunnelled {
     /// The `problems` or `warnings` of `status` about tunnels.
     fn findings(&self, nth: usize, kinds: &[&str]) -> Vec<serde_json::Value> {
         let status = self.run(nth, "status --json").json();
-        let all = kinds
-            .iter()
-            .flat_map(|kind| status[kind].as_array().unwrap());
+        let all = kinds.iter().flat_map(|kind| status[kind].as_array().unwrap());
         all.filter(|it| it["check"] == "tunnels").cloned().collect()
     }
 
@@ -73,18 +61,14 @@ impl Tunnelled {
     #[track_caller]
     fn tells(&self, kind: &str, piece: &str) -> String {
         let all = self.findings(1, &[kind]);
-        let found = all
-            .iter()
-            .find(|it| it["what"].as_str().unwrap().contains(piece));
+        let found = all.iter().find(|it| it["what"].as_str().unwrap().contains(piece));
         assert!(found.is_some(), "no `{piece}` in {all:?}");
         found.unwrap()["hint"].as_str().unwrap().to_owned()
     }
 
     #[track_caller]
     fn stops(&self, to: &str, piece: &str) {
-        self.run(1, &format!("trace netns:a1 {to}"))
-            .status(1)
-            .stdout_has(piece);
+        self.run(1, &format!("trace netns:a1 {to}")).status(1).stdout_has(piece);
     }
 
     /// Claims a problem whose remedy is to create `wan` again with a setting, and does so.
@@ -92,9 +76,7 @@ impl Tunnelled {
     fn recreate(&self, problem: &str, setting: &str, options: &str) {
         let hint = self.tells("problems", problem);
         assert!(
-            hint.contains(&format!(
-                "on `h1`: add `wan` again with {setting} and --exact,"
-            )),
+            hint.contains(&format!("on `h1`: add `wan` again with {setting} and --exact,")),
             "{hint}"
         );
         self.ok(1, "tunnel del wan");
@@ -104,12 +86,7 @@ impl Tunnelled {
     /// Runs the command of a remedy on the host that it names.
     #[track_caller]
     fn follow(&self, fix: &str) {
-        let (nth, line) = fix
-            .split_once("on `h")
-            .unwrap()
-            .1
-            .split_once("`: ")
-            .unwrap();
+        let (nth, line) = fix.split_once("on `h").unwrap().1.split_once("`: ").unwrap();
         self.ok(nth.parse().unwrap(), line.strip_prefix("netpipe ").unwrap());
     }
 }
@@ -124,11 +101,7 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
     site.tells("problems", "192.0.2.2 refuses the packets of tunnel `wan`");
     site.tunnel(2, 1, "vxlan wan --vni 7010 --bridge br0 --mtu 1400");
     let options = "vxlan wan --vni 7010 --bridge br0 --remote 192.0.2.2";
-    site.recreate(
-        "has key 7001, and `wan` of host `h2` has 7010",
-        "key 7010",
-        options,
-    );
+    site.recreate("has key 7001, and `wan` of host `h2` has 7010", "key 7010", options);
     site.recreate(
         "has the MTU 1450, and `wan` of host `h2` has 1400",
         "--mtu 1400",
@@ -139,11 +112,8 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
     site.follow(&site.tells("warnings", "does not have host `h3`"));
     site.follow(&site.tells("problems", "of host `h3` does not have host `h1`"));
     site.is_well();
-    site.run(1, "trace netns:a1 netns:a3")
-        .status(0)
-        .stdout_has("tunnel to 192.0.3.2");
-    site.wan
-        .router_sh("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
+    site.run(1, "trace netns:a1 netns:a3").status(0).stdout_has("tunnel to 192.0.3.2");
+    site.wan.router_sh("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
     site.tells("warnings", "192.0.3.2 replies, but nothing comes back");
 }
 
@@ -153,14 +123,8 @@ fn a_tunnel_to_nobody_is_a_problem_and_a_peer_that_drops_pings_is_none() {
     site.guest(1, "a", "br0");
     // Nobody has these addresses, in the host's LAN and behind its router.
     for remote in ["192.0.1.29", "fd00:1::29", "192.0.2.29"] {
-        site.ok(
-            1,
-            &format!("tunnel add vxlan wan --vni 7 --bridge br0 --remote {remote}"),
-        );
-        site.tells(
-            "problems",
-            &format!("tunnel `wan`, {remote}, answers neither"),
-        );
+        site.ok(1, &format!("tunnel add vxlan wan --vni 7 --bridge br0 --remote {remote}"));
+        site.tells("problems", &format!("tunnel `wan`, {remote}, answers neither"));
         site.ok(1, "tunnel del wan");
     }
 
@@ -185,12 +149,8 @@ impl Tunnelled {
     #[track_caller]
     fn loses_second_host(&self, remote: &str) -> String {
         let length = if remote.contains(':') { 128 } else { 32 };
-        self.wan
-            .router_sh(&format!("ip route add blackhole {remote}/{length}"));
-        self.tells(
-            "problems",
-            &format!("tunnel `wan`, {remote}, answers neither"),
-        )
+        self.wan.router_sh(&format!("ip route add blackhole {remote}/{length}"));
+        self.tells("problems", &format!("tunnel `wan`, {remote}, answers neither"))
     }
 }
 
@@ -201,10 +161,7 @@ fn a_routed_peer_is_a_problem_only_once_nothing_behind_it_answers() {
         for (from, to) in PAIR {
             site.guest(from, "a", "br0");
             let remote = site.wan.hosts[to - 1].underlay_ip(over_ipv6);
-            site.ok(
-                from,
-                &format!("tunnel add vxlan wan --vni 7 --bridge br0 --remote {remote}"),
-            );
+            site.ok(from, &format!("tunnel add vxlan wan --vni 7 --bridge br0 --remote {remote}"));
         }
         site.sh(1, "ip netns exec a1 ping -c 1 -w 10 10.0.0.2");
         site.sh(2, STEALTH);
@@ -269,11 +226,7 @@ fn a_routed_peer_of_gre_is_asked_through_the_tunnel() {
     }
     let site = Tunnelled::new(2, false);
     for (from, to) in PAIR {
-        site.tunnel(
-            from,
-            to,
-            &format!("gre wan --key 7 --address 10.255.0.{from}/30"),
-        );
+        site.tunnel(from, to, &format!("gre wan --key 7 --address 10.255.0.{from}/30"));
     }
     // Only the tunnel's packets find their way back.
     site.sh(2, "ip rule add to 192.0.1.2 ipproto icmp blackhole && ip rule add to 192.0.1.2 ipproto tcp blackhole");
@@ -320,15 +273,8 @@ fn tenants_with_one_subnet_are_told_apart_and_swapped_keys_are_named() {
     let site = Tunnelled::new(2, true);
     for (name, vni) in [("a", 1), ("b", 2)] {
         for (from, to) in PAIR {
-            site.ok(
-                from,
-                &format!("network add {name} --bridge br-{name} --subnet 10.0.0.0/24"),
-            );
-            site.tunnel(
-                from,
-                to,
-                &format!("vxlan vx-{name} --vni {vni} --bridge br-{name}"),
-            );
+            site.ok(from, &format!("network add {name} --bridge br-{name} --subnet 10.0.0.0/24"));
+            site.tunnel(from, to, &format!("vxlan vx-{name} --vni {vni} --bridge br-{name}"));
             site.guest(from, name, &format!("net:{name}"));
         }
     }
@@ -402,13 +348,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
         site.wan.router_sh("ip link set to2 mtu 1400");
         if over_ipv6 {
             let hint = site.tells("problems", "carries only 1400");
-            let mtu = hint
-                .split_once("--mtu ")
-                .unwrap()
-                .1
-                .split_once(" and --exact")
-                .unwrap()
-                .0;
+            let mtu = hint.split_once("--mtu ").unwrap().1.split_once(" and --exact").unwrap().0;
             let remote = site.wan.hosts[1].underlay_ip(true);
             site.ok(1, "tunnel del wan");
             site.ok(
@@ -418,10 +358,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
                 ),
             );
         } else {
-            assert!(
-                site.tells("problems", "carries only 1400")
-                    .contains("repeat `tunnel add`")
-            );
+            assert!(site.tells("problems", "carries only 1400").contains("repeat `tunnel add`"));
             site.sh(2, "ip route add 192.0.1.2 via 192.0.2.1 mtu 1400");
             (1..=2).for_each(|nth| add(nth, 7));
             site.is_well();
@@ -437,11 +374,7 @@ fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
     }
     let site = Tunnelled::new(2, true);
     for (from, to, trunk) in [(1, 2, "20"), (2, 1, "10,20")] {
-        site.tunnel(
-            from,
-            to,
-            &format!("gretap wan --key 7 --bridge br0 --trunk {trunk}"),
-        );
+        site.tunnel(from, to, &format!("gretap wan --key 7 --bridge br0 --trunk {trunk}"));
         site.guest(from, "a", "br0 --vlan 10");
         site.guest(from, "b", "br0 --vlan 20");
     }
@@ -452,14 +385,8 @@ fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
     assert!(site.findings(2, &["problems"]).is_empty());
     site.follow(&fix);
     site.sh(1, "bridge vlan add dev wan vid 30 pvid untagged");
-    site.follow(&format!(
-        "on `h1`: {}",
-        site.tells("warnings", "a reboot loses: 30")
-    ));
-    assert!(
-        site.sh(1, "bridge vlan show dev wan")
-            .contains("30 PVID Egress Untagged")
-    );
+    site.follow(&format!("on `h1`: {}", site.tells("warnings", "a reboot loses: 30")));
+    assert!(site.sh(1, "bridge vlan show dev wan").contains("30 PVID Egress Untagged"));
     site.ok(2, "tunnel del wan");
     site.ok(2, "tunnel add gretap other --key 9 --remote 192.0.2.1");
     let fix = site.tells("problems", "no other end of tunnel `wan`");
@@ -472,8 +399,7 @@ fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
     let second = "gretap second --key 8 --bridge br0 --vlan 20";
     site.tunnel(2, 1, second);
     let run = site.run(1, &format!("tunnel add {second} --remote 192.0.2.2"));
-    run.status(3)
-        .stderr_has("VLAN 20 of `br0` on host `h1` has two paths");
+    run.status(3).stderr_has("VLAN 20 of `br0` on host `h1` has two paths");
     site.sh(1, "for it in $(ip -br link show master br0 | sed 's/[@ ].*//'); do bridge link set dev $it isolated on; done");
     site.stops("netns:a2", "are both isolated");
 }
@@ -485,10 +411,7 @@ fn a_vlans_only_tunnel_that_the_spanning_tree_blocks_is_named() {
     }
     let site = Tunnelled::new(2, false);
     // The second host is the root of the tree, and its tunnels are not netpipe's.
-    site.sh(
-        2,
-        "ip link add br0 up type bridge stp_state 1 priority 0 hello_time 100",
-    );
+    site.sh(2, "ip link add br0 up type bridge stp_state 1 priority 0 hello_time 100");
     site.ok(1, "bridge add br0 --stp");
     for id in [10, 20] {
         site.sh(
@@ -497,19 +420,10 @@ fn a_vlans_only_tunnel_that_the_spanning_tree_blocks_is_named() {
                 "ip link add t{id} up master br0 type vxlan id {id} remote 192.0.1.2 dstport 4789"
             ),
         );
-        site.tunnel(
-            1,
-            2,
-            &format!("vxlan t{id} --vni {id} --bridge br0 --vlan {id}"),
-        );
+        site.tunnel(1, 2, &format!("vxlan t{id} --vni {id} --bridge br0 --vlan {id}"));
     }
-    until("no port is blocked", || {
-        site.sh(1, "bridge link").contains("blocking")
-    });
-    site.tells(
-        "problems",
-        "blocks `t20`, the only tunnel or uplink of VLAN 20",
-    );
+    until("no port is blocked", || site.sh(1, "bridge link").contains("blocking"));
+    site.tells("problems", "blocks `t20`, the only tunnel or uplink of VLAN 20");
 }
 
 #[test]
@@ -521,32 +435,22 @@ fn open_vswitch_has_its_keys_compared_and_its_loops_found() {
     for (from, to) in PAIR {
         site.wan.hosts[from - 1].host.start_ovs();
         site.guest(from, "a", "ovs0 --vlan 10");
-        site.tunnel(
-            from,
-            to,
-            &format!("gretap wan --key {from} --bridge ovs0 --trunk 10"),
-        );
+        site.tunnel(from, to, &format!("gretap wan --key {from} --bridge ovs0 --trunk 10"));
     }
     site.recreate(
         "has key 1, and `wan` of host `h2` has 2",
         "key 2",
         "gretap wan --key 2 --bridge ovs0 --trunk 10 --remote 192.0.2.2",
     );
-    until("the switch does not forward", || {
-        site.run(1, "trace netns:a1 netns:a2").into_result()
-    });
+    until("the switch does not forward", || site.run(1, "trace netns:a1 netns:a2").into_result());
     site.is_well();
     site.wan.router_sh("ip link set to2 mtu 1400");
     let hint = site.tells("problems", "carries only 1400");
     let (_, options) = hint.split_once("`attach` command with ").unwrap();
-    site.ok(
-        1,
-        &format!("attach netns:a1 ovs0 10.0.0.1/24 --vlan 10 --ifname eth1 {options}"),
-    );
+    site.ok(1, &format!("attach netns:a1 ovs0 10.0.0.1/24 --vlan 10 --ifname eth1 {options}"));
     assert!(site.findings(1, &["problems"]).is_empty());
     let second = "gretap second --key 8 --bridge ovs0 --vlan 10";
     site.tunnel(2, 1, second);
     let run = site.run(1, &format!("tunnel add {second} --remote 192.0.2.2"));
-    run.status(3)
-        .stderr_has("VLAN 10 of `ovs0` on host `h1` has two paths");
+    run.status(3).stderr_has("VLAN 10 of `ovs0` on host `h1` has two paths");
 }

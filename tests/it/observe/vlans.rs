@@ -16,8 +16,7 @@ fn host_at_switch() -> Host {
 
 fn attach(host: &Host, name: &str, arguments: &str) -> Container {
     let container = host.add_container(name);
-    host.netpipe(format!("attach netns:{name} {arguments}"))
-        .status(0);
+    host.netpipe(format!("attach netns:{name} {arguments}")).status(0);
     container
 }
 
@@ -53,12 +52,8 @@ fn a_vlan_that_the_uplink_lacks_is_a_problem_unless_it_stays_on_the_host() {
     let [(what, fix)] = &list_problems(&host)[..] else {
         panic!("{:?}", list_problems(&host));
     };
-    assert!(
-        what.contains("`eth0`, the uplink of `br0`, lacks VLAN 20"),
-        "{what}"
-    );
-    host.netpipe(fix.strip_prefix("netpipe ").unwrap())
-        .status(0);
+    assert!(what.contains("`eth0`, the uplink of `br0`, lacks VLAN 20"), "{what}");
+    host.netpipe(fix.strip_prefix("netpipe ").unwrap()).status(0);
     assert!(web.eventually_reaches("10.20.0.1"));
     assert_eq!(list_problems(&host), []);
 }
@@ -78,10 +73,7 @@ fn a_vlan_that_an_interface_takes_is_a_problem() {
     let [(what, fix)] = &list_problems(&host)[..] else {
         panic!("{:?}", list_problems(&host));
     };
-    assert!(
-        what.contains("`eth0.10` takes VLAN 10 from `eth0`"),
-        "{what}"
-    );
+    assert!(what.contains("`eth0.10` takes VLAN 10 from `eth0`"), "{what}");
     host.sh(fix.rsplit_once(": ").unwrap().1);
     assert!(web.eventually_reaches("10.10.0.1"));
     assert_eq!(list_problems(&host), []);
@@ -100,10 +92,7 @@ fn a_vlan_that_a_trunk_of_open_vswitch_lacks_is_a_problem() {
     let [(what, fix)] = &list_problems(&host)[..] else {
         panic!("{:?}", list_problems(&host));
     };
-    assert!(
-        what.contains("`eth0`, the uplink of `ovs0`, lacks VLAN 20"),
-        "{what}"
-    );
+    assert!(what.contains("`eth0`, the uplink of `ovs0`, lacks VLAN 20"), "{what}");
     host.vsctl(fix.strip_prefix("ovs-vsctl ").unwrap());
     assert_eq!(list_problems(&host), []);
 }
@@ -132,10 +121,8 @@ fn a_vlan_interface_of_the_host_that_its_bridge_cuts_off_is_a_problem() {
     host.sh(FILTERING_BRIDGE);
     attach(&host, "web", "br0 10.30.0.5/24 --vlan 30");
     host.netpipe("vlan add br0 br0 30,40").status(0);
-    host.sh(
-        "for id in 20 30 40; do ip link add link br0 name br0.$id up type vlan id $id && \
-         ip address add 10.$id.0.2/24 dev br0.$id; done",
-    );
+    host.sh("for id in 20 30 40; do ip link add link br0 name br0.$id up type vlan id $id && \
+         ip address add 10.$id.0.2/24 dev br0.$id; done");
     // The administrator has turned filtering on, so the VLANs are the administrator's too.
     host.netpipe("check --repair").status(0);
 
@@ -144,8 +131,7 @@ fn a_vlan_interface_of_the_host_that_its_bridge_cuts_off_is_a_problem() {
     };
     assert!(what.contains("`br0.20` gets no traffic"), "{what}");
     for command in fix.split(" && ") {
-        host.netpipe(command.strip_prefix("netpipe ").unwrap())
-            .status(0);
+        host.netpipe(command.strip_prefix("netpipe ").unwrap()).status(0);
     }
     assert!(host.get_container("switch").eventually_reaches("10.20.0.2"));
     assert_eq!(list_problems(&host), []);

@@ -61,19 +61,8 @@ $netpipe list --json >list
 
 #[test]
 fn podman_obeys_labels_annotations_and_options() {
-    let script = [
-        PODMAN_SETUP_SCRIPT,
-        LAN_SETUP_SCRIPT,
-        HOST_SETUP_SCRIPT,
-        PROBES,
-        WAYS,
-    ]
-    .concat();
-    let names = run_engine_script(
-        &Host::new(),
-        &script,
-        &require_env_var("NETPIPE_TEST_PODMAN5"),
-    );
+    let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, HOST_SETUP_SCRIPT, PROBES, WAYS].concat();
+    let names = run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
     assert!(names.contains(&"db".to_owned()), "{names:?}");
 }
 
@@ -83,20 +72,8 @@ fn labels_are_read_from_boltdb_too() {
     let bolt = "export CI_DESIRED_DATABASE=boltdb\n";
     let podman = PODMAN_SETUP_SCRIPT.replace("[engine]", "[engine]\ndatabase_backend = \"boltdb\"");
     let end = "test -e root/libpod/bolt_state.db\n$netpipe list --json >list\n";
-    let script = [
-        bolt,
-        &podman,
-        LAN_SETUP_SCRIPT,
-        HOST_SETUP_SCRIPT,
-        PROBES,
-        end,
-    ]
-    .concat();
-    run_engine_script(
-        &Host::new(),
-        &script,
-        &require_env_var("NETPIPE_TEST_PODMAN5"),
-    );
+    let script = [bolt, &podman, LAN_SETUP_SCRIPT, HOST_SETUP_SCRIPT, PROBES, end].concat();
+    run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
 }
 
 #[test]
@@ -121,8 +98,7 @@ fn a_cni_runtime_gives_lists_in_keys_labels_annotations_or_arguments() {
     };
     let reaches = |port: u16, seconds| {
         let (to, limit) = (([10, 1, 0, 9], port).into(), Duration::from_secs(seconds));
-        api.namespaces()
-            .run(|| TcpStream::connect_timeout(&to, limit).is_ok())
+        api.namespaces().run(|| TcpStream::connect_timeout(&to, limit).is_ok())
     };
     let list = "80 from api";
     let label = |key: &str| json!({ "cni": { "labels": [{ "key": key, "value": list }] } });

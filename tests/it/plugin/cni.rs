@@ -31,21 +31,14 @@ impl<'h> FakeCniRuntime<'h> {
     /// A call of the plugin of that name for the container `id` in this namespace.
     pub fn call(&self, plugin: &str, command: &str, id: &str, netns: &str) -> TestCommand<'h> {
         let own = self.host.directory();
-        let directory = if plugin == "netpipe" {
-            own
-        } else {
-            REFERENCE_PLUGINS_DIR.as_ref()
-        };
+        let directory = if plugin == "netpipe" { own } else { REFERENCE_PLUGINS_DIR.as_ref() };
         self.host
             .command_as(directory.join(plugin), "")
             .env("CNI_COMMAND", command)
             .env("CNI_CONTAINERID", id)
             .env("CNI_NETNS", netns)
             .env("CNI_IFNAME", "eth0")
-            .env(
-                "CNI_PATH",
-                format!("{}:{REFERENCE_PLUGINS_DIR}", own.display()),
-            )
+            .env("CNI_PATH", format!("{}:{REFERENCE_PLUGINS_DIR}", own.display()))
             .stdin_text(&self.config.to_string())
     }
 
@@ -56,9 +49,7 @@ impl<'h> FakeCniRuntime<'h> {
 
     #[track_caller]
     pub fn add(&self, id: &str, container: &Container) -> Value {
-        self.run("ADD", id, &container.netns_path())
-            .status(0)
-            .json()
+        self.run("ADD", id, &container.netns_path()).status(0).json()
     }
 }
 
@@ -67,35 +58,22 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.1").status(0);
     let lan = FakeCniRuntime::new(&host, &json!({ "network": "lab", "default-route": true }));
     // Some runtimes leave the prefix length out.
     let call = lan.call("netpipe", "ADD", "web", &blue.netns_path());
     let result = call.env("CNI_ARGS", "IP=10.0.0.2").run().status(0).json();
     assert_eq!(result["ips"][0]["address"], "10.0.0.2/24");
     assert_eq!(result["ips"][0]["gateway"], "10.0.0.1");
-    assert_eq!(
-        result["routes"],
-        json!([{ "dst": "0.0.0.0/0", "gw": "10.0.0.1" }])
-    );
+    assert_eq!(result["routes"], json!([{ "dst": "0.0.0.0/0", "gw": "10.0.0.1" }]));
     let own = &result["interfaces"][result["ips"][0]["interface"].as_u64().unwrap() as usize];
-    assert_eq!(
-        (&own["name"], &own["sandbox"]),
-        (&json!("eth0"), &json!(blue.netns_path()))
-    );
+    assert_eq!((&own["name"], &own["sandbox"]), (&json!("eth0"), &json!(blue.netns_path())));
     lan.add("db", &red);
     assert!(blue.reaches("10.0.0.3"));
-    lan.run("CHECK", "web", &blue.netns_path())
-        .status(0)
-        .stdout("");
+    lan.run("CHECK", "web", &blue.netns_path()).status(0).stdout("");
     host.netpipe("list").status(0).stdout_has("web     eth0");
-    host.netpipe("ip list lab")
-        .status(0)
-        .stdout_has("/web/eth0");
-    host.netpipe("exec web -- ip -o -4 address show eth0")
-        .status(0)
-        .stdout_has("10.0.0.2/24");
+    host.netpipe("ip list lab").status(0).stdout_has("/web/eth0");
+    host.netpipe("exec web -- ip -o -4 address show eth0").status(0).stdout_has("10.0.0.2/24");
     host.netpipe("detach web")
         .status(3)
         .stderr_has("`eth0` of `web` is in the CNI network lan, whose engine manages it");
@@ -105,16 +83,9 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
     let again = lan.run("ADD", "web", &blue.netns_path()).status(1).json();
     assert_eq!(again["msg"], "`web` has `eth0` already");
     blue.sh("ip link set eth0 down");
-    assert_eq!(
-        lan.run("CHECK", "web", &blue.netns_path()).status(1).json()["code"],
-        100
-    );
+    assert_eq!(lan.run("CHECK", "web", &blue.netns_path()).status(1).json()["code"], 100);
     for id in ["web", "db"] {
-        let netns = if id == "web" {
-            blue.netns_path()
-        } else {
-            String::new()
-        };
+        let netns = if id == "web" { blue.netns_path() } else { String::new() };
         lan.run("DEL", id, &netns).status(0).stdout("");
         lan.run("DEL", id, &netns).status(0);
     }
@@ -125,18 +96,14 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
 #[test]
 fn a_container_that_was_not_disconnected_gets_its_address_back() {
     let host = Host::new();
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
     let lan = FakeCniRuntime::new(&host, &json!({ "network": "lab" }));
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     lan.add("web", &blue);
     let other = lan.add("db", &red);
     host.remove_container(red);
     let white = host.add_container("white");
-    assert_eq!(
-        lan.add("db", &white)["ips"][0]["address"],
-        other["ips"][0]["address"]
-    );
+    assert_eq!(lan.add("db", &white)["ips"][0]["address"], other["ips"][0]["address"]);
     // The runtime knows only one of them any more.
     let valid = json!([{ "containerID": "web", "ifname": "eth0" }]);
     let gc = FakeCniRuntime::new(
@@ -163,18 +130,11 @@ fn other_plugins_give_addresses_or_come_next() {
     );
     let result = lan.add("web", &blue);
     assert_eq!(result["ips"][0]["address"], "10.3.0.2/24");
-    assert!(
-        blue.sh("ip route")
-            .contains("default via 10.3.0.1 dev eth0")
-    );
+    assert!(blue.sh("ip route").contains("default via 10.3.0.1 dev eth0"));
     lan.config["prevResult"] = result.clone();
     lan.config["type"] = "tuning".into();
     lan.config["mtu"] = 1400.into();
-    let tuned = lan
-        .call("tuning", "ADD", "web", &blue.netns_path())
-        .run()
-        .status(0)
-        .json();
+    let tuned = lan.call("tuning", "ADD", "web", &blue.netns_path()).run().status(0).json();
     assert_eq!(tuned["ips"], result["ips"]);
     assert!(blue.sh("ip link show eth0").contains("mtu 1400"));
     let lan = FakeCniRuntime::new(
@@ -189,11 +149,9 @@ fn other_plugins_give_addresses_or_come_next() {
 fn the_reference_plugins_get_addresses_that_nobody_has() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    host.netpipe("network add lab --bridge br4 --subnet 10.4.0.0/24 --gateway 10.4.0.1")
-        .status(0);
+    host.netpipe("network add lab --bridge br4 --subnet 10.4.0.0/24 --gateway 10.4.0.1").status(0);
     host.netpipe("network add lab --dns 10.4.0.53").status(0);
-    host.netpipe("attach netns:red net:lab 10.4.0.2/24")
-        .status(0);
+    host.netpipe("attach netns:red net:lab 10.4.0.2/24").status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });
     let options = json!({ "cniVersion": "1.0.0", "type": "bridge", "bridge": "br4", "ipam": ipam });
     let mut lan = FakeCniRuntime::new(&host, &options);
@@ -245,16 +203,14 @@ fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
     // The same address on another segment is not that container's.
     let other = host.add_container("other");
     other.sh("ip link add eth0 type veth peer name eth1; ip address add 10.0.0.1/24 dev eth0");
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24").status(0);
     let ipam = json!({ "type": "netpipe", "network": "lab" });
     let options = json!({ "cniVersion": "1.0.0", "type": "bridge", "bridge": "br0", "ipam": ipam });
     let add = FakeCniRuntime::new(&host, &options).call("bridge", "ADD", "web", &blue.netns_path());
     add.run().status(0).stdout_has("10.0.0.1/24");
-    for line in [
-        "attach netns:red br0 10.0.0.1/24 --reserved --no-probe",
-        "ip release lab 10.0.0.1",
-    ] {
+    for line in
+        ["attach netns:red br0 10.0.0.1/24 --reserved --no-probe", "ip release lab 10.0.0.1"]
+    {
         host.netpipe(line).status(3).stderr_has("web/eth0` of CNI");
     }
     // A runtime may forget its DEL.
@@ -289,17 +245,11 @@ fn bad_calls_are_refused_with_cnis_codes() {
         let (call, refusal) = line.split_once(" => ").unwrap();
         let (code, why) = refusal.split_once(' ').unwrap();
         let words: Vec<&str> = call.split(' ').collect();
-        let [option, command, id, netns] = words[..] else {
-            panic!("{line}")
-        };
+        let [option, command, id, netns] = words[..] else { panic!("{line}") };
         let (key, value) = option.split_once('=').unwrap();
         let mut options = plain.clone();
         options[key] = serde_json::from_str(value).unwrap();
-        let netns = if netns == "blue" {
-            &blue.netns_path()
-        } else {
-            netns
-        };
+        let netns = if netns == "blue" { &blue.netns_path() } else { netns };
         let refused = FakeCniRuntime::new(&host, &options).run(command, id, netns);
         let refused = refused.status(1).json();
         assert_eq!(refused["code"].to_string(), code, "{line}: {refused}");
@@ -307,23 +257,16 @@ fn bad_calls_are_refused_with_cnis_codes() {
         assert!(text.contains(why), "{line}: {refused}");
         // A runtime cleans up after a refusal, and repeats that until it succeeds.
         if ["2", "7", "100"].contains(&code) {
-            FakeCniRuntime::new(&host, &options)
-                .run("DEL", id, netns)
-                .status(0);
+            FakeCniRuntime::new(&host, &options).run("DEL", id, netns).status(0);
         }
     }
     let torn = FakeCniRuntime::new(&host, &plain).call("netpipe", "ADD", "web", &blue.netns_path());
     let refused = torn.stdin_text("{\"name\":").run().status(1).json();
     assert_eq!(refused["code"], 6);
-    FakeCniRuntime::new(&host, &plain)
-        .run("STATUS", "", "")
-        .status(0);
+    FakeCniRuntime::new(&host, &plain).run("STATUS", "", "").status(0);
     let version = FakeCniRuntime::new(&host, &json!({})).run("VERSION", "", "");
     let supported = &version.status(0).json()["supportedVersions"];
-    assert_eq!(
-        *supported,
-        json!(["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"])
-    );
+    assert_eq!(*supported, json!(["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"]));
     before.assert_same(&host.snapshot());
 }
 
@@ -341,9 +284,7 @@ fn a_late_end_does_not_disconnect_the_next_pod() {
     };
     call("ADD", "new", &blue.netns_path());
     call("DEL", "old", "");
-    host.netpipe("list")
-        .status(0)
-        .stdout_has("shop.web-0  eth0");
+    host.netpipe("list").status(0).stdout_has("shop.web-0  eth0");
     call("DEL", "new", &blue.netns_path());
     assert_eq!(host.dump_store(), []);
 }
@@ -351,8 +292,7 @@ fn a_late_end_does_not_disconnect_the_next_pod() {
 #[test]
 fn the_result_names_the_agent_as_dns_server() {
     let host = Host::new();
-    host.netpipe("bridge add br0 --address 10.0.0.1/24")
-        .status(0);
+    host.netpipe("bridge add br0 --address 10.0.0.1/24").status(0);
     let agent = LoggingProcess::start(host.command("agent").env("NETPIPE_LOG", "netpipe=info"));
     agent.wait_for_line("DNS is answered");
     let options = json!({ "cniVersion": "0.4.0", "bridge": "br0", "subnet": "10.0.0.0/24" });

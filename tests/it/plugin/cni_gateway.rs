@@ -28,8 +28,7 @@ fn pods_are_routed_and_the_advertised_default_route_stays() {
     until("no route is advertised", has_default_route);
     drop(advertiser);
     // NAT keeps the host from routing for others, as long as it alone needs forwarding.
-    host.netpipe("network add lab --nat --bridge br0 --subnet 10.2.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --nat --bridge br0 --subnet 10.2.0.0/24").status(0);
 
     let ranges = json!([[{ "subnet": "10.4.0.0/24" }], [{ "subnet": "fd04::/64" }]]);
     let ipam = json!({ "type": "netpipe", "ranges": ranges });

@@ -13,10 +13,8 @@ use crate::support::{Container, Host};
 /// A host whose default route leaves by `eth0`.
 fn with_uplink() -> Host {
     let host = Host::new();
-    host.sh(
-        "ip link add eth0 up type veth peer name far && ip link set far up && \
-         ip address add 192.168.1.10/24 dev eth0 && ip route add default via 192.168.1.1",
-    );
+    host.sh("ip link add eth0 up type veth peer name far && ip link set far up && \
+         ip address add 192.168.1.10/24 dev eth0 && ip route add default via 192.168.1.1");
     host
 }
 
@@ -50,46 +48,28 @@ fn a_file_for_the_bridge_plugin_works() {
     let result = lan.add("web", &blue);
     let ip =
         json!({ "version": "4", "address": "10.4.0.2/24", "gateway": "10.4.0.1", "interface": 2 });
-    assert_eq!(
-        (&result["ips"][0], &result["cniVersion"]),
-        (&ip, &json!("0.3.1"))
-    );
+    assert_eq!((&result["ips"][0], &result["cniVersion"]), (&ip, &json!("0.3.1")));
     assert_eq!(result["interfaces"][0]["name"], "cni0");
     assert!(blue.reaches("10.4.0.1"));
-    assert!(
-        blue.sh("ip route")
-            .contains("default via 10.4.0.1 dev eth0")
-    );
+    assert!(blue.sh("ip route").contains("default via 10.4.0.1 dev eth0"));
     assert_eq!(host.sh("cat /proc/sys/net/ipv4/ip_forward").trim(), "1");
     assert!(host.sh("ip link show cni0").contains("PROMISC"));
     let port = result["interfaces"][1]["name"].as_str().unwrap();
     host.sh(&format!("ip link set {port} nomaster"));
     host.netpipe("check --repair").status(0);
     let flags = host.sh(&format!("ip -d link show {port}"));
-    assert!(
-        flags.contains("hairpin on") && flags.contains("isolated on"),
-        "{flags}"
-    );
+    assert!(flags.contains("hairpin on") && flags.contains("isolated on"), "{flags}");
     // A failure at the very end leaves nothing, at `host-local` neither.
     lan.config["ipam"]["subnet"] = "10.5.0.0/24".into();
     let before = host.snapshot();
     let refused = lan.run("ADD", "db", &red.netns_path()).status(1).json();
-    assert!(
-        refused["details"]
-            .as_str()
-            .unwrap()
-            .contains("forceAddress"),
-        "{refused}"
-    );
+    assert!(refused["details"].as_str().unwrap().contains("forceAddress"), "{refused}");
     before.assert_same(&host.snapshot());
     assert!(!host.directory().join("lan/10.5.0.2").exists());
     lan.config["forceAddress"] = true.into();
     lan.add("db", &red);
     let held = host.sh("ip -4 -o address show cni0");
-    assert!(
-        held.contains("10.5.0.1/24") && !held.contains("10.4.0.1"),
-        "{held}"
-    );
+    assert!(held.contains("10.5.0.1/24") && !held.contains("10.4.0.1"), "{held}");
     // A file for `ptp` is not taken for that of a bridge.
     let ptp = FakeCniRuntime::new(&host, &json!({ "ipMasq": false, "ipam": ipam }));
     let refused = ptp.run("ADD", "ptp", &host.add_container("green").netns_path());
@@ -104,10 +84,8 @@ fn a_file_for_the_bridge_plugin_works() {
 fn a_second_network_and_later_plugins_keep_what_they_have() {
     let host = with_uplink();
     let pod = host.add_container("blue");
-    pod.sh(
-        "ip link add first up type veth peer name other && ip link set other up && \
-         ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1",
-    );
+    pod.sh("ip link add first up type veth peer name other && ip link set other up && \
+         ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1");
     let ipam = json!({
         "type": "static", "routes": [{ "dst": "0.0.0.0/0" }, { "dst": "10.9.0.0/16" }],
         "addresses": [{ "address": "192.168.1.77/24", "gateway": "192.168.1.1" }],
@@ -117,10 +95,7 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     });
     let mut lan = FakeCniRuntime::new(&host, &options);
     let result = lan.add("web", &pod);
-    assert!(
-        pod.sh("ip route get 203.0.113.1")
-            .contains("via 10.244.0.1")
-    );
+    assert!(pod.sh("ip route get 203.0.113.1").contains("via 10.244.0.1"));
     let tuning = json!({
         "type": "tuning", "mac": "02:00:00:00:00:77", "mtu": 1400, "dataDir": host.directory(),
         "sysctl": { "net.ipv4.conf.eth0.rp_filter": "1", "net.ipv6.conf.eth0.accept_ra": "2" },
@@ -129,16 +104,11 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     lan.config["prevResult"] = next(&host, &pod, &result, json!({ "type": "sbr" }));
     lan.run("CHECK", "web", &pod.netns_path()).status(0);
     let state = || {
-        pod.sh(
-            "ip -4 route show table all; ip -o link show eth0; cd /proc/sys/net; \
-             cat ipv4/conf/eth0/rp_filter ipv6/conf/eth0/accept_ra",
-        )
+        pod.sh("ip -4 route show table all; ip -o link show eth0; cd /proc/sys/net; \
+             cat ipv4/conf/eth0/rp_filter ipv6/conf/eth0/accept_ra")
     };
     let chained = state();
-    assert!(
-        chained.contains("default via 10.244.0.1 dev first"),
-        "{chained}"
-    );
+    assert!(chained.contains("default via 10.244.0.1 dev first"), "{chained}");
     host.netpipe("check").status(0);
     host.netpipe("check --repair").status(0);
     assert_eq!(state(), chained);
@@ -150,15 +120,8 @@ fn a_second_network_and_later_plugins_keep_what_they_have() {
     host.netpipe("check --repair").status(0);
     let repaired = state();
     assert!(pod.sh("ip route show table 100").contains("10.9.0.0/16"));
-    assert!(
-        chained
-            .lines()
-            .all(|line| repaired.contains(line) || line.starts_with("10.9."))
-    );
-    assert!(
-        repaired.ends_with("1\n2\n") || repaired.ends_with("1\n2"),
-        "{repaired}"
-    );
+    assert!(chained.lines().all(|line| repaired.contains(line) || line.starts_with("10.9.")));
+    assert!(repaired.ends_with("1\n2\n") || repaired.ends_with("1\n2"), "{repaired}");
     assert_eq!(pod.sh("ip route show default").lines().count(), 1);
     lan.run("DEL", "web", "").status(0);
     assert_eq!(host.dump_store(), []);
@@ -211,16 +174,9 @@ fn routes_keep_their_attributes() {
     fs::set_permissions(path("fixed"), fs::Permissions::from_mode(0o755)).unwrap();
     let give = |routes: Value| {
         let ips = json!([{ "address": "10.0.0.5/24", "gateway": "10.0.0.1" }]);
-        fs::write(
-            path("fixed.json"),
-            json!({ "ips": ips, "routes": routes }).to_string(),
-        )
-        .unwrap();
+        fs::write(path("fixed.json"), json!({ "ips": ips, "routes": routes }).to_string()).unwrap();
     };
-    let lan = FakeCniRuntime::new(
-        &host,
-        &json!({ "bridge": "br0", "ipam": { "type": "fixed" } }),
-    );
+    let lan = FakeCniRuntime::new(&host, &json!({ "bridge": "br0", "ipam": { "type": "fixed" } }));
     let before = host.snapshot();
     // netpipe refuses the first, and the kernel the second.
     for route in [
@@ -238,26 +194,15 @@ fn routes_keep_their_attributes() {
     ]);
     give(routes.clone());
     let result = lan.add("web", &pod);
-    assert_eq!(
-        (&result["routes"][0], &result["routes"][1]),
-        (&routes[0], &routes[1])
-    );
+    assert_eq!((&result["routes"][0], &result["routes"][1]), (&routes[0], &routes[1]));
     let main = pod.sh("ip route");
     assert!(main.contains("metric 500 mtu 1300 advmss 1200"), "{main}");
-    assert!(
-        main.contains("224.0.0.0/4 dev eth0") && !main.contains("default"),
-        "{main}"
-    );
-    assert!(
-        pod.sh("ip route show table 100")
-            .contains("default via 10.0.0.1")
-    );
+    assert!(main.contains("224.0.0.0/4 dev eth0") && !main.contains("default"), "{main}");
+    assert!(pod.sh("ip route show table 100").contains("default via 10.0.0.1"));
     for command in ["CHECK", "STATUS", "GC", "DEL"] {
         lan.run(command, "web", &pod.netns_path()).status(0);
     }
-    let calls = fs::read_to_string(path("fixed.calls"))
-        .unwrap()
-        .replace('\n', " ");
+    let calls = fs::read_to_string(path("fixed.calls")).unwrap().replace('\n', " ");
     assert_eq!(calls, "ADD DEL ADD DEL ADD CHECK STATUS GC DEL ");
     before.assert_same(&host.snapshot());
 }
@@ -271,10 +216,7 @@ fn the_dhcp_plugin_asks_on_the_link() {
     let words = ["daemon", "-socketpath", socket.to_str().unwrap()];
     let _daemon =
         LoggingProcess::start(host.command_as(format!("{REFERENCE_PLUGINS_DIR}/dhcp"), words));
-    host.sh(&format!(
-        "until [ -S {} ]; do sleep 0.02; done",
-        socket.display()
-    ));
+    host.sh(&format!("until [ -S {} ]; do sleep 0.02; done", socket.display()));
     let ipam = json!({ "type": "dhcp", "daemonSocketPath": socket });
     let runtime = FakeCniRuntime::new(
         host,
@@ -297,11 +239,7 @@ fn netpipe_takes_the_place_of_host_local() {
         // `host-local` has served a container before.
         fs::create_dir(directory.join("lan")).unwrap();
         fs::write(directory.join("lan/10.4.0.10"), "old").unwrap();
-        fs::write(
-            directory.join("resolv.conf"),
-            "nameserver 10.4.0.53\nsearch a b\n",
-        )
-        .unwrap();
+        fs::write(directory.join("resolv.conf"), "nameserver 10.4.0.53\nsearch a b\n").unwrap();
         let first =
             json!({ "subnet": "10.4.0.0/24", "rangeStart": "10.4.0.10", "rangeEnd": "10.4.0.11" });
         let second = json!({ "subnet": "10.5.0.0/30", "gateway": "10.5.0.2" });
@@ -325,10 +263,7 @@ fn netpipe_takes_the_place_of_host_local() {
             .run()
             .status(0)
             .json();
-        result["ips"]
-            .as_array_mut()
-            .unwrap()
-            .sort_by_key(|ip| ip["version"].to_string());
+        result["ips"].as_array_mut().unwrap().sort_by_key(|ip| ip["version"].to_string());
         assert_eq!(addresses(&result), ["10.5.0.1/30", "fd04::9/64"]);
         assert_eq!(result["ips"][0]["gateway"], "10.5.0.2");
         assert_eq!(lan.run("STATUS", "", "").status(1).json()["code"], 50);
@@ -338,9 +273,7 @@ fn netpipe_takes_the_place_of_host_local() {
         let mut gc = FakeCniRuntime::new(&host, &options);
         gc.config["cni.dev/attachments"] = valid;
         gc.run("GC", "", "").status(0);
-        host.netpipe("ip list")
-            .stdout_has("10.4.0.11")
-            .stdout_lacks("10.5.0.1");
+        host.netpipe("ip list").stdout_has("10.4.0.11").stdout_lacks("10.5.0.1");
     }
 }
 
@@ -348,8 +281,7 @@ fn netpipe_takes_the_place_of_host_local() {
 #[test]
 fn wanted_addresses_come_from_several_places() {
     let host = Host::new();
-    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --subnet fd00::/64")
-        .status(0);
+    host.netpipe("network add lab --bridge br0 --subnet 10.0.0.0/24 --subnet fd00::/64").status(0);
     let wishes = json!({ "ips": ["fd00::9"], "mac": "02:00:00:00:00:09" });
     for (nth, (options, ip, wanted)) in [
         (
@@ -392,16 +324,11 @@ fn a_file_for_host_device_moves_the_interface() {
         json!({ "kernelpath": device }),
     ] {
         let lan = FakeCniRuntime::new(&host, &options);
-        assert_eq!(
-            lan.add("web", &pod)["interfaces"][0]["mac"],
-            "02:00:00:00:00:11"
-        );
+        assert_eq!(lan.add("web", &pod)["interfaces"][0]["mac"], "02:00:00:00:00:11");
         lan.run("DEL", "web", &pod.netns_path()).status(0);
         host.sh("ip link show eth1");
     }
-    FakeCniRuntime::new(&host, &json!({ "master": "eth9" }))
-        .run("STATUS", "", "")
-        .status(1);
+    FakeCniRuntime::new(&host, &json!({ "master": "eth9" })).run("STATUS", "", "").status(1);
 }
 
 #[test]
@@ -410,14 +337,8 @@ fn a_bridge_does_not_get_the_address_of_its_lans_router() {
     let ipam = json!({ "type": "netpipe", "subnet": "10.9.0.0/24", "rangeStart": "10.9.0.50" });
     let options = json!({ "bridge": "br0", "isGateway": true, "ipam": ipam });
     let mut runtime = FakeCniRuntime::new(&lan.host, &options);
-    let refused = runtime
-        .run("ADD", "web", &lan.blue.netns_path())
-        .status(1)
-        .json();
-    assert!(
-        refused["msg"].as_str().unwrap().contains("10.9.0.1"),
-        "{refused}"
-    );
+    let refused = runtime.run("ADD", "web", &lan.blue.netns_path()).status(1).json();
+    assert!(refused["msg"].as_str().unwrap().contains("10.9.0.1"), "{refused}");
     assert_eq!(lan.host.dump_store(), []);
     runtime.config["ipam"]["gateway"] = "10.9.0.254".into();
     runtime.add("web", &lan.blue);

@@ -58,44 +58,24 @@ fn serves(options: &str) {
     let result = shop.add("web", &blue);
     let ips = result["ips"].as_array().unwrap().iter();
     let ips: Vec<_> = ips.map(|ip| [&ip["address"], &ip["gateway"]]).collect();
-    assert_eq!(
-        ips,
-        [["10.1.0.2/24", "10.1.0.1"], ["fd01::2/64", "fd01::1"]]
-    );
+    assert_eq!(ips, [["10.1.0.2/24", "10.1.0.1"], ["fd01::2/64", "fd01::1"]]);
     let routes = result["routes"].as_array().unwrap();
     for (dst, gw) in [("0.0.0.0/0", "10.1.0.1"), ("::/0", "fd01::1")] {
-        assert!(
-            routes.contains(&json!({ "dst": dst, "gw": gw })),
-            "{result}"
-        );
+        assert!(routes.contains(&json!({ "dst": dst, "gw": gw })), "{result}");
     }
     let (outside, web) = (other.namespaces(), blue.namespaces());
-    assert_eq!(
-        probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)),
-        "192.168.7.2"
-    );
-    assert_eq!(
-        probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)),
-        "192.168.7.9"
-    );
-    assert_eq!(
-        probe_tcp_source_ip(outside, "[fd07::2]:8080", (web, 80)),
-        "fd07::9"
-    );
-    assert_eq!(
-        probe_udp_source_ip(outside, "192.168.7.3:8080", (web, 53)),
-        "192.168.7.9"
-    );
+    assert_eq!(probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
+    assert_eq!(probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
+    assert_eq!(probe_tcp_source_ip(outside, "[fd07::2]:8080", (web, 80)), "fd07::9");
+    assert_eq!(probe_udp_source_ip(outside, "192.168.7.3:8080", (web, 53)), "192.168.7.9");
     let has_alias = |(_, record): &(String, String)| record.contains(r#""aliases":["www"]"#);
     assert!(host.dump_store().iter().any(has_alias));
 
     let refused = shop.run("ADD", "db", &red.netns_path()).status(1);
     refused.stdout_has("8080").stdout_has("`web`");
     // As a second network it leaves the default route, and its ports answer all the same.
-    red.sh(
-        "ip link add first up type veth peer name far && ip link set far up && \
-            ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1",
-    );
+    red.sh("ip link add first up type veth peer name far && ip link set far up && \
+            ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1");
     shop.config["runtimeConfig"] = json!({ "portMappings": ports(8081) });
     shop.config["prevResult"] = shop.add("db", &red);
     assert!(red.sh("ip route get 203.0.113.1").contains("dev first"));
@@ -103,10 +83,7 @@ fn serves(options: &str) {
         probe_tcp_source_ip(outside, "192.168.7.2:8081", (red.namespaces(), 80)),
         "192.168.7.9"
     );
-    assert_eq!(
-        probe_tcp_source_ip(web, "[fd01::3]:82", (red.namespaces(), 82)),
-        "fd01::2"
-    );
+    assert_eq!(probe_tcp_source_ip(web, "[fd01::3]:82", (red.namespaces(), 82)), "fd01::2");
     shop.run("CHECK", "db", &red.netns_path()).status(0);
     shop.run("STATUS", "", "").status(0);
     host.netpipe("check").status(0);
@@ -155,24 +132,15 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
     lan.config["isDefaultGateway"] = true.into();
     let result = lan.add("web", &blue);
     let (outside, web) = (other.namespaces(), blue.namespaces());
-    assert_eq!(
-        probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)),
-        "192.168.7.2"
-    );
+    assert_eq!(probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
     let port =
         json!({ "portMappings": [{ "hostPort": 8080, "containerPort": 80, "protocol": "tcp" }] });
     let chained = json!({
         "cniVersion": "1.0.0", "type": "portmap", "runtimeConfig": port, "prevResult": result,
     });
     let portmap = FakeCniRuntime::new(&host, &chained);
-    portmap
-        .call("portmap", "ADD", "web", &blue.netns_path())
-        .run()
-        .status(0);
-    assert_eq!(
-        probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)),
-        "192.168.7.9"
-    );
+    portmap.call("portmap", "ADD", "web", &blue.netns_path()).run().status(0);
+    assert_eq!(probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
 
     // The other nodes of a cluster route to it.
     other.sh("ip route add 10.4.0.0/24 via 192.168.7.2");
@@ -208,9 +176,7 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
 fn one_of_a_containers_networks_gets_its_ports() {
     let (host, other) = on_lan();
     let blue = host.add_container("blue");
-    let _held = host
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
+    let _held = host.namespaces().run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
     let port = |ip: &str| json!({ "hostPort": 8080, "containerPort": 80, "hostIP": ip });
     let wishes = json!({ "portMappings": [port("0.0.0.0"), port("::")] });
     for (nth, (name, option, warning)) in [
@@ -230,14 +196,8 @@ fn one_of_a_containers_networks_gets_its_ports() {
         added.status(0).stderr_has(warning);
     }
     let (outside, web) = (other.namespaces(), blue.namespaces());
-    assert_eq!(
-        probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)),
-        "192.168.7.2"
-    );
-    assert_eq!(
-        probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)),
-        "192.168.7.9"
-    );
+    assert_eq!(probe_tcp_source_ip(web, "192.168.7.9:81", (outside, 81)), "192.168.7.2");
+    assert_eq!(probe_tcp_source_ip(outside, "192.168.7.2:8080", (web, 80)), "192.168.7.9");
     host.netpipe("check").status(0);
 }
 
@@ -246,25 +206,17 @@ fn a_refused_call_leaves_no_network() {
     let host = Host::new();
     let blue = host.add_container("blue");
     host.sh("ip link add own type bridge && ip link add eth0 up type veth peer name far");
-    host.netpipe("network add plain --bridge br1 --subnet 10.4.0.0/24")
-        .status(0);
-    host.netpipe("network add inner --tenant acme --internal --subnet 10.4.0.0/24")
-        .status(0);
+    host.netpipe("network add plain --bridge br1 --subnet 10.4.0.0/24").status(0);
+    host.netpipe("network add inner --tenant acme --internal --subnet 10.4.0.0/24").status(0);
     let before = host.dump_store();
     let port = |protocol: &str| json!({ "portMappings": [{ "hostPort": 80, "containerPort": 80, "protocol": protocol }] });
     for (options, why) in [
         (json!({ "bridge": "br0", "vlan": 5 }), "--tenant"),
         (json!({ "master": "eth0" }), "NAT requires a bridge"),
         (json!({ "bridge": "own" }), "isGateway"),
-        (
-            json!({ "bridge": "br1" }),
-            "`plain` is registered without NAT",
-        ),
+        (json!({ "bridge": "br1" }), "`plain` is registered without NAT"),
         (json!({ "network": "inner" }), "internal"),
-        (
-            json!({ "bridge": "br0", "runtimeConfig": port("sctp") }),
-            "sctp",
-        ),
+        (json!({ "bridge": "br0", "runtimeConfig": port("sctp") }), "sctp"),
     ] {
         let mut lan = FakeCniRuntime::new(&host, &options);
         lan.config["ipam"] = json!({ "type": "netpipe", "subnet": "10.6.0.0/24" });
@@ -272,9 +224,7 @@ fn a_refused_call_leaves_no_network() {
             lan.config["ipam"] = Value::Null;
         }
         lan.config["ipMasq"] = true.into();
-        lan.run("ADD", "web", &blue.netns_path())
-            .status(1)
-            .stdout_has(why);
+        lan.run("ADD", "web", &blue.netns_path()).status(1).stdout_has(why);
         assert_eq!(host.dump_store(), before, "{options}");
     }
 }

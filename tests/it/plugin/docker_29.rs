@@ -50,11 +50,7 @@ impl<'a> Endpoint<'a> {
         host.sh(&format!("ip link set {link} netns {}", web.netns_path()));
         web.sh(&format!("ip link set {link} name eth{n} && {script}"));
         let link = format!("eth{n}");
-        Self {
-            socket,
-            about,
-            link,
-        }
+        Self { socket, about, link }
     }
 
     /// Passes `-p 8080:80 -p 81`. Docker marks the call if another endpoint has the route for IPv6.
@@ -72,10 +68,7 @@ impl<'a> Endpoint<'a> {
     fn remove(&self, web: &Container) {
         call_network_driver(self.socket, "RevokeExternalConnectivity", &self.about);
         call_network_driver(self.socket, "Leave", &self.about);
-        web.sh(&format!(
-            "! [ -e /proc/sys/net/ipv4/conf/{0} ] || ip link set {0} down",
-            self.link
-        ));
+        web.sh(&format!("! [ -e /proc/sys/net/ipv4/conf/{0} ] || ip link set {0} down", self.link));
         call_network_driver(self.socket, "DeleteEndpoint", &self.about);
     }
 }
@@ -84,35 +77,23 @@ impl<'a> Endpoint<'a> {
 fn host_with_client() -> (Host, Container) {
     let host = Host::new();
     let client = host.add_container("client");
-    host.sh(
-        "ip link add eth0 up type veth peer name eth0 netns client && \
-             ip address add 192.0.2.1/24 dev eth0 && ip address add 2001:db8::1/64 dev eth0 nodad",
-    );
-    client.sh(
-        "ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0 && \
-               ip address add 2001:db8::2/64 dev eth0 nodad",
-    );
+    host.sh("ip link add eth0 up type veth peer name eth0 netns client && \
+             ip address add 192.0.2.1/24 dev eth0 && ip address add 2001:db8::1/64 dev eth0 nodad");
+    client.sh("ip link set eth0 up && ip address add 192.0.2.2/24 dev eth0 && \
+               ip address add 2001:db8::2/64 dev eth0 nodad");
     (host, client)
 }
 
 /// The container's addresses at which connections to port 8080 arrive, by IPv4 and by IPv6.
 #[track_caller]
 fn arrivals(client: &Container, web: &Container) -> [String; 2] {
-    let listener = web
-        .namespaces()
-        .run(|| TcpListener::bind(("::", 80)))
-        .unwrap();
+    let listener = web.namespaces().run(|| TcpListener::bind(("::", 80))).unwrap();
     listener.set_nonblocking(true).unwrap();
     ["192.0.2.1:8080", "[2001:db8::1]:8080"].map(|to| {
         let connect = || TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_secs(10));
         let _stream = until(to, || client.namespaces().run(connect));
         let (accepted, _) = until(to, || listener.accept());
-        accepted
-            .local_addr()
-            .unwrap()
-            .ip()
-            .to_canonical()
-            .to_string()
+        accepted.local_addr().unwrap().ip().to_canonical().to_string()
     })
 }
 
@@ -120,9 +101,7 @@ fn arrivals(client: &Container, web: &Container) -> [String; 2] {
 fn chosen(host: &Host) -> Vec<String> {
     let all = host.netpipe("list --json").status(0).out;
     let ports = all.split('"').filter_map(|it| it.strip_suffix(":81/tcp"));
-    ports
-        .map(|it| it.rsplit(':').next().unwrap().into())
-        .collect()
+    ports.map(|it| it.rsplit(':').next().unwrap().into()).collect()
 }
 
 /// From 29.4.1 on, `gw-priority` gives IPv4 to a network without IPv6, and IPv6 stays with the other.
@@ -193,22 +172,15 @@ fn dockers_own_bridge_keeps_the_port_for_ipv4() {
     let (host, client) = host_with_client();
     let web = host.add_container("web");
     let (_agent, socket) = start_plugin_agent(&host);
-    host.sh(
-        "ip link add br-front up type veth peer name eth0 netns web && \
+    host.sh("ip link add br-front up type veth peer name eth0 netns web && \
              ip address add 172.18.0.1/16 dev br-front && sysctl -qw net.ipv4.ip_forward=1 && \
              nft 'add table ip docker-bridges; add chain ip docker-bridges nat \
                { type nat hook prerouting priority -100; }; \
-               add rule ip docker-bridges nat tcp dport 8080 dnat to 172.18.0.2:80'",
-    );
-    web.sh(
-        "ip link set eth0 up && ip address add 172.18.0.2/16 dev eth0 && \
-            ip route add default via 172.18.0.1",
-    );
+               add rule ip docker-bridges nat tcp dport 8080 dnat to 172.18.0.2:80'");
+    web.sh("ip link set eth0 up && ip address add 172.18.0.2/16 dev eth0 && \
+            ip route add default via 172.18.0.1");
     // docker-proxy holds the port.
-    let _proxy = host
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:8080"))
-        .unwrap();
+    let _proxy = host.namespaces().run(|| TcpListener::bind("0.0.0.0:8080")).unwrap();
 
     let both = Endpoint::join((&host, &socket), &web, 1, &[4, 6]);
     web.sh("ip -6 route add default via fd01::1");
@@ -258,10 +230,7 @@ fn the_first_address_is_a_gateway_once_a_router_has_it() {
         call_network_driver(&socket, "DeleteEndpoint", &about);
         gateway
     };
-    assert_eq!(
-        [0, 1, 2].map(gateway),
-        [Value::Null, "10.2.0.254".into(), "10.3.0.1".into()]
-    );
+    assert_eq!([0, 1, 2].map(gateway), [Value::Null, "10.2.0.254".into(), "10.3.0.1".into()]);
     lan.sh("ip address add 10.1.0.1/24 dev eth0");
     assert_eq!(gateway(0), "10.1.0.1");
     lan.sh("ip address flush dev eth0");
@@ -303,9 +272,7 @@ fn trace_knows_dockers_isolation_in_nftables() {
         ));
         end
     });
-    host.sh(&format!(
-        "sysctl -qw net.ipv4.ip_forward=1 && nft '{ISOLATION}'"
-    ));
+    host.sh(&format!("sysctl -qw net.ipv4.ip_forward=1 && nft '{ISOLATION}'"));
     // Docker also drops packets for a container's address before they are routed.
     let direct = "nft 'add chain ip docker-bridges raw-PREROUTING { type filter hook prerouting priority raw; }; \
                   add rule ip docker-bridges raw-PREROUTING ip daddr 172.19.0.2 iifname != br-two counter drop'";

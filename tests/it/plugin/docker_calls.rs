@@ -50,11 +50,8 @@ pub fn call_plugin(socket: &Path, method: &str, request: &Value) -> Value {
     let mut stream = UnixStream::connect(socket).unwrap();
     let body = request.to_string();
     let length = body.len();
-    write!(
-        stream,
-        "POST /{method} HTTP/1.0\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}"
-    )
-    .unwrap();
+    write!(stream, "POST /{method} HTTP/1.0\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}")
+        .unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
@@ -142,9 +139,7 @@ fn a_network_spans_two_hosts_by_gre() {
         call_network_driver(socket, "DeleteEndpoint", end);
         call_network_driver(socket, "DeleteNetwork", &json!({ "NetworkID": id }));
         assert_eq!(host.dump_store(), []);
-        host.try_sh("ip link")
-            .stdout_lacks("gr47")
-            .stdout_lacks("br47");
+        host.try_sh("ip link").stdout_lacks("gr47").stdout_lacks("br47");
     }
 }
 
@@ -175,8 +170,7 @@ fn containers_of_an_earlier_releases_network_keep_their_unknown_options() {
     let (key, value) = all.find(|(key, _)| key.ends_with(&id)).unwrap();
     let mut record: Value = serde_json::from_str(&value).unwrap();
     record.as_object_mut().unwrap().remove("strict").unwrap();
-    host.netpipe(["kv", "put", &key, &record.to_string()])
-        .status(0);
+    host.netpipe(["kv", "put", &key, &record.to_string()]).status(0);
     let about = json!({ "NetworkID": id, "EndpointID": id, "Options": { "foo": "bar" } });
     call_network_driver(&socket, "CreateEndpoint", &about);
     host.netpipe("list").stdout_has("docker-aaaa");
@@ -191,11 +185,7 @@ fn a_link_without_a_container_gets_no_advice_to_start_one() {
     call_network_driver(&socket, "CreateEndpoint", &about);
     let began = Instant::now();
     let run = host.netpipe("check docker-aaaaaaaaaaaa").status(1);
-    assert!(
-        began.elapsed() >= Duration::from_secs(3),
-        "Docker gets no time"
-    );
+    assert!(began.elapsed() >= Duration::from_secs(3), "Docker gets no time");
     assert!(!run.err.contains("docker start"), "{}", run.err);
-    run.stdout_has("Docker has not reported")
-        .stderr_has("restart netpipe-agent");
+    run.stdout_has("Docker has not reported").stderr_has("restart netpipe-agent");
 }

@@ -141,11 +141,7 @@ const SCRIPT_TIMEOUT: std::time::Duration = std::time::Duration::from_mins(5);
 pub fn run_engine_script(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let directory = host.directory();
     fs::create_dir(directory.join("netavark")).unwrap();
-    symlink(
-        checkout::netpipe_binary(),
-        directory.join("netavark/netpipe"),
-    )
-    .unwrap();
+    symlink(checkout::netpipe_binary(), directory.join("netavark/netpipe")).unwrap();
     let file = directory.join("script");
     fs::write(&file, [BEGIN, script].concat()).unwrap();
     let engine = format!("{}/scripts/engine", checkout::REPO_ROOT);
@@ -178,11 +174,7 @@ fn podman_5_has_a_network_of_netpipes() {
 #[test]
 fn a_container_finds_podmans_names_and_the_agents() {
     let script = [PODMAN_SETUP_SCRIPT, NAMES].concat();
-    run_engine_script(
-        &Host::new(),
-        &script,
-        &require_env_var("NETPIPE_TEST_PODMAN5"),
-    );
+    run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
 }
 
 #[test]

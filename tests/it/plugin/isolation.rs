@@ -34,12 +34,7 @@ $netpipe list --json >list
 fn podman_5() {
     let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, NETWORKS].concat();
     assert_eq!(
-        run_engine_script(
-            &Host::new(),
-            &script,
-            &require_env_var("NETPIPE_TEST_PODMAN5")
-        )
-        .len(),
+        run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5")).len(),
         1
     );
 }
@@ -50,15 +45,6 @@ fn the_distributions_podman() {
     let is_usual =
         |line: &&str| !line.starts_with("network_backend") && !line.starts_with("helper_");
     let podman = String::from_iter(PODMAN_SETUP_SCRIPT.split_inclusive('\n').filter(is_usual));
-    let script = [
-        "mount -t tmpfs tmpfs /var/lib",
-        &podman,
-        LAN_SETUP_SCRIPT,
-        NETWORKS,
-    ]
-    .concat();
-    assert_eq!(
-        run_engine_script(&Host::new(), &script, "/usr/bin").len(),
-        1
-    );
+    let script = ["mount -t tmpfs tmpfs /var/lib", &podman, LAN_SETUP_SCRIPT, NETWORKS].concat();
+    assert_eq!(run_engine_script(&Host::new(), &script, "/usr/bin").len(), 1);
 }

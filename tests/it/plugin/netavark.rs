@@ -29,10 +29,7 @@ fn a_container_of_podmans_network_is_connected() {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
-    assert_eq!(
-        run_plugin(&host, "info", &Value::Null).status(0).json()["api_version"],
-        "1.0.0"
-    );
+    assert_eq!(run_plugin(&host, "info", &Value::Null).status(0).json()["api_version"], "1.0.0");
     let network = json!({
         "name": "lan", "id": "f00d", "driver": "netpipe", "network_interface": "podman1",
         "created": "2026-01-01T00:00:00Z", "subnets": [{ "subnet": "10.6.0.0/24", "gateway": "10.6.0.1" }],
@@ -40,36 +37,21 @@ fn a_container_of_podmans_network_is_connected() {
         "ipam_options": { "driver": "host-local" }, "options": { "bridge": "br6" },
     });
     let network = run_plugin(&host, "create", &network).status(0).json();
-    assert_eq!(
-        (&network["name"], &network["dns_enabled"]),
-        (&json!("lan"), &json!(false))
-    );
+    assert_eq!((&network["name"], &network["dns_enabled"]), (&json!("lan"), &json!(false)));
     let request = |name: &str, ips: Value| build_request(&network, (name, name), &ips);
     let web = request("web", Value::Null);
-    let told = run_plugin(&host, &format!("setup {}", blue.netns_path()), &web)
-        .status(0)
-        .json();
+    let told = run_plugin(&host, &format!("setup {}", blue.netns_path()), &web).status(0).json();
     let subnets = &told["interfaces"]["eth0"]["subnets"];
-    assert_eq!(
-        *subnets,
-        json!([{ "ipnet": "10.6.0.2/24", "gateway": "10.6.0.1" }])
-    );
-    assert!(
-        blue.sh("ip route")
-            .contains("default via 10.6.0.1 dev eth0")
-    );
+    assert_eq!(*subnets, json!([{ "ipnet": "10.6.0.2/24", "gateway": "10.6.0.1" }]));
+    assert!(blue.sh("ip route").contains("default via 10.6.0.1 dev eth0"));
     let db = request("db", json!(["10.6.0.9"]));
     run_plugin(&host, &format!("setup {}", red.netns_path()), &db).status(0);
     assert!(blue.reaches("10.6.0.9"));
     host.netpipe("list").status(0).stdout_has("db      eth0");
     for (container, request) in [(&blue, &web), (&red, &db)] {
-        run_plugin(
-            &host,
-            &format!("teardown {}", container.netns_path()),
-            request,
-        )
-        .status(0)
-        .stdout("");
+        run_plugin(&host, &format!("teardown {}", container.netns_path()), request)
+            .status(0)
+            .stdout("");
     }
     before.assert_same(&host.snapshot());
 }
@@ -108,8 +90,7 @@ fn ports_answer_when_a_later_network_takes_the_default_route() {
     let host = Host::new();
     fixtures::create_lan(&host);
     let (blue, other) = (host.add_container("blue"), host.get_container("other"));
-    host.netpipe("network add shop --tenant acme --ipv6")
-        .status(0);
+    host.netpipe("network add shop --tenant acme --ipv6").status(0);
     let network = json!({
         "name": "shop", "id": "f00d", "driver": "netpipe", "ipv6_enabled": true,
         "options": { "network": "shop" }, "ipam_options": { "driver": "netpipe" },
@@ -120,16 +101,11 @@ fn ports_answer_when_a_later_network_takes_the_default_route() {
     ]);
     run_plugin(&host, &format!("setup {}", blue.netns_path()), &web).status(0);
     // As netavark's own bridge has it.
-    blue.sh(
-        "set -e; ip link add eth1 up type veth peer name far; ip link set far up
-        ip route add default dev eth1 metric 100; ip -6 route add default dev eth1 metric 100",
-    );
+    blue.sh("set -e; ip link add eth1 up type veth peer name far; ip link set far up
+        ip route add default dev eth1 metric 100; ip -6 route add default dev eth1 metric 100");
     for (at, client) in [("192.168.7.2", "192.168.7.9"), ("[fd07::2]", "fd07::9")] {
         let at = format!("{at}:8080");
-        assert_eq!(
-            probe_tcp_source_ip(other.namespaces(), &at, (blue.namespaces(), 80)),
-            client
-        );
+        assert_eq!(probe_tcp_source_ip(other.namespaces(), &at, (blue.namespaces(), 80)), client);
     }
 }
 
@@ -143,18 +119,9 @@ fn a_renamed_container_keeps_its_link_when_another_gets_its_name() {
     });
     let (first, second) = ("1f".repeat(32), "2f".repeat(32));
     let work = |verb: &str, container: &Container, request: &Value| {
-        run_plugin(
-            &host,
-            &format!("{verb} {}", container.netns_path()),
-            request,
-        )
-        .status(0);
+        run_plugin(&host, &format!("{verb} {}", container.netns_path()), request).status(0);
     };
-    work(
-        "setup",
-        &blue,
-        &build_request(&network, (&first, "web"), &json!(["10.6.0.5"])),
-    );
+    work("setup", &blue, &build_request(&network, (&first, "web"), &json!(["10.6.0.5"])));
     let other = build_request(&network, (&second, "web"), &json!(["10.6.0.6"]));
     work("setup", &red, &other);
     assert!(blue.reaches("10.6.0.6"));
@@ -189,12 +156,7 @@ fn a_renamed_container_has_its_address_again_after_a_reboot() {
     run_plugin(&host, &format!("setup {}", red.netns_path()), &web("new")).status(0);
     assert!(red.sh("ip address").contains("10.6.0.5/24"));
     host.netpipe("list --json").status(0).stdout_has("\"new\"");
-    run_plugin(
-        &host,
-        &format!("teardown {}", red.netns_path()),
-        &web("new"),
-    )
-    .status(0);
+    run_plugin(&host, &format!("teardown {}", red.netns_path()), &web("new")).status(0);
     assert_eq!(host.dump_store(), []);
 }
 
@@ -206,12 +168,7 @@ fn two_renamed_containers_have_their_own_addresses_after_a_reboot() {
     });
     let setup = |container: &Container, id: &str, name: &str| {
         let request = build_request(&network, (id, name), &Value::Null);
-        run_plugin(
-            &host,
-            &format!("setup {}", container.netns_path()),
-            &request,
-        )
-        .status(0);
+        run_plugin(&host, &format!("setup {}", container.netns_path()), &request).status(0);
     };
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     setup(&blue, "a", "web");
@@ -262,19 +219,11 @@ fn a_network_with_wrong_options_is_not_created() {
     let host = Host::new();
     let network = |options: Value| json!({ "name": "lan", "options": options });
     for (options, why) in [
-        (
-            json!({ "bridge": "br0", "vlann": "10" }),
-            "did you mean `vlan`?",
-        ),
+        (json!({ "bridge": "br0", "vlann": "10" }), "did you mean `vlan`?"),
         (json!({ "bridge": "br0", "vlan": "5000" }), "5000"),
         (json!({}), "specifies no link"),
     ] {
-        let refused = run_plugin(&host, "create", &network(options))
-            .status(1)
-            .json();
-        assert!(
-            refused["error"].as_str().unwrap().contains(why),
-            "{refused}"
-        );
+        let refused = run_plugin(&host, "create", &network(options)).status(1).json();
+        assert!(refused["error"].as_str().unwrap().contains(why), "{refused}");
     }
 }

@@ -68,12 +68,7 @@ fn a_network_without_a_link_is_closed_to_other_networks_and_the_lan() {
     let start = |network: &Value, name: &str, ips: [&str; 2]| {
         let container = host.add_container(name);
         let request = build_request(network, (name, name), &json!(ips));
-        run_plugin(
-            &host,
-            &format!("setup {}", container.netns_path()),
-            &request,
-        )
-        .status(0);
+        run_plugin(&host, &format!("setup {}", container.netns_path()), &request).status(0);
         container
     };
     let shop = create_network(5);
@@ -112,36 +107,17 @@ fn the_options_of_a_macvlan_count() {
     let routes = json!([{ "destination": "0.0.0.0/0", "gateway": "10.6.0.9", "metric": 7 }]);
     let none = json!({ "no_default_route": "1", "metric": "5", "mtu": "0", "mode": "vepa" });
     for (fields, has, lacks) in [
-        (
-            json!({ "subnets": subnet }),
-            "default via 10.6.0.254",
-            "veth",
-        ),
-        (
-            json!({ "subnets": subnet, "options": none }),
-            "macvlan mode vepa",
-            "default via",
-        ),
-        (
-            json!({ "subnets": both, "network_interface": "up0" }),
-            "fd06::80/64",
-            "metric 200",
-        ),
-        (
-            json!({ "subnets": both, "routes": routes }),
-            "default via 10.6.0.9",
-            "via 10.6.0.1",
-        ),
+        (json!({ "subnets": subnet }), "default via 10.6.0.254", "veth"),
+        (json!({ "subnets": subnet, "options": none }), "macvlan mode vepa", "default via"),
+        (json!({ "subnets": both, "network_interface": "up0" }), "fd06::80/64", "metric 200"),
+        (json!({ "subnets": both, "routes": routes }), "default via 10.6.0.9", "via 10.6.0.1"),
     ] {
         let mut fields = fields;
         fields["options"]["no-probe"] = "true".into();
         let network = create(&host, &fields).status(0).json();
         let web = build_request(&network, ("1f", "web"), &json!(["10.6.0.5"]));
         let (_, seen) = visit(&host, &blue, &web);
-        assert!(
-            seen.contains(has) && !seen.contains(lacks),
-            "{fields}: {seen}"
-        );
+        assert!(seen.contains(has) && !seen.contains(lacks), "{fields}: {seen}");
     }
 }
 
@@ -156,11 +132,7 @@ fn addresses_come_from_dhcp_or_from_nowhere() {
     while host.netpipe("agent status").code() != Some(0) {}
     let web = |fields: Value| {
         let network = create(host, &fields).status(0).json();
-        visit(
-            host,
-            &lan.blue,
-            &build_request(&network, ("1f", "web"), &Value::Null),
-        )
+        visit(host, &lan.blue, &build_request(&network, ("1f", "web"), &Value::Null))
     };
     let (told, seen) =
         web(json!({ "network_interface": "br0", "options": { "mode": "unmanaged" } }));
@@ -168,36 +140,23 @@ fn addresses_come_from_dhcp_or_from_nowhere() {
     assert_eq!(told.json()["dns_server_ips"], json!(["10.9.0.53"]));
     let (_, seen) =
         web(json!({ "network_interface": "br0", "ipam_options": { "driver": "none" } }));
-    assert!(
-        seen.contains("eth0") && !seen.contains("inet 10."),
-        "{seen}"
-    );
+    assert!(seen.contains("eth0") && !seen.contains("inet 10."), "{seen}");
 }
 
 #[test]
 fn what_netpipe_cannot_do_is_refused_by_its_name() {
     let host = Host::new();
-    host.netpipe("network add home --bridge br0 --subnet 10.7.0.0/24")
-        .status(0);
+    host.netpipe("network add home --bridge br0 --subnet 10.7.0.0/24").status(0);
     let other = json!([{ "subnet": "10.8.0.0/24" }]);
     let hole = json!([{ "destination": "10.9.0.0/16", "route_type": "blackhole" }]);
     for (fields, why) in [
-        (
-            json!({ "options": { "isolate": "strict" } }),
-            "isolate=strict",
-        ),
+        (json!({ "options": { "isolate": "strict" } }), "isolate=strict"),
         (json!({ "options": { "vrf": "red" } }), "vrf=red"),
         (json!({ "options": { "bclim": "-1" } }), "bclim=-1"),
         (json!({ "options": { "mode": "l2" } }), "-o parent=eth0"),
         (json!({ "routes": hole }), "route_type=blackhole"),
-        (
-            json!({ "subnets": other, "ipam_options": { "driver": "dhcp" } }),
-            "--ipam-driver dhcp",
-        ),
-        (
-            json!({ "subnets": other, "options": { "network": "home" } }),
-            "--subnet 10.7.0.0/24",
-        ),
+        (json!({ "subnets": other, "ipam_options": { "driver": "dhcp" } }), "--ipam-driver dhcp"),
+        (json!({ "subnets": other, "options": { "network": "home" } }), "--subnet 10.7.0.0/24"),
     ] {
         create(&host, &fields).status(1).stdout_has(why);
     }

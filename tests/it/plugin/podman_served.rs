@@ -131,34 +131,14 @@ serves 8083 member
 
 #[test]
 fn podman_has_each_served_network_with_ports_and_aliases() {
-    let script = [
-        PODMAN_SETUP_SCRIPT,
-        LAN_SETUP_SCRIPT,
-        HOST_SETUP_SCRIPT,
-        NETWORKS,
-    ]
-    .concat();
-    let names = run_engine_script(
-        &Host::new(),
-        &script,
-        &require_env_var("NETPIPE_TEST_PODMAN5"),
-    );
+    let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, HOST_SETUP_SCRIPT, NETWORKS].concat();
+    let names = run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["blog", "blog", "web"]);
 }
 
 #[test]
 fn an_annotation_publishes_ports() {
-    let script = [
-        PODMAN_SETUP_SCRIPT,
-        LAN_SETUP_SCRIPT,
-        HOST_SETUP_SCRIPT,
-        HOOK,
-    ]
-    .concat();
-    let names = run_engine_script(
-        &Host::new(),
-        &script,
-        &require_env_var("NETPIPE_TEST_PODMAN5"),
-    );
+    let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, HOST_SETUP_SCRIPT, HOOK].concat();
+    let names = run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["web"]);
 }

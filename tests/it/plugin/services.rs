@@ -88,11 +88,7 @@ fn podmans_containers_are_backends_while_they_are_healthy() {
     }
     let host = HOST_SETUP_SCRIPT.replace("/run/none.sock", SOCKET);
     let script = [PODMAN_SETUP_SCRIPT, LAN_SETUP_SCRIPT, &host, BACKENDS].concat();
-    let names = run_engine_script(
-        &Host::new(),
-        &script,
-        &require_env_var("NETPIPE_TEST_PODMAN5"),
-    );
+    let names = run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["a", "a", "a", "b"]);
 }
 
@@ -106,10 +102,7 @@ fn a_cni_runtime_gives_services_in_labels_annotations_or_arguments() {
     host.netpipe(line).status(0);
     let (web, api) = (host.add_container("web"), host.add_container("api"));
     FakeCniRuntime::new(&host, &json!({ "network": "shop" })).add("web", &web);
-    let _server = api
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:80"))
-        .unwrap();
+    let _server = api.namespaces().run(|| TcpListener::bind("0.0.0.0:80")).unwrap();
     let call = |verb: &str, keys: &Value, args: &str| {
         let mut runtime = FakeCniRuntime::new(&host, keys);
         if keys["bridge"].is_null() {
@@ -120,22 +113,13 @@ fn a_cni_runtime_gives_services_in_labels_annotations_or_arguments() {
     };
     let is_served = || {
         let (to, limit) = (([10, 1, 0, 254], 80).into(), Duration::from_secs(20));
-        web.namespaces()
-            .run(|| TcpStream::connect_timeout(&to, limit).is_ok())
+        web.namespaces().run(|| TcpStream::connect_timeout(&to, limit).is_ok())
     };
     let before = host.dump_store();
     for (keys, args, why) in [
         (json!({}), "NETPIPE_SERVICE=a.b", "a service name"),
-        (
-            json!({ "bridge": "br0" }),
-            "NETPIPE_SERVICE=api",
-            "no tenant",
-        ),
-        (
-            json!({}),
-            "NETPIPE_SERVICE=api;NETPIPE_PUBLISH=80",
-            "netpipe.publish",
-        ),
+        (json!({ "bridge": "br0" }), "NETPIPE_SERVICE=api", "no tenant"),
+        (json!({}), "NETPIPE_SERVICE=api;NETPIPE_PUBLISH=80", "netpipe.publish"),
     ] {
         call("ADD", &keys, args).status(1).stdout_has(why);
         call("DEL", &keys, args).status(0);

@@ -33,25 +33,12 @@ fn ipv4(mac: Mac, from: &str, protocol: u8, offset: u16, body: &[u8]) -> Vec<u8>
 }
 
 fn ipv6(mac: Mac, from: &str, next: u8, body: &[u8]) -> Vec<u8> {
-    let start = [
-        0x86,
-        0xdd,
-        0x60,
-        0,
-        0,
-        0,
-        0,
-        (body.len() + TAIL) as u8,
-        next,
-        255,
-    ];
+    let start = [0x86, 0xdd, 0x60, 0, 0, 0, 0, (body.len() + TAIL) as u8, next, 255];
     [&mac[..], &start, &v6(from), &v6("fd00::200"), body].concat()
 }
 
 fn udp(from: u16, to: u16) -> Vec<u8> {
-    [from, to, 8 + TAIL as u16, 0]
-        .map(u16::to_be_bytes)
-        .concat()
+    [from, to, 8 + TAIL as u16, 0].map(u16::to_be_bytes).concat()
 }
 
 /// The allowed and the forbidden frames of a container with 10.0.0.5 and fd00::5.
@@ -157,8 +144,7 @@ fn only_the_containers_own_frames_pass() {
         return;
     };
     let before = host.snapshot();
-    host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64")
-        .status(0);
+    host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64").status(0);
     assert!(web.eventually_reaches("10.0.0.9"));
     let all = samples(traffic::read_mac(&web, "eth1")).concat();
     assert_eq!(arriving(&web, "eth1", &peer, &all), names(&all));
@@ -169,13 +155,8 @@ fn only_the_containers_own_frames_pass() {
         tcp_transfer::assert_transfers(web.namespaces(), peer.namespaces(), address);
         web.sh(&format!("ping -c 1 -W 5 -s 5000 {address}"));
     }
-    host.netpipe("show netns:web")
-        .status(0)
-        .stdout_has("port security on");
-    assert_eq!(
-        host.netpipe("show netns:web --json").json()[0]["port_security"],
-        true
-    );
+    host.netpipe("show netns:web").status(0).stdout_has("port security on");
+    assert_eq!(host.netpipe("show netns:web --json").json()[0]["port_security"], true);
 
     // Older versions of nft load a field of no bits, and newer ones refuse the whole ruleset.
     host.sh("! nft list ruleset | grep -E '@(ll|nh|th),[0-9]+,0 '");
@@ -189,25 +170,18 @@ fn only_the_containers_own_frames_pass() {
 
 #[test]
 fn in_a_vlan_of_a_linux_bridge_and_of_open_vswitch() {
-    if !["nftables_netdev", "vlan_filtering", "openvswitch"]
-        .into_iter()
-        .all(needs)
-    {
+    if !["nftables_netdev", "vlan_filtering", "openvswitch"].into_iter().all(needs) {
         return;
     }
     let host = super::host();
     host.start_ovs();
     let (web, peer) = (host.add_container("web"), host.add_container("peer"));
     for bridge in ["br0", "ovs0"] {
-        host.netpipe(format!("attach netns:peer {bridge} 10.0.0.9/24 --vlan 10"))
-            .status(0);
-        host.netpipe(format!("{} --vlan 10", SECURED.replace("br0", bridge)))
-            .status(0);
+        host.netpipe(format!("attach netns:peer {bridge} 10.0.0.9/24 --vlan 10")).status(0);
+        host.netpipe(format!("{} --vlan 10", SECURED.replace("br0", bridge))).status(0);
         assert_secured(&web, &peer);
         host.sh("nft list tables netdev | sed 's/^/flush /' | nft -f -");
-        host.netpipe("check --repair")
-            .status(0)
-            .stdout_has("port security");
+        host.netpipe("check --repair").status(0).stdout_has("port security");
         assert_secured(&web, &peer);
         host.netpipe("detach netns:web").status(0);
         host.netpipe("detach netns:peer").status(0);

@@ -23,8 +23,7 @@ fn scene() -> Option<(Host, Container, Container)> {
     needs("nftables_netdev").then(|| {
         let host = host();
         let (web, peer) = (host.add_container("web"), host.add_container("peer"));
-        host.netpipe("attach netns:peer br0 10.0.0.9/24 fd00::9/64")
-            .status(0);
+        host.netpipe("attach netns:peer br0 10.0.0.9/24 fd00::9/64").status(0);
         (host, web, peer)
     })
 }

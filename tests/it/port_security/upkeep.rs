@@ -15,19 +15,13 @@ fn the_port_is_down_until_it_is_secured() {
     let command = format!("{SECURED} --host-ifname end0");
     let mut secured = 0;
     for nth in 2..8 {
-        host.command(&command)
-            .inject_fault(&format!("kill:{nth}"))
-            .run()
-            .assert_killed();
+        host.command(&command).inject_fault(&format!("kill:{nth}")).run().assert_killed();
         if host.sh("ip -br link show up").contains("end0") {
             assert_eq!(tables(&host), 1, "step {nth}");
             secured += 1;
         }
         host.netpipe("detach netns:web").status(0);
-        host.command(&command)
-            .inject_fault(&format!("fail:{nth}"))
-            .run()
-            .status(1);
+        host.command(&command).inject_fault(&format!("fail:{nth}")).run().status(1);
         before.assert_same(&host.snapshot());
     }
     assert!(secured > 0);
@@ -38,17 +32,14 @@ fn repairs_and_the_agent_restore_it() {
     let Some((host, web, peer)) = scene() else {
         return;
     };
-    host.netpipe(format!("{SECURED} --host-ifname end0"))
-        .status(0);
+    host.netpipe(format!("{SECURED} --host-ifname end0")).status(0);
     for damage in [
         "flush ruleset",
         "insert rule netdev netpipe-port-end0 sources accept",
         "add table netdev netpipe-port-end0 { flags dormant; }",
     ] {
         host.sh(&format!("nft '{damage}'"));
-        host.netpipe("check")
-            .status(1)
-            .stdout_has("port security of `end0` is missing");
+        host.netpipe("check").status(1).stdout_has("port security of `end0` is missing");
         host.netpipe("check --repair").status(0);
         assert_secured(&web, &peer);
     }
@@ -79,9 +70,7 @@ fn it_returns_with_the_container_and_goes_with_it() {
     host.netpipe("gc").status(0);
     assert_eq!(tables(&host), 1);
     web.sh("ip link del eth1");
-    host.netpipe("gc")
-        .status(0)
-        .stdout_has("the port no longer exists");
+    host.netpipe("gc").status(0).stdout_has("the port no longer exists");
     assert_eq!(tables(&host), 0);
 }
 
@@ -90,12 +79,10 @@ fn the_next_port_of_that_name_inherits_nothing() {
     let Some((host, web, _peer)) = scene() else {
         return;
     };
-    host.netpipe(format!("{SECURED} --host-ifname end0"))
-        .status(0);
+    host.netpipe(format!("{SECURED} --host-ifname end0")).status(0);
     web.sh("ip link del eth1");
     let next = host.add_container("next");
-    host.netpipe("attach netns:next br0 10.0.0.7/24 --host-ifname end0")
-        .status(0);
+    host.netpipe("attach netns:next br0 10.0.0.7/24 --host-ifname end0").status(0);
     assert!(next.eventually_reaches("10.0.0.9"));
 }
 
@@ -109,10 +96,7 @@ fn added_addresses_pass_and_a_replacement_stays_secured() {
     let command = "attach netns:web br0 10.0.0.6/24 -i eth1";
     host.command(command).inject_fault("fail:2").run().status(1);
     assert_secured(&web, &peer);
-    host.command(command)
-        .inject_fault("kill:2")
-        .run()
-        .assert_killed();
+    host.command(command).inject_fault("kill:2").run().assert_killed();
     host.netpipe("gc").status(0);
     assert_secured(&web, &peer);
     for (options, passing) in [
@@ -121,11 +105,7 @@ fn added_addresses_pass_and_a_replacement_stays_secured() {
         (" --no-port-security", &all[..]),
     ] {
         host.netpipe(format!("{command}{options}")).status(0);
-        assert_eq!(
-            probe_allowed_sources(&web, "eth1", &peer, &all),
-            passing,
-            "{options}"
-        );
+        assert_eq!(probe_allowed_sources(&web, "eth1", &peer, &all), passing, "{options}");
     }
 }
 
@@ -141,16 +121,12 @@ fn a_leased_address_passes_while_it_is_leased() {
         &lan.srv,
         fixed_lease_responder([10, 9, 0, 50], valid_lease_options(600)),
     );
-    lan.netpipe("attach netns:blue br0 dhcp --port-security")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp --port-security").status(0);
     assert_eq!(passing(), ["10.9.0.50"]);
     lan.netpipe("dhcp release netns:blue").status(0);
     server.wait_for_message(7);
     assert!(passing().is_empty());
-    server.set_responder(fixed_lease_responder(
-        [10, 9, 0, 60],
-        valid_lease_options(600),
-    ));
+    server.set_responder(fixed_lease_responder([10, 9, 0, 60], valid_lease_options(600)));
     lan.netpipe("dhcp renew netns:blue").status(0);
     assert_eq!(passing(), ["10.9.0.60"]);
     lan.netpipe("check").status(0);
@@ -163,8 +139,7 @@ fn addresses_from_dhcpv6_and_slaac_pass() {
     }
     let lan = DhcpLan::new();
     let _server = lan.start_dnsmasq("--dhcp-range=fd09::100,fd09::200,slaac,64,600 --enable-ra");
-    lan.netpipe("attach netns:blue br0 dhcp6 slaac --port-security")
-        .status(0);
+    lan.netpipe("attach netns:blue br0 dhcp6 slaac --port-security").status(0);
     let leases = lan.leases();
     for lease in [&leases[0], &leases[1]] {
         let (ip, _) = lease["address"].as_str().unwrap().split_once('/').unwrap();

@@ -23,15 +23,9 @@ fn a_networks_default_survives_export_and_apply() {
     ] {
         first.netpipe(line).status(0);
     }
-    first
-        .netpipe("network show lan")
-        .stdout_has("port security by default");
+    first.netpipe("network show lan").stdout_has("port security by default");
     let file = first.netpipe("export").status(0).out;
-    second
-        .command("apply -f -")
-        .stdin_text(&file)
-        .run()
-        .status(0);
+    second.command("apply -f -").stdin_text(&file).run().status(0);
     for (host, (web, peer)) in [&first, &second].into_iter().zip(&ends) {
         assert_secured(web, peer);
         assert_eq!(tables(host), 1);
@@ -47,15 +41,9 @@ fn a_networks_default_survives_export_and_apply() {
     for (line, secured) in [
         ("network add other --bridge br0 --subnet 10.2.0.0/24", 1),
         ("attach netns:web br0 10.3.0.5/24 -i eth2 --no-register", 2),
-        (
-            "attach netns:web br0 10.2.0.5/24 -i eth3 --network other",
-            3,
-        ),
+        ("attach netns:web br0 10.2.0.5/24 -i eth3 --network other", 3),
         ("attach netns:web br0 none -i eth4", 4),
-        (
-            "attach netns:peer net:lan 10.0.0.9/24 -i eth1 --host-ifname p0",
-            4,
-        ),
+        ("attach netns:peer net:lan 10.0.0.9/24 -i eth1 --host-ifname p0", 4),
     ] {
         second.netpipe(line).status(0);
         assert_eq!(tables(&second), secured, "{line}");
@@ -63,10 +51,7 @@ fn a_networks_default_survives_export_and_apply() {
     let file = second.netpipe("export").status(0).out;
     assert_eq!(file.matches(" port-security").count(), 1, "{file}");
     let file = file.replace("no-port-security: true", "no-port-security: false");
-    let pruned = second
-        .command("apply -f - --prune=all --replace")
-        .stdin_text(&file)
-        .run();
+    let pruned = second.command("apply -f - --prune=all --replace").stdin_text(&file).run();
     pruned.status(0).stdout_lacks("netns:web");
     assert_eq!(tables(&second), 5);
 }
@@ -84,9 +69,8 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
         );
     };
     let bare = json!({ "cniVersion": "1.0.0", "bridge": "br0", "macspoofchk": true, "ipam": {} });
-    let refused = FakeCniRuntime::new(&host, &bare)
-        .call("netpipe", "ADD", "web", &web.netns_path())
-        .run();
+    let refused =
+        FakeCniRuntime::new(&host, &bare).call("netpipe", "ADD", "web", &web.netns_path()).run();
     refused.stdout_has("this network assigns none");
     let ipam = json!({ "type": "static", "addresses": [{ "address": "10.0.0.5/24" }] });
     let cni = FakeCniRuntime::new(
@@ -101,11 +85,7 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
     next.call("bandwidth", "ADD", "web", &web.netns_path())
         .run()
         .status(1)
-        .stdout_has(if has_feature("ifb") {
-            "ingress qdisc"
-        } else {
-            "link"
-        });
+        .stdout_has(if has_feature("ifb") { "ingress qdisc" } else { "link" });
     holds();
     let mac = crate::links::traffic::read_mac(&web, "eth0");
     web.sh("ip link set eth0 address 02:00:00:00:00:66 && ip address flush dev eth0");
@@ -119,9 +99,7 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
         "name": "lan", "id": "f00d", "driver": "netpipe", "subnets": [{ "subnet": "10.0.0.0/24" }],
         "ipv6_enabled": false, "internal": false, "dns_enabled": false, "options": options,
     });
-    let network = netavark::run_plugin(&host, "create", &network)
-        .status(0)
-        .json();
+    let network = netavark::run_plugin(&host, "create", &network).status(0).json();
     let request = netavark::build_request(&network, ("web", "web"), &json!(["10.0.0.5"]));
     netavark::run_plugin(&host, &format!("setup {}", web.netns_path()), &request).status(0);
     holds();
@@ -159,39 +137,23 @@ fn it_is_refused_where_it_cannot_hold() {
         ("attach netns:web veth:netns:peer none", 2, "on a veth link"),
         ("attach netns:web br0 none --trunk 10,20", 2, "on a trunk"),
         ("attach netns:web ovs:soft none", 2, "userspace datapath"),
-        (
-            "attach netns:web br0 none --sysctl net.ipv6.conf.eth1.addr_gen_mode=3",
-            2,
-            "link-local",
-        ),
+        ("attach netns:web br0 none --sysctl net.ipv6.conf.eth1.addr_gen_mode=3", 2, "link-local"),
         (
             "attach netns:web br0 none --sysctl net.ipv6.conf.default.stable_secret=::1",
             2,
             "link-local",
         ),
-        (
-            "network add two --bridge br2 --subnet 10.2.0.0/24",
-            3,
-            "`netns:peer` would stay",
-        ),
+        ("network add two --bridge br2 --subnet 10.2.0.0/24", 3, "`netns:peer` would stay"),
         ("network add shop --tenant acme", 2, "needs a bridge"),
-        (
-            "network add br0 --bridge br0 --subnet 10.0.0.0/24",
-            3,
-            "would get port security",
-        ),
+        ("network add br0 --bridge br0 --subnet 10.0.0.0/24", 3, "would get port security"),
     ] {
-        host.netpipe(format!("{line} --port-security"))
-            .status(status)
-            .stderr_has(why);
+        host.netpipe(format!("{line} --port-security")).status(status).stderr_has(why);
     }
     host.netpipe("attach netns:web eth0 auto --network lan")
         .status(2)
         .stderr_has("on a macvlan link");
     if !has_feature("nftables_netdev") {
-        host.netpipe(SECURED)
-            .status(1)
-            .stderr_has("CONFIG_NF_TABLES_NETDEV");
+        host.netpipe(SECURED).status(1).stderr_has("CONFIG_NF_TABLES_NETDEV");
     }
     before.assert_same(&host.snapshot());
 }
@@ -233,9 +195,7 @@ fn it_is_not_turned_on_for_a_port_that_another_cni_plugin_filters() {
     FakeCniRuntime::new(&host, &json!({ "network": "lab" })).add("web", &web);
     let port = host.sh("ip -j link show master br0 | jq -j '.[0].ifname'");
     host.sh(&format!("tc qdisc add dev {port} ingress"));
-    host.sh(&format!(
-        "tc filter add dev {port} ingress u32 match u32 0 0 flowid 1:1"
-    ));
+    host.sh(&format!("tc filter add dev {port} ingress u32 match u32 0 0 flowid 1:1"));
 
     let secure = || host.netpipe(format!("{network} --port-security --exact"));
     let before = host.kernel_snapshot();

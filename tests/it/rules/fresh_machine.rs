@@ -47,9 +47,7 @@ fn with_packages(commands: &str) -> Host {
     let host = Host::new();
     let own = host.directory().display();
     give_apt_the_source(&host, &format!("deb [trusted=yes] file:{own} ./"));
-    shell(&host, &format!("{PACKAGE}\n{commands}"))
-        .run()
-        .status(0);
+    shell(&host, &format!("{PACKAGE}\n{commands}")).run().status(0);
     host
 }
 
@@ -190,9 +188,7 @@ fn a_root_is_made_from_the_first_mirror_in_a_cloud_images_list() {
 fn a_snapshot_has_a_tunnel_modules_own_device_only_when_that_is_up() {
     let host = Host::new();
     let has_it = |name: &str| {
-        let difference = Host::new()
-            .kernel_snapshot()
-            .difference(&host.kernel_snapshot());
+        let difference = Host::new().kernel_snapshot().difference(&host.kernel_snapshot());
         difference.iter().any(|line| line.contains(name))
     };
     // Where the module is not loaded, a bridge stands for its device.

@@ -11,10 +11,7 @@ use crate::support::Host;
 /// The names of the files that differ, or that one side lacks.
 fn differences<'a>(kept: &'a Files, generated: &'a Files) -> BTreeSet<&'a str> {
     let names = kept.keys().chain(generated.keys());
-    names
-        .filter(|name| kept.get(*name) != generated.get(*name))
-        .map(String::as_str)
-        .collect()
+    names.filter(|name| kept.get(*name) != generated.get(*name)).map(String::as_str).collect()
 }
 
 /// Asserts that a directory of the repository has exactly the generated files.
@@ -28,10 +25,7 @@ fn checked_in(directory: &str, generated: &Path) {
 fn a_changed_a_missing_and_an_extra_file_are_found() {
     let kept = sample(&[("changed", "old"), ("extra", ""), ("same", "text")]);
     let generated = sample(&[("changed", "new"), ("missing", ""), ("same", "text")]);
-    assert_eq!(
-        differences(&kept, &generated),
-        ["changed", "extra", "missing"].into()
-    );
+    assert_eq!(differences(&kept, &generated), ["changed", "extra", "missing"].into());
 }
 
 #[test]
@@ -50,8 +44,7 @@ fn the_description_of_etcds_interface_is_that_of_its_files() {
 fn the_manual_pages_are_those_of_this_program() {
     let host = Host::new();
     let pages = host.directory().join("man");
-    host.netpipe(["man", "--dir", pages.to_str().unwrap()])
-        .status(0);
+    host.netpipe(["man", "--dir", pages.to_str().unwrap()]).status(0);
     // The aliases are not checked in.
     host.sh(&format!("grep -l '^.so ' {}/* | xargs rm", pages.display()));
     checked_in("man", &pages);
@@ -62,11 +55,7 @@ fn the_completions_are_those_of_this_program() {
     let host = Host::new();
     let directory = host.directory().join("completions");
     fs::create_dir(&directory).unwrap();
-    for (shell, file) in [
-        ("bash", "netpipe.bash"),
-        ("zsh", "_netpipe"),
-        ("fish", "netpipe.fish"),
-    ] {
+    for (shell, file) in [("bash", "netpipe.bash"), ("zsh", "_netpipe"), ("fish", "netpipe.fish")] {
         let run = host.netpipe(["completions", shell]).status(0);
         fs::write(directory.join(file), run.out).unwrap();
     }

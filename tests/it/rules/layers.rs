@@ -21,10 +21,7 @@ fn find_dependents<'a>(manifests: &'a Files, name: &'a str) -> BTreeSet<&'a str>
 #[test]
 fn the_networking_code_is_not_built_on_the_raft_server() {
     let manifests = files("crates", "Cargo.toml");
-    assert_eq!(
-        find_dependents(&manifests, "kv-server"),
-        ["kv-cli", "kv-server"].into()
-    );
+    assert_eq!(find_dependents(&manifests, "kv-server"), ["kv-cli", "kv-server"].into());
     assert!(!find_dependents(&manifests, "observe").contains("fabric"));
 }
 
@@ -33,10 +30,7 @@ fn an_indirect_dependent_is_found() {
     let manifests = sample(&[
         ("b/Cargo.toml", "netpipe-a = { optional = true }"),
         ("c/Cargo.toml", "netpipe-b.workspace = true"),
-        (
-            "d/Cargo.toml",
-            "netpipe-ab = {}\n[dev-dependencies]\nnetpipe-a = {}",
-        ),
+        ("d/Cargo.toml", "netpipe-ab = {}\n[dev-dependencies]\nnetpipe-a = {}"),
     ]);
     assert_eq!(find_dependents(&manifests, "a"), ["a", "b", "c"].into());
 }

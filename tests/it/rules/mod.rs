@@ -56,10 +56,7 @@ fn product() -> Files {
 }
 
 fn sample(files: &[(&str, &str)]) -> Files {
-    files
-        .iter()
-        .map(|&(name, text)| (name.into(), text.into()))
-        .collect()
+    files.iter().map(|&(name, text)| (name.into(), text.into())).collect()
 }
 
 fn is_mark(token: &TokenTree, mark: char) -> bool {

@@ -9,20 +9,16 @@ use crate::checkout::repo_root;
 fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
     let is_named = |file: &str| {
         let module = Path::new(file.trim_end_matches(".rs").trim_end_matches("/mod"));
-        let (parent, name) = (
-            module.parent().unwrap().display(),
-            module.file_name().unwrap().display(),
-        );
+        let (parent, name) =
+            (module.parent().unwrap().display(), module.file_name().unwrap().display());
         let owners = [
             format!("{parent}/lib.rs"),
             format!("{parent}/main.rs"),
             format!("{parent}/mod.rs"),
             format!("{parent}.rs"),
         ];
-        let mut lines = owners
-            .iter()
-            .filter_map(|owner| files.get(owner))
-            .flat_map(|text| text.lines());
+        let mut lines =
+            owners.iter().filter_map(|owner| files.get(owner)).flat_map(|text| text.lines());
         lines.any(|line| line.trim_start_matches("pub ") == format!("mod {name};"))
             || ["", "tests/"]
                 .iter()
@@ -30,9 +26,7 @@ fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
     };
     // The suites would not compile without their library.
     let names = files.keys().map(String::as_str);
-    names
-        .filter(|file| *file != "support/lib.rs" && !is_named(file))
-        .collect()
+    names.filter(|file| *file != "support/lib.rs" && !is_named(file)).collect()
 }
 
 #[test]

@@ -25,9 +25,7 @@ impl CommandFinder {
         let pages = files("man", ".1").into_keys();
         let names =
             pages.filter_map(|page| Some(page.strip_circumfix("netpipe-", ".1")?.to_owned()));
-        Self {
-            subcommands: names.collect(),
-        }
+        Self { subcommands: names.collect() }
     }
 
     fn begins_command(&self, before: &str, rest: &str) -> bool {
@@ -59,10 +57,7 @@ impl CommandFinder {
             if !self.begins_command(before, rest) {
                 return false;
             }
-            let end = AFTER_A_COMMAND
-                .iter()
-                .filter_map(|end| rest.find(end))
-                .min();
+            let end = AFTER_A_COMMAND.iter().filter_map(|end| rest.find(end)).min();
             has_placeholder(&rest[..end.unwrap_or(rest.len())])
         })
     }
@@ -93,10 +88,7 @@ impl CommandFinder {
 /// A placeholder in capitals is a constant of the program, or is filled with a quoted word.
 fn has_placeholder(command: &str) -> bool {
     let command = command.replace("{{", "");
-    command
-        .split('{')
-        .skip(1)
-        .any(|rest| !rest.starts_with(|c: char| c.is_ascii_uppercase()))
+    command.split('{').skip(1).any(|rest| !rest.starts_with(|c: char| c.is_ascii_uppercase()))
 }
 
 /// Collects the string literals outside attributes, tests and `command!`.
@@ -133,11 +125,7 @@ fn collect_texts(code: TokenStream, texts: &mut Vec<String>) {
 fn read_string_literal(source: &str) -> Option<String> {
     let text = source.trim_prefix('r').strip_circumfix('"', '"')?;
     let mut lines = text.split("\\\n");
-    let joined: String = lines
-        .next()
-        .into_iter()
-        .chain(lines.map(str::trim_start))
-        .collect();
+    let joined: String = lines.next().into_iter().chain(lines.map(str::trim_start)).collect();
     Some(joined.replace("\\n", "\n"))
 }
 
@@ -162,11 +150,7 @@ fn has_prose_in_command(code: TokenStream, is_in_command: bool) -> bool {
 #[test]
 fn no_command_has_a_placeholder() {
     let found = CommandFinder::new().find_violations(&product());
-    assert!(
-        found.is_empty(),
-        "use netpipe_base::command!:\n{}",
-        found.join("\n")
-    );
+    assert!(found.is_empty(), "use netpipe_base::command!:\n{}", found.join("\n"));
 }
 
 #[test]
@@ -174,42 +158,21 @@ fn a_placeholder_in_a_command_is_found() {
     let finder = CommandFinder::new();
     for (code, is_violation) in [
         (r#"format!("run `netpipe detach {target}`")"#, true),
-        (
-            r#"format!("free it with netpipe ip release {} now", ip)"#,
-            true,
-        ),
-        (
-            "format!(\"first: netpipe \\\n    bridge del {name}\")",
-            true,
-        ),
+        (r#"format!("free it with netpipe ip release {} now", ip)"#, true),
+        ("format!(\"first: netpipe \\\n    bridge del {name}\")", true),
         (r#"format!("{enter} ip link set {name} up")"#, true),
-        (
-            r#"format!("then: docker start web; docker rm {0}", name)"#,
-            true,
-        ),
+        (r#"format!("then: docker start web; docker rm {0}", name)"#, true),
         (r#"format!("next:\nnetpipe fabric join {token}")"#, true),
         (r#"format!("pass `-o parent={name}`")"#, true),
-        (
-            r#"#[cfg(test)] mod tests; const A: &str = "ssh {host}";"#,
-            true,
-        ),
-        (
-            r#"format!("run `{}`", command!("netpipe detach", target))"#,
-            false,
-        ),
+        (r#"#[cfg(test)] mod tests; const A: &str = "ssh {host}";"#, true),
+        (r#"format!("run `{}`", command!("netpipe detach", target))"#, false),
         (r#"command!("rm", path.display())"#, true),
-        (
-            r#"f(command!("rm", path_word(path)), path.display())"#,
-            false,
-        ),
+        (r#"f(command!("rm", path_word(path)), path.display())"#, false),
         (r#"format!("`netpipe gc` frees {ip}")"#, false),
         (r#"format!("it has netpipe {version}")"#, false),
         (r#"format!("sudo has refused: {reason}")"#, false),
         (r#"format!("mount --make-shared {NETNS_DIR}")"#, false),
-        (
-            r#"#[cfg(test)] mod tests { const A: &str = "ssh {host}"; }"#,
-            false,
-        ),
+        (r#"#[cfg(test)] mod tests { const A: &str = "ssh {host}"; }"#, false),
     ] {
         let found = finder.find_violations(&sample(&[("a.rs", code)]));
         assert_eq!(!found.is_empty(), is_violation, "{code}");

@@ -33,15 +33,12 @@ fn an_engine_plays_the_demo_and_no_file_is_left() {
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
     let temporary = host.directory().join("tmp");
     fs::create_dir(&temporary).unwrap();
-    let demo = (host.command_as(
-        repo_root().join("scripts/engine"),
-        "run scripts/demo private",
-    ))
-    .env("PATH", path)
-    .env("TMPDIR", &temporary)
-    .env("NETPIPE_ENGINE_PODMAN", "no")
-    .current_dir(repo_root())
-    .spawn_piped();
+    let demo = (host.command_as(repo_root().join("scripts/engine"), "run scripts/demo private"))
+        .env("PATH", path)
+        .env("TMPDIR", &temporary)
+        .env("NETPIPE_ENGINE_PODMAN", "no")
+        .current_dir(repo_root())
+        .spawn_piped();
     (RunOutput::wait(demo, "the demo", Duration::from_secs(300)).status(0))
         .stdout_has("this is emca")
         .stdout_lacks("conflicts with the route");
@@ -51,10 +48,7 @@ fn an_engine_plays_the_demo_and_no_file_is_left() {
 
 #[test]
 fn an_installation_that_fails_keeps_the_earlier_programs() {
-    let (host, script) = (
-        Host::new(),
-        repo_root().join("tests/release/install-faults"),
-    );
+    let (host, script) = (Host::new(), repo_root().join("tests/release/install-faults"));
     let faults = host.command_as(script, "sh").spawn_piped();
     RunOutput::wait(faults, "install-faults", Duration::from_secs(300)).status(0);
 }
@@ -62,15 +56,9 @@ fn an_installation_that_fails_keeps_the_earlier_programs() {
 #[test]
 fn the_test_runner_passes_its_own_tests() {
     let mut python = Command::new("python3");
-    python
-        .arg("-B")
-        .arg(repo_root().join("tests/runner/test_runner.py"));
+    python.arg("-B").arg(repo_root().join("tests/runner/test_runner.py"));
     let ended = python.output().unwrap();
-    assert!(
-        ended.status.success(),
-        "{}",
-        String::from_utf8_lossy(&ended.stderr)
-    );
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
 }
 
 /// Returns whether the section *Scripts* or a section before it names this entry of scripts/.
@@ -127,35 +115,19 @@ fn every_script_says_why_it_ends() {
     for directory in ["scripts", ".ci", "examples"] {
         let files = files(directory, "");
         let silent = silent_scripts(&files);
-        assert!(
-            silent.is_empty(),
-            "source scripts/strict.bash first, in {directory}: {silent:#?}"
-        );
+        assert!(silent.is_empty(), "source scripts/strict.bash first, in {directory}: {silent:#?}");
     }
 
     let run = |lines: &str| {
         let mut bash = Command::new("bash");
         let lines = format!(". scripts/strict.bash\n{lines}");
-        let ended = bash
-            .args(["-c", &lines, "it"])
-            .current_dir(repo_root())
-            .output()
-            .unwrap();
-        (
-            ended.status.code(),
-            String::from_utf8(ended.stderr).unwrap(),
-        )
+        let ended = bash.args(["-c", &lines, "it"]).current_dir(repo_root()).output().unwrap();
+        (ended.status.code(), String::from_utf8(ended.stderr).unwrap())
     };
     let (status, told) = run("f() { x=$(grep x /dev/null | cat); }; f");
     assert_eq!((status, told.lines().count()), (Some(1), 1), "{told}");
-    assert!(
-        told.contains("failed with status 1: x=$(grep x /dev/null | cat)"),
-        "{told}"
-    );
-    assert_eq!(
-        run("x=$(false; echo); false || true"),
-        (Some(0), String::new())
-    );
+    assert!(told.contains("failed with status 1: x=$(grep x /dev/null | cat)"), "{told}");
+    assert_eq!(run("x=$(false; echo); false || true"), (Some(0), String::new()));
 }
 
 #[test]

@@ -24,9 +24,7 @@ fn uses_stdout(code: TokenStream) -> bool {
 
 /// The names of the files that use stdout.
 fn writers(files: &Files) -> Vec<&str> {
-    let writers = files
-        .iter()
-        .filter(|(_, text)| uses_stdout(text.parse().unwrap()));
+    let writers = files.iter().filter(|(_, text)| uses_stdout(text.parse().unwrap()));
     writers.map(|(name, _)| name.as_str()).collect()
 }
 
@@ -49,15 +47,8 @@ fn a_write_to_stdout_is_found() {
         ("use std::io::stdout as out;", true),
         ("fn f() { write(libc::STDOUT_FILENO) }", true),
         ("#[cfg(test)]\nmod tests;\nfn f() { io::stdout(); }", true),
-        (
-            r#"fn f() { eprintln!("stdout()"); child.stdout(null); } // println!()"#,
-            false,
-        ),
+        (r#"fn f() { eprintln!("stdout()"); child.stdout(null); } // println!()"#, false),
     ] {
-        assert_eq!(
-            !writers(&sample(&[("a.rs", text)])).is_empty(),
-            writes,
-            "{text}"
-        );
+        assert_eq!(!writers(&sample(&[("a.rs", text)])).is_empty(), writes, "{text}");
     }
 }

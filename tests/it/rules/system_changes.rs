@@ -24,9 +24,8 @@ const EXEMPT: [&str; 4] = [
 /// The paths, below `sys`, that clippy.toml disallows.
 fn disallowed() -> BTreeSet<String> {
     let config = fs::read_to_string(repo_root().join("clippy.toml")).unwrap();
-    let paths = config
-        .lines()
-        .filter_map(|line| line.trim().strip_circumfix("\"netpipe_sys::", "\","));
+    let paths =
+        config.lines().filter_map(|line| line.trim().strip_circumfix("\"netpipe_sys::", "\","));
     paths.map(String::from).collect()
 }
 
@@ -34,12 +33,8 @@ fn disallowed() -> BTreeSet<String> {
 fn allowed(list: &str) -> BTreeSet<String> {
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     let rows = lines.filter_map(|line| line.split_once(": "));
-    rows.flat_map(|(module, names)| {
-        names
-            .split(' ')
-            .map(move |name| format!("{module}::{name}"))
-    })
-    .collect()
+    rows.flat_map(|(module, names)| names.split(' ').map(move |name| format!("{module}::{name}")))
+        .collect()
 }
 
 /// The name of the type in the tokens between `impl` and its body.
@@ -95,10 +90,7 @@ fn collect(path: &str, code: TokenStream, in_trait: bool, found: &mut BTreeSet<S
 fn mistakes(sys: &Files, disallowed: &BTreeSet<String>, allowed: &BTreeSet<String>) -> Vec<String> {
     let mut functions = BTreeSet::new();
     for (file, text) in sys {
-        let module = file
-            .trim_end_matches(".rs")
-            .trim_end_matches("/mod")
-            .replace('/', "::");
+        let module = file.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
         collect(&module, text.parse().unwrap(), false, &mut functions);
     }
     let only_reads = |path: &str| {
@@ -106,37 +98,18 @@ fn mistakes(sys: &Files, disallowed: &BTreeSet<String>, allowed: &BTreeSet<Strin
         READING.contains(&name.split('_').next().unwrap())
     };
     let listed = disallowed | allowed;
-    let unlisted = functions
-        .difference(&listed)
-        .filter(|path| !only_reads(path));
-    let mut found: Vec<_> = unlisted
-        .map(|path| format!("{path} is in neither list"))
-        .collect();
-    found.extend(
-        listed
-            .difference(&functions)
-            .map(|path| format!("{path} does not exist")),
-    );
-    found.extend(
-        disallowed
-            .intersection(allowed)
-            .map(|path| format!("{path} is in both lists")),
-    );
+    let unlisted = functions.difference(&listed).filter(|path| !only_reads(path));
+    let mut found: Vec<_> = unlisted.map(|path| format!("{path} is in neither list")).collect();
+    found.extend(listed.difference(&functions).map(|path| format!("{path} does not exist")));
+    found.extend(disallowed.intersection(allowed).map(|path| format!("{path} is in both lists")));
     found
 }
 
 /// The files that name the lint, or a group of lints that contains it.
 fn exempt(files: &Files) -> Vec<&str> {
-    let names = [
-        "disallowed_methods",
-        "clippy::style",
-        "clippy::all)",
-        "clippy::all,",
-        "allow(warnings",
-    ];
-    let exempt = files
-        .iter()
-        .filter(|(_, text)| names.iter().any(|name| text.contains(name)));
+    let names =
+        ["disallowed_methods", "clippy::style", "clippy::all)", "clippy::all,", "allow(warnings"];
+    let exempt = files.iter().filter(|(_, text)| names.iter().any(|name| text.contains(name)));
     exempt.map(|(name, _)| name.as_str()).collect()
 }
 
@@ -160,11 +133,7 @@ fn a_new_a_renamed_and_a_twice_listed_function_are_found() {
         impl<F: Fn() -> u8> Socket<F> { pub fn send(&self) {} }
         pub trait Change { fn apply(&self); }";
     let sys = sample(&[("link/mod.rs", code), ("new.rs", "pub fn getaway() {}")]);
-    let found = mistakes(
-        &sys,
-        &allowed("link: add both renamed"),
-        &allowed("link: both"),
-    );
+    let found = mistakes(&sys, &allowed("link: add both renamed"), &allowed("link: both"));
     let expected = [
         "link::Change::apply is in neither list",
         "link::Socket::send is in neither list",
@@ -178,11 +147,7 @@ fn a_new_a_renamed_and_a_twice_listed_function_are_found() {
 
 #[test]
 fn only_exec_changes_the_system() {
-    assert_eq!(
-        exempt(&product()),
-        EXEMPT,
-        "make the change a step of a plan"
-    );
+    assert_eq!(exempt(&product()), EXEMPT, "make the change a step of a plan");
 }
 
 #[test]
@@ -209,12 +174,7 @@ fn clippy_refuses_a_change_outside_exec() {
     let lint = |file: &str, code: &str, options: &[&str]| {
         fs::write(directory.path().join(file), code).unwrap();
         let mut clippy = Command::new(require_env_var("NETPIPE_TEST_CLIPPY"));
-        clippy.args([
-            file,
-            "--edition=2024",
-            "--crate-type=lib",
-            "--emit=metadata",
-        ]);
+        clippy.args([file, "--edition=2024", "--crate-type=lib", "--emit=metadata"]);
         clippy.env("CLIPPY_CONF_DIR", repo_root()).args(options);
         clippy.current_dir(&directory).output().unwrap()
     };
@@ -226,10 +186,8 @@ fn clippy_refuses_a_change_outside_exec() {
         .lines()
         .filter_map(|line| line.strip_prefix("error: use of a disallowed method "))
         .collect();
-    let expected = [
-        "`netpipe_sys::link::set_up`",
-        "`netpipe_sys::netlink::NetlinkSocket::send_change`",
-    ];
+    let expected =
+        ["`netpipe_sys::link::set_up`", "`netpipe_sys::netlink::NetlinkSocket::send_change`"];
     assert_eq!(refused, expected, "{errors}");
     assert!(!output.status.success());
 }

@@ -17,15 +17,8 @@ fn grep(directory: &Path, paths: &[&str]) -> Output {
 
 #[test]
 fn no_sentence_begins_with_a_question_word() {
-    let pages = [
-        "README.md",
-        "CONTRIBUTING.md",
-        "CHANGELOG.md",
-        "SECURITY.md",
-        "docs",
-        "examples",
-        "man",
-    ];
+    let pages =
+        ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md", "docs", "examples", "man"];
     let found = grep(repo_root(), &pages);
     assert_eq!(found.status.code(), Some(1), "{found:?}");
 }
@@ -34,14 +27,7 @@ fn no_sentence_begins_with_a_question_word() {
 #[test]
 fn the_pages_add_networks_with_one_word() {
     let mut grep = Command::new("grep");
-    grep.args([
-        "-rnE",
-        "netpipe [a-z-]+ create",
-        "README.md",
-        "SECURITY.md",
-        "docs",
-        "examples",
-    ]);
+    grep.args(["-rnE", "netpipe [a-z-]+ create", "README.md", "SECURITY.md", "docs", "examples"]);
     let found = grep.current_dir(repo_root()).output().unwrap();
     assert_eq!(found.status.code(), Some(1), "{found:?}");
 }
@@ -49,17 +35,8 @@ fn the_pages_add_networks_with_one_word() {
 #[test]
 fn a_sentence_that_begins_with_a_question_word_is_found() {
     let directory = tempfile::tempdir().unwrap();
-    for text in [
-        "What is left",
-        "One. Who asks",
-        "## Of hosts",
-        "| a | What it does |",
-    ] {
+    for text in ["What is left", "One. Who asks", "## Of hosts", "| a | What it does |"] {
         fs::write(directory.path().join("page.md"), text).unwrap();
-        assert_eq!(
-            grep(directory.path(), &["."]).status.code(),
-            Some(0),
-            "{text}"
-        );
+        assert_eq!(grep(directory.path(), &["."]).status.code(), Some(0), "{text}");
     }
 }

@@ -97,10 +97,8 @@ fn events(scene: &FabricFixture, name: &str) -> Vec<String> {
 
 /// Gives a host whose power was cut a new boot id, and runs what `netpipe-boot.service` runs.
 fn boot(scene: &FabricFixture, number: usize) {
-    scene.host(number).sh(
-        "new=$(mktemp -p /run); cat /proc/sys/kernel/random/uuid > $new; \
-         mount --bind $new /proc/sys/kernel/random/boot_id",
-    );
+    scene.host(number).sh("new=$(mktemp -p /run); cat /proc/sys/kernel/random/uuid > $new; \
+         mount --bind $new /proc/sys/kernel/random/boot_id");
     until_within(FAILOVER_TIMEOUT, "an uplink is left", || {
         !scene.host(number).sh("ip -o link").contains(": npr")
     });
@@ -114,13 +112,8 @@ fn a_single_host_is_drained_without_an_agent() {
     scene.attach("api1", "shop", &["--service", "api"]);
     scene.attach("web", "shop", &[]);
     let (web, host) = (scene.container("web"), &scene.host);
-    let open = EchoClient::connect(
-        web.namespaces(),
-        Protocol::Tcp,
-        None,
-        (API, 80).into(),
-        REPLY_TIMEOUT,
-    );
+    let open =
+        EchoClient::connect(web.namespaces(), Protocol::Tcp, None, (API, 80).into(), REPLY_TIMEOUT);
     let open = open.unwrap();
     open.round_trip("before").unwrap();
 
@@ -135,24 +128,17 @@ fn a_single_host_is_drained_without_an_agent() {
     let done = host.netpipe("host drain --json").status(0).json();
     let facts = ["changed", "backends", "connections"].map(|it| done[it].clone());
     assert_eq!(facts, [json!(false), json!(1), json!(0)]);
-    assert_eq!(
-        done["unserved"],
-        json!([{ "tenant": "acme", "service": "api" }])
-    );
+    assert_eq!(done["unserved"], json!([{ "tenant": "acme", "service": "api" }]));
     host.netpipe("host list").stdout_has("drained");
 
-    host.netpipe("host drain --undo")
-        .status(0)
-        .stdout_has("undone");
+    host.netpipe("host drain --undo").status(0).stdout_has("undone");
     spreads(web.namespaces(), 80, "api1");
     for line in ["host drain --undo", "host drain --shutdown"] {
         host.netpipe(line).status(0).stdout_has("unchanged");
     }
     host.netpipe("host drain --undo --no-wait").status(2);
 
-    let other = host
-        .command("host drain --no-wait")
-        .env("NETPIPE_HOST", "old");
+    let other = host.command("host drain --no-wait").env("NETPIPE_HOST", "old");
     other.run().status(0).stdout("draining: host old\n");
     host.netpipe("host list").stdout_has("drained");
     host.netpipe("host del old").status(0);
@@ -185,19 +171,12 @@ fn a_drain_waits_for_connections_outlasts_a_boot_and_comes_before_a_leave() {
     let why = "1 from `netns:shop-99` on host `h1` to `netns:shop-12`: ";
     failed.stderr_has(why).stderr_has("--close");
     open.round_trip("still there").unwrap();
-    let closed = scene
-        .run_until_ok(1, "host drain h2 --timeout 1 --close --json")
-        .json();
-    assert_eq!(
-        (&closed["closed"], &closed["connections"]),
-        (&json!(1), &json!(0))
-    );
+    let closed = scene.run_until_ok(1, "host drain h2 --timeout 1 --close --json").json();
+    assert_eq!((&closed["closed"], &closed["connections"]), (&json!(1), &json!(0)));
     assert!(open.round_trip("still there").is_err());
 
     // The shutdown leaves the administrator's drain alone.
-    scene
-        .run_until_ok(2, "host drain --shutdown")
-        .stdout_has("drained");
+    scene.run_until_ok(2, "host drain --shutdown").stdout_has("drained");
     scene.cut_power(2);
     boot(&scene, 2);
     scene.start_agent(2);
@@ -226,10 +205,7 @@ fn a_backend_that_was_queued_before_a_drain_is_never_added() {
     is_served_by(&client, "shop-11 shop-12");
     let (host, router) = (scene.host(1), scene.find_router_netns(1, "shop").unwrap());
     let log = host.directory().join("monitor.log");
-    let line = format!(
-        "exec ip netns exec {router} nft monitor > {}",
-        log.display()
-    );
+    let line = format!("exec ip netns exec {router} nft monitor > {}", log.display());
     let mut monitor = host.command_as("sh", ["-c", &line]).spawn();
     let _late = scene.host(2).add_container("late");
 
@@ -261,16 +237,11 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
     // The store is gone, h2 runs no process of netpipe, and h3 is off the network.
     block_tcp_ports(&scene, "7471-7473");
     scene.kill_host_processes(2);
-    scene
-        .wan
-        .router_sh("nft 'add rule inet cut store iifname to3 drop'");
+    scene.wan.router_sh("nft 'add rule inet cut store iifname to3 drop'");
     let began = Instant::now();
     // Some of these connections go to h3, and their entries in the router must not outlast its backend.
     let is_answered = |port: u16, wait| {
-        let (own, to) = (
-            Some((client.ips[0], port).into()),
-            (API, NAME_ECHO_PORT).into(),
-        );
+        let (own, to) = (Some((client.ips[0], port).into()), (API, NAME_ECHO_PORT).into());
         EchoClient::connect(client.container.namespaces(), Protocol::Tcp, own, to, wait).is_ok()
     };
     let moment = Duration::from_millis(30);
@@ -279,17 +250,12 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
         !events(&scene, "host-unreachable").is_empty()
     });
     let took = began.elapsed();
-    assert!(
-        (Duration::from_secs(3)..Duration::from_secs(10)).contains(&took),
-        "{took:?}"
-    );
+    assert!((Duration::from_secs(3)..Duration::from_secs(10)).contains(&took), "{took:?}");
     is_served_by(&client, "shop-11 shop-12");
     for port in lost {
-        until_within(
-            FAILOVER_TIMEOUT / 5,
-            "a client's port still leads to h3",
-            || is_answered(port, Duration::from_secs(1)),
-        );
+        until_within(FAILOVER_TIMEOUT / 5, "a client's port still leads to h3", || {
+            is_answered(port, Duration::from_secs(1))
+        });
     }
     // A new agent knows it without the store, and notices the return.
     scene.stop_agent(1, Signal::SIGTERM);
@@ -308,9 +274,7 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
     is_served_by(&client, "shop-11 shop-12");
     scene.cut_power(3);
     boot(&scene, 3);
-    until_within(FAILOVER_TIMEOUT, "h3 is trusted", || {
-        flagged(&scene, "unreachable") == "h3"
-    });
+    until_within(FAILOVER_TIMEOUT, "h3 is trusted", || flagged(&scene, "unreachable") == "h3");
     let in_hub = "ip netns exec $(cd /run/netns; echo netpipe.fabric-*) cat /proc/sys/net/ipv4/ip_default_ttl";
     assert_eq!(scene.host(3).sh(in_hub).trim(), "128");
     assert_eq!(flagged(&scene, "drained"), "h3");

@@ -35,10 +35,7 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
     attach("api", "net:acme 10.1.0.10/24");
     attach("one", "net:acme 10.1.0.11/24 --alias api --service api");
     attach("two", "net:back 10.2.0.12/24 --alias api --service api");
-    let clients = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let clients = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     let stranger = scene.start_container(1, "emca", 5);
     for client in &clients {
         for (query, wanted) in [
@@ -61,15 +58,10 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
         scene.run_until_ok(1, &format!("host drain {drain}"));
         finds(&clients[1].container, "a tasks.api.", tasks);
     }
-    scene
-        .run_until_ok(2, "dns tasks.api")
-        .stdout_has("10.2.0.12");
+    scene.run_until_ok(2, "dns tasks.api").stdout_has("10.2.0.12");
     let listed = scene.run_until_ok(2, "dns api").stdout_has("(service)");
     listed.stdout_has("10.1.0.254").stdout_lacks("10.1.0.10");
-    assert_eq!(
-        scene.run_until_ok(2, "dns 10.1.0.254 --json").json()[0]["service"],
-        true
-    );
+    assert_eq!(scene.run_until_ok(2, "dns 10.1.0.254 --json").json()[0]["service"], true);
 
     // Without backends the name goes to the container that has it, and otherwise stays.
     let far = &clients[1].container;

@@ -23,37 +23,12 @@ const REFUSED: [(&str, &str, i32, &str); 10] = [
     ("web", "--publish 8443:80", 3, SHARER),
     ("web", "--service web --publish fabric:8443:80", 3, SHARER),
     ("guest", "--service api --publish 8080:80", 3, SHARER),
-    (
-        "web",
-        "--service api --publish fabric:8080:80",
-        3,
-        "as that backend does",
-    ),
-    (
-        "web",
-        "--service api --publish 127.0.0.1:8080:80",
-        3,
-        "as that backend does",
-    ),
+    ("web", "--service api --publish fabric:8080:80", 3, "as that backend does"),
+    ("web", "--service api --publish 127.0.0.1:8080:80", 3, "as that backend does"),
     ("web", "--publish fabric:81:80", 2, "needs a service"),
-    (
-        "web",
-        "--service web --publish fabric:9000:80",
-        3,
-        "process `",
-    ),
-    (
-        "web",
-        "--service web --publish fabric:61053:80/udp",
-        3,
-        "DNS server",
-    ),
-    (
-        "web",
-        "--service web --publish fabric:1-1025:1-1025",
-        2,
-        "the 1024",
-    ),
+    ("web", "--service web --publish fabric:9000:80", 3, "process `"),
+    ("web", "--service web --publish fabric:61053:80/udp", 3, "DNS server"),
+    ("web", "--service web --publish fabric:1-1025:1-1025", 2, "the 1024"),
 ];
 
 fn words(line: &str) -> Vec<&str> {
@@ -75,12 +50,7 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
     let (host, world) = (scene.ips("host"), scene.container("world"));
     for port in [8080, 8443] {
         await_backends(world.namespaces(), &host, port, "api1 api2");
-        await_backends(
-            scene.host.namespaces(),
-            &[[127, 0, 0, 1].into()],
-            port,
-            "api1 api2",
-        );
+        await_backends(scene.host.namespaces(), &[[127, 0, 0, 1].into()], port, "api1 api2");
     }
 
     scene.ensure_container("web", "shop");
@@ -105,20 +75,11 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
     scene.host.netpipe("detach netns:api1").status(0);
     await_backends(world.namespaces(), &host, 8443, "api2");
     scene.host.netpipe("detach netns:api2").status(0);
-    scene.attach(
-        "guest",
-        "blog",
-        &words("--service blog --publish fabric:8443:80"),
-    );
+    scene.attach("guest", "blog", &words("--service blog --publish fabric:8443:80"));
     let to = SocketAddr::new(host[0], 8443);
-    assert_eq!(
-        probe_backend_names(world.namespaces(), Protocol::Tcp, to),
-        "guest"
-    );
+    assert_eq!(probe_backend_names(world.namespaces(), Protocol::Tcp, to), "guest");
     let collected = scene.host.netpipe("gc").status(0);
-    collected
-        .stdout_has("port 8443/udp of service api: closed")
-        .stdout_lacks("8443/tcp");
+    collected.stdout_has("port 8443/udp of service api: closed").stdout_lacks("8443/tcp");
     scene.host.netpipe("check").status(0);
 }
 
@@ -140,17 +101,12 @@ fn a_topology_is_refused_for_the_same_reasons() {
             )
         };
         let items = ["one", "two"].into_iter().zip(services).map(item);
-        std::fs::write(
-            &file,
-            format!("version: 1\nattachments:\n{}", String::from_iter(items)),
-        )
-        .unwrap();
+        std::fs::write(&file, format!("version: 1\nattachments:\n{}", String::from_iter(items)))
+            .unwrap();
         scene.host.netpipe(format!("apply -f {}", file.display()))
     };
     let store = scene.host.dump_store();
-    apply(["api", "web"])
-        .status(2)
-        .stderr_has("8443/tcp is already published by");
+    apply(["api", "web"]).status(2).stderr_has("8443/tcp is already published by");
     apply(["", "api"]).status(2).stderr_has("needs a service");
     assert_eq!(scene.host.dump_store(), store);
     apply(["api", "api"]).status(0);
@@ -169,11 +125,7 @@ fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
     let mut scene = OneHost::new();
     scene.add_network("shop", &[]);
     let list = "80 80/udp from lan internet host, 81 81/udp from web";
-    scene.attach(
-        "api",
-        "shop",
-        &["--service", "api", "--in", list, "--publish", "8080:80"],
-    );
+    scene.attach("api", "shop", &["--service", "api", "--in", list, "--publish", "8080:80"]);
     scene.attach("web", "shop", &[]);
     let service = ["10.1.0.254", "fd00:1::1:0"].map(|ip| ip.parse().unwrap());
     let (web, api) = (scene.container("web"), scene.container("api"));
@@ -182,15 +134,8 @@ fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
     scene.assert_reachability(
         "world host:8080/tcp yes\n lan host:8080/tcp yes\n host loopback:8080/tcp yes",
     );
-    is_silent(
-        web.namespaces(),
-        &service.map(|ip| (None, SocketAddr::new(ip, 80))),
-    );
-    scene
-        .host
-        .netpipe("denied")
-        .status(0)
-        .stdout_has("from web");
+    is_silent(web.namespaces(), &service.map(|ip| (None, SocketAddr::new(ip, 80))));
+    scene.host.netpipe("denied").status(0).stdout_has("from web");
     scene.host.netpipe("check").status(0);
 }
 
@@ -203,10 +148,7 @@ fn is_silent(place: &Namespaces, all: &[(Option<IpAddr>, SocketAddr)]) {
                 let own = own.map(|ip| SocketAddr::new(ip, 0));
                 let answer = EchoClient::connect(place, protocol, own, to, SILENCE)
                     .and_then(|it| it.round_trip("forbidden"));
-                assert!(
-                    answer.is_err(),
-                    "{own:?} to {to} by {protocol:?}: {answer:?}"
-                );
+                assert!(answer.is_err(), "{own:?} to {to} by {protocol:?}: {answer:?}");
             });
         }
     });
@@ -234,11 +176,9 @@ impl Fabric {
             ip address add 198.51.100.1/24 dev tofar; ip address add 2001:db8:fa::1/64 dev tofar nodad",
             far.netns_path()
         ));
-        far.sh(
-            "set -e; echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up
+        far.sh("set -e; echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up
             ip address add 198.51.100.7/24 dev eth0; ip address add 2001:db8:fa::7/64 dev eth0 nodad
-            ip route add default via 198.51.100.1; ip route add default via 2001:db8:fa::1",
-        );
+            ip route add default via 198.51.100.1; ip route add default via 2001:db8:fa::1");
         let (api, mut servers) = (scene.host(2).add_container("api"), EchoServers::default());
         servers.add("api", api.namespaces(), "[::]:80".parse().unwrap());
         let addresses = "10.1.0.12/24,fd00:10:1:0::12/64";
@@ -246,21 +186,11 @@ impl Fabric {
             2,
             &format!("attach netns:api net:acme {addresses} --service api {PORTS}"),
         );
-        Self {
-            servers,
-            api,
-            far,
-            scene,
-        }
+        Self { servers, api, far, scene }
     }
 
     fn at(&self, host: usize, port: u16) -> [SocketAddr; 2] {
-        let ip = |ipv6| {
-            self.scene.wan.hosts[host - 1]
-                .underlay_ip(ipv6)
-                .parse()
-                .unwrap()
-        };
+        let ip = |ipv6| self.scene.wan.hosts[host - 1].underlay_ip(ipv6).parse().unwrap();
         [false, true].map(|ipv6| SocketAddr::new(ip(ipv6), port))
     }
 
@@ -270,9 +200,8 @@ impl Fabric {
         for (to, seen) in all.iter().zip(seen) {
             for protocol in PROTOCOLS {
                 let what = format!("no answer at {to} by {protocol:?}");
-                let answer = until_within(FAILOVER_TIMEOUT, &what, || {
-                    query_backend(place, protocol, *to)
-                });
+                let answer =
+                    until_within(FAILOVER_TIMEOUT, &what, || query_backend(place, protocol, *to));
                 assert_eq!(answer, ("api".into(), seen.parse().unwrap()), "{to}");
             }
         }
@@ -285,10 +214,7 @@ impl Fabric {
 
     fn one_port_of_a_client_reaches_two_hosts(&self) {
         for (nth, own) in FAR.into_iter().enumerate() {
-            let (far, own) = (
-                self.far.namespaces(),
-                SocketAddr::new(own.parse().unwrap(), 20_000),
-            );
+            let (far, own) = (self.far.namespaces(), SocketAddr::new(own.parse().unwrap(), 20_000));
             let open = |host| {
                 EchoClient::connect(
                     far,
@@ -311,11 +237,7 @@ impl Fabric {
 
     /// The client's own link is wide, so the backend learns the path's MTU only from an error that passes both hosts.
     fn sends_a_megabyte(&self) {
-        let listener = self
-            .api
-            .namespaces()
-            .run(|| TcpListener::bind("[::]:91"))
-            .unwrap();
+        let listener = self.api.namespaces().run(|| TcpListener::bind("[::]:91")).unwrap();
         for to in self.at(1, 8444) {
             let connect = || TcpStream::connect_timeout(&to, REPLY_TIMEOUT);
             let mut client = self.far.namespaces().run(connect).unwrap();
@@ -329,33 +251,18 @@ impl Fabric {
 
     fn refuses_clashes(&self) {
         let scene = &self.scene;
-        let (_, _) = (
-            scene.host(1).add_container("web"),
-            scene.host(2).add_container("plain"),
-        );
+        let (_, _) = (scene.host(1).add_container("web"), scene.host(2).add_container("plain"));
         scene.run_until_ok(2, "attach netns:plain net:acme --publish 8080:80");
         let keys = scene.list_store_keys(1, "addresses");
         for (options, why) in [
             ("--publish 8443:80", "on host `h2` by `netns:api`"),
-            (
-                "--service web --publish fabric:8443:80",
-                "on host `h2` by `netns:api`",
-            ),
-            (
-                "--service api --publish fabric:8080:80",
-                "on host `h2` by `netns:plain`",
-            ),
-            (
-                "--service web --publish fabric:7473:80",
-                "the fabric's store",
-            ),
+            ("--service web --publish fabric:8443:80", "on host `h2` by `netns:api`"),
+            ("--service api --publish fabric:8080:80", "on host `h2` by `netns:plain`"),
+            ("--service web --publish fabric:7473:80", "the fabric's store"),
         ] {
             for dry in ["--dry-run", ""] {
                 let line = format!("attach netns:web net:acme {options} {dry}");
-                scene
-                    .run_until_store_responds(1, &line)
-                    .status(3)
-                    .stderr_has(why);
+                scene.run_until_store_responds(1, &line).status(3).stderr_has(why);
             }
         }
         assert_eq!(scene.list_store_keys(1, "addresses"), keys);
@@ -369,9 +276,7 @@ impl Fabric {
             );
             self.scene.call(host, line).spawn_piped()
         };
-        let ended = [1, 2]
-            .map(start)
-            .map(|it| RunOutput::wait(it, "attach", FAILOVER_TIMEOUT));
+        let ended = [1, 2].map(start).map(|it| RunOutput::wait(it, "attach", FAILOVER_TIMEOUT));
         let mut codes = ended.each_ref().map(RunOutput::code);
         let winner = if codes[0] == Some(0) { 1 } else { 2 };
         codes.sort_unstable();
@@ -381,8 +286,7 @@ impl Fabric {
 
     fn a_lost_claim_comes_back(&self) {
         let key = "addresses/:fabric/ports/all";
-        self.scene
-            .run_until_ok(1, &format!("kv del /netpipe/v1/{key}"));
+        self.scene.run_until_ok(1, &format!("kv del /netpipe/v1/{key}"));
         until_within(FAILOVER_TIMEOUT, "nobody claims the port", || {
             self.scene
                 .run_until_ok(1, &format!("kv get --prefix /netpipe/v1/{key}"))
@@ -393,16 +297,9 @@ impl Fabric {
     }
 
     fn lists_see_the_client(&self) {
-        let (far, member) = (
-            self.far.namespaces(),
-            self.scene.start_container(1, "acme", 21),
-        );
+        let (far, member) = (self.far.namespaces(), self.scene.start_container(1, "acme", 21));
         let own = ["10.1.0.12:80", "[fd00:10:1::12]:80"].map(|to| to.parse().unwrap());
-        self.answers(
-            member.container.namespaces(),
-            &own,
-            ["10.1.0.21", "fd00:10:1::21"],
-        );
+        self.answers(member.container.namespaces(), &own, ["10.1.0.21", "fd00:10:1::21"]);
 
         // Neither a container nor a client outside can send with the address of the other.
         member.container.sh("ip address add 198.51.100.9 dev lo; ip address add 2001:db8:fa::9 dev lo nodad; ip link set lo up");
@@ -410,10 +307,7 @@ impl Fabric {
         let from = |ips: [&str; 2], to: [SocketAddr; 2]| {
             [0, 1].map(|nth| (ips[nth].parse().ok(), to[nth]))
         };
-        is_silent(
-            member.container.namespaces(),
-            &from(["198.51.100.9", "2001:db8:fa::9"], own),
-        );
+        is_silent(member.container.namespaces(), &from(["198.51.100.9", "2001:db8:fa::9"], own));
         is_silent(far, &from(["10.1.0.21", "fd00:10:1::21"], self.at(1, 8443)));
         assert!(!self.servers.have_received("forbidden"));
 
@@ -422,19 +316,13 @@ impl Fabric {
         self.guard("80 80/udp from internet");
         self.opens(1);
         is_silent(member.container.namespaces(), &own.map(|to| (None, to)));
-        assert!(
-            held.iter()
-                .all(|client| client.round_trip("still there").is_ok())
-        );
+        assert!(held.iter().all(|client| client.round_trip("still there").is_ok()));
         self.guard("80 80/udp from lan net:acme");
         for client in held {
             let error = client.round_trip("forbidden").unwrap_err();
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
         }
-        self.scene
-            .run_until_ok(2, "denied")
-            .stdout_has(FAR[0])
-            .stdout_has(FAR[1]);
+        self.scene.run_until_ok(2, "denied").stdout_has(FAR[0]).stdout_has(FAR[1]);
 
         // Through h1's port, every container of h2 has h2's address.
         self.guard("80 80/udp from host");
@@ -454,10 +342,7 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     let scene = &fabric.scene;
     (1..=2).for_each(|host| fabric.opens(host));
     fabric.sends_a_megabyte();
-    let (h1, own) = (
-        scene.host(1).namespaces(),
-        ["169.254.128.1", "fd6e:6574:7069:7065:0:1:0:1"],
-    );
+    let (h1, own) = (scene.host(1).namespaces(), ["169.254.128.1", "fd6e:6574:7069:7065:0:1:0:1"]);
     fabric.answers(h1, &fabric.at(1, 8443), ["192.0.1.2", "fd00:1::2"]);
     fabric.answers(h1, &["127.0.0.1:8443".parse().unwrap()], own);
     scene.add_tenant_network(1, "other", "");
@@ -472,19 +357,12 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     scene.host(3).sh("set -e; for iptables in iptables-nft ip6tables-nft; do
         $iptables -N DOCKER-USER; $iptables -A FORWARD -j DOCKER-USER; $iptables -P FORWARD DROP
         $iptables -A INPUT -p tcp --dport 8443 -j DROP; $iptables -A INPUT -p udp --dport 8443 -j DROP; done");
-    let socket = scene
-        .host(3)
-        .namespaces()
-        .run(|| TcpListener::bind("[::]:8444"))
-        .unwrap();
+    let socket = scene.host(3).namespaces().run(|| TcpListener::bind("[::]:8444")).unwrap();
     scene.join_fabric(3, &scene.create_join_token(""));
     fabric.opens(3);
     fabric.one_port_of_a_client_reaches_two_hosts();
     let conflict = "port 8444/tcp of service `api` in tenant `acme` is already in use by process `";
-    scene
-        .run_until_store_responds(3, "check")
-        .status(1)
-        .stdout_has(conflict);
+    scene.run_until_store_responds(3, "check").status(1).stdout_has(conflict);
     scene.netpipe(3, "doctor").stdout_has("8444/tcp");
     let is_open = |port: u16| {
         let table = scene.host(3).sh("nft list map inet netpipe-nat ports4");
@@ -499,9 +377,7 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
         "set -e; for rule in '-N ufw-user-forward' '-N {reject}' '-A {reject} -j REJECT' \
         '-I FORWARD -j {reject}' '-I FORWARD -j ufw-user-forward'; do iptables-nft $rule; done"
     ));
-    scene
-        .netpipe(3, "doctor")
-        .stdout_has("ufw route allow out on npr+");
+    scene.netpipe(3, "doctor").stdout_has("ufw route allow out on npr+");
     scene.host(3).sh(&format!("iptables-nft -F {reject}"));
 
     // It also opens the port after a boot without the store.

@@ -13,12 +13,8 @@ fn host() -> Host {
     for name in ["a", "b", "c"] {
         host.add_container(name);
     }
-    for line in [
-        "shop --subnet 10.1.0.0/24,fd00:1::/64",
-        "back --subnet 10.2.0.0/24",
-    ] {
-        host.netpipe(format!("network add {line} --tenant acme"))
-            .status(0);
+    for line in ["shop --subnet 10.1.0.0/24,fd00:1::/64", "back --subnet 10.2.0.0/24"] {
+        host.netpipe(format!("network add {line} --tenant acme")).status(0);
     }
     host
 }
@@ -130,11 +126,7 @@ fn a_backend_that_is_refused_or_fails_changes_nothing() {
         ("netns:a br0 none --service api", 2, "belongs to no tenant"),
         ("host net:shop --service api", 2, "only containers"),
         ("netns:b net:flat --service api --exact", 2, "is on layer 2"),
-        (
-            "netns:a net:tiny --service x,y",
-            3,
-            "service `y` an address",
-        ),
+        ("netns:a net:tiny --service x,y", 3, "service `y` an address"),
         ("netns:a net:shop 10.1.0.2/24 --service x", 3, "belongs to"),
     ] {
         for dry in ["", "--dry-run"] {
@@ -145,10 +137,7 @@ fn a_backend_that_is_refused_or_fails_changes_nothing() {
     }
     for point in [1, 3] {
         let attach = host.command("attach netns:a net:shop --service new,api");
-        attach
-            .inject_fault(&format!("fail:{point}"))
-            .run()
-            .status(1);
+        attach.inject_fault(&format!("fail:{point}")).run().status(1);
         before.assert_same(&host.snapshot());
     }
 }
@@ -170,30 +159,19 @@ fn a_topology_has_services() {
     let before = host.snapshot();
     let on_bridge = "{'netns:a': [{link: 'net:lan', address: none, services: [api]}]}";
     for verb in ["plan", "apply"] {
-        with(verb, on_bridge)
-            .status(2)
-            .stderr_has("belongs to no tenant");
+        with(verb, on_bridge).status(2).stderr_has("belongs to no tenant");
     }
     with("plan", &of_a("services: [api]")).status(0);
     before.assert_same(&host.snapshot());
 
-    with("apply", &of_a("services: [api]"))
-        .status(0)
-        .stdout_has("backend of api");
-    let exported = host
-        .netpipe("export --name t")
-        .status(0)
-        .stdout_has("service: api");
-    let again = host
-        .command("plan -f - --exit-code --prune")
-        .stdin_text(&exported.out);
+    with("apply", &of_a("services: [api]")).status(0).stdout_has("backend of api");
+    let exported = host.netpipe("export --name t").status(0).stdout_has("service: api");
+    let again = host.command("plan -f - --exit-code --prune").stdin_text(&exported.out);
     again.run().status(0);
     let changed = of_a("service: web");
     with("plan", &changed).stdout_has("it is a backend of `api`, not of `web`");
     with("apply", &changed).status(0).stdout_has("updated");
-    with("apply", &of_a("ifname: eth1, mtu: 1400"))
-        .status(0)
-        .stdout_has("backend of web");
+    with("apply", &of_a("ifname: eth1, mtu: 1400")).status(0).stdout_has("backend of web");
 
     // The second link fails, and the service of the first goes with it.
     let failing =
@@ -204,20 +182,13 @@ fn a_topology_has_services() {
 
     let plain = of_a("ifname: eth1, mtu: 1400");
     with("plan --exit-code", &plain).status(0);
-    with("apply --prune", &plain)
-        .status(0)
-        .stdout_has("updated")
-        .stdout_lacks("backend of web at");
+    with("apply --prune", &plain).status(0).stdout_has("updated").stdout_lacks("backend of web at");
     with("plan --exit-code --prune", &plain).status(0);
 
     // A link that becomes a backend beside another one answers by its own gateway, as after `attach --service`.
     host.netpipe("attach netns:a net:back").status(0);
     with("apply", &of_a("ifname: eth1, mtu: 1400, service: api")).status(0);
-    assert!(
-        host.get_container("a")
-            .sh("ip rule")
-            .contains("from 10.3.0.2 ")
-    );
+    assert!(host.get_container("a").sh("ip rule").contains("from 10.3.0.2 "));
     host.netpipe("check").status(0);
 }
 
@@ -235,26 +206,17 @@ fn a_topology_moves_shared_ports_to_another_service() {
         host.command(format!("{verb} -f -")).stdin_text(&file).run()
     };
     with("apply", "service: api").status(0);
-    let exported = host
-        .netpipe("export --name t")
-        .stdout_has("fabric:443:8000");
-    let again = host
-        .command("plan -f - --exit-code --prune")
-        .stdin_text(&exported.out);
+    let exported = host.netpipe("export --name t").stdout_has("fabric:443:8000");
+    let again = host.command("plan -f - --exit-code --prune").stdin_text(&exported.out);
     again.run().status(0);
     with("plan", "service: web").status(0);
-    with("apply", "service: web")
-        .status(0)
-        .stdout_has("backend of web");
+    with("apply", "service: web").status(0).stdout_has("backend of web");
     with("plan --exit-code", "").status(0);
     let before = host.snapshot();
-    with("apply --prune", "")
-        .status(2)
-        .stderr_has("needs a service");
+    with("apply --prune", "").status(2).stderr_has("needs a service");
     before.assert_same(&host.snapshot());
     host.netpipe("check").status(0);
-    host.netpipe("gc")
-        .stdout_has("service api of acme: removed");
+    host.netpipe("gc").stdout_has("service api of acme: removed");
 }
 
 #[test]
@@ -274,9 +236,7 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
     backend(2, "two", 12, "db,api");
     let token = scene.init_fabric("");
     scene.start_agent(1);
-    let refused = scene
-        .run_until_store_responds(2, &format!("fabric join {token}"))
-        .status(3);
+    let refused = scene.run_until_store_responds(2, &format!("fabric join {token}")).status(3);
     refused.stderr_has("service `api` of tenant `acme` has 10.1.0.253");
 
     for line in [
@@ -295,10 +255,7 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
     // The agent of a backend gives a lost service back.
     scene.run_until_ok(1, "kv del /netpipe/v1/addresses/:services/acme/db");
     until_within(FAILOVER_TIMEOUT, "the service stays lost", || {
-        scene
-            .list_store_keys(1, "addresses/:services/acme/db")
-            .pop()
-            .ok_or("no key")
+        scene.list_store_keys(1, "addresses/:services/acme/db").pop().ok_or("no key")
     });
     assert_eq!(services(1), all);
 
@@ -313,9 +270,7 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
     scene.run_until_ok(2, "fabric leave");
     assert_eq!(services(2), "db=10.1.0.253 api=10.1.0.254");
     scene.run_until_ok(2, "check");
-    scene
-        .run_until_ok(1, "gc")
-        .stdout_has("service db of acme: removed");
+    scene.run_until_ok(1, "gc").stdout_has("service db of acme: removed");
     assert_eq!(services(1), "web=10.1.0.252 api=10.1.0.254");
 }
 
@@ -326,10 +281,7 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     }
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
-    let _guests = (
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    );
+    let _guests = (scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6));
     scene.run_until_ok(1, "attach netns:acme-5 net:acme --service api,old,older");
     let file = scene.host(1).directory().join("fabric.backup");
     scene.run_until_ok(1, &format!("fabric backup {}", file.display()));

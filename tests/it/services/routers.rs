@@ -65,9 +65,7 @@ fn a_service_spreads_connections_and_follows_its_backends() {
         for protocol in PROTOCOLS {
             let to = SocketAddr::new(*ip, 80);
             let saw = |name: &str| {
-                query_backend(scene.container(name).namespaces(), protocol, to)
-                    .unwrap()
-                    .1
+                query_backend(scene.container(name).namespaces(), protocol, to).unwrap().1
             };
             assert_eq!(saw("web"), scene.ips("web")[nth]);
             assert_eq!(saw("a"), *ip);
@@ -186,25 +184,14 @@ fn a_backends_port_is_refused_while_its_host_is_drained() {
     are_answered(&udp, "a");
 
     let _agent = Agent::start(&scene.host);
-    let (key, _) = scene
-        .host
-        .dump_store()
-        .into_iter()
-        .find(|it| it.0.contains("/attachments/"))
-        .unwrap();
-    let drain = format!(
-        "/netpipe/v1/addresses/:hosts/drained/{}",
-        key.split('/').nth(4).unwrap()
-    );
+    let (key, _) =
+        scene.host.dump_store().into_iter().find(|it| it.0.contains("/attachments/")).unwrap();
+    let drain = format!("/netpipe/v1/addresses/:hosts/drained/{}", key.split('/').nth(4).unwrap());
     let store = LocalKv::open(&scene.host.state_dir()).unwrap();
-    store
-        .put(drain.as_bytes(), br#"{"version":1,"since":1}"#)
-        .unwrap();
+    store.put(drain.as_bytes(), br#"{"version":1,"since":1}"#).unwrap();
     await_backends(lan.namespaces(), &host, 8080, "refused");
     are_answered(&tcp, "a");
-    until("UDP keeps its backend", || {
-        udp.iter().all(|it| it.round_trip("nobody").is_err())
-    });
+    until("UDP keeps its backend", || udp.iter().all(|it| it.round_trip("nobody").is_err()));
     store.delete(drain.as_bytes()).unwrap();
     await_backends(lan.namespaces(), &host, 8080, "a");
     are_answered(&udp, "a");
@@ -218,13 +205,8 @@ fn backend(scene: &Fabric, host: usize, tenant: &str, last: u8) -> TenantContain
 }
 
 fn offer(scene: &Fabric, host: usize, guest: &TenantContainer, option: &str) {
-    let TenantContainer {
-        name, tenant, ips, ..
-    } = guest;
-    let line = format!(
-        "attach netns:{name} net:{tenant} {}/24,{}/64 {option}",
-        ips[0], ips[1]
-    );
+    let TenantContainer { name, tenant, ips, .. } = guest;
+    let line = format!("attach netns:{name} net:{tenant} {}/24,{}/64 {option}", ips[0], ips[1]);
     scene.run_until_ok(host, &line);
 }
 
@@ -233,10 +215,8 @@ fn other_hosts_follow_and_keep_the_backends_without_the_store() {
     let scene = Fabric::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "shop", "");
     scene.add_tenant_network(1, "blog", "");
-    let (client, reader) = (
-        scene.start_container(2, "shop", 9),
-        scene.start_container(2, "blog", 9),
-    );
+    let (client, reader) =
+        (scene.start_container(2, "shop", 9), scene.start_container(2, "blog", 9));
     let far = backend(&scene, 1, "shop", 5);
     let _others = [backend(&scene, 2, "shop", 6), backend(&scene, 1, "blog", 7)];
     let of = |tenant: &str| {
@@ -246,18 +226,8 @@ fn other_hosts_follow_and_keep_the_backends_without_the_store() {
     };
     let (api, place) = (of("shop"), client.container.namespaces());
     await_backends(place, &api, NAME_ECHO_PORT, "shop-5 shop-6");
-    await_backends(
-        far.container.namespaces(),
-        &api,
-        NAME_ECHO_PORT,
-        "shop-5 shop-6",
-    );
-    await_backends(
-        reader.container.namespaces(),
-        &of("blog"),
-        NAME_ECHO_PORT,
-        "blog-7",
-    );
+    await_backends(far.container.namespaces(), &api, NAME_ECHO_PORT, "shop-5 shop-6");
+    await_backends(reader.container.namespaces(), &of("blog"), NAME_ECHO_PORT, "blog-7");
 
     offer(&scene, 1, &far, "--no-service");
     await_backends(place, &api, NAME_ECHO_PORT, "shop-6");
@@ -274,17 +244,10 @@ fn other_hosts_follow_and_keep_the_backends_without_the_store() {
     scene.stop_agent(2, Signal::SIGKILL);
     block_tcp_ports(&scene, "7471-7473");
     let router = scene.find_router_netns(2, "blog").unwrap();
-    scene
-        .host(2)
-        .sh(&format!("ip netns exec {router} nft delete table {TABLE}"));
+    scene.host(2).sh(&format!("ip netns exec {router} nft delete table {TABLE}"));
     let blog = of("blog");
     scene.start_agent(2);
-    await_backends(
-        reader.container.namespaces(),
-        &blog,
-        NAME_ECHO_PORT,
-        "blog-7",
-    );
+    await_backends(reader.container.namespaces(), &blog, NAME_ECHO_PORT, "blog-7");
     check_backends(place, &api, NAME_ECHO_PORT, "shop-5 shop-6").unwrap();
 
     scene.run_until_ok(1, "detach netns:shop-5");

@@ -51,9 +51,7 @@ pub fn check_backends(
         for protocol in PROTOCOLS {
             let found = probe_backend_names(place, protocol, to);
             if found != wanted {
-                return Err(format!(
-                    "{to} by {protocol:?}: `{found}`, and not `{wanted}`"
-                ));
+                return Err(format!("{to} by {protocol:?}: `{found}`, and not `{wanted}`"));
             }
         }
     }

@@ -42,9 +42,7 @@ impl Scene {
         let file = host.directory().join(format!("boot{last}"));
         fs::write(&file, format!("11111111-2222-3333-4444-{last:012}\n")).unwrap();
         let file = file.display();
-        host.sh(&format!(
-            "mount --bind {file} /proc/sys/kernel/random/boot_id"
-        ));
+        host.sh(&format!("mount --bind {file} /proc/sys/kernel/random/boot_id"));
     }
 
     fn holder(&self, last: u32) -> String {
@@ -70,10 +68,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
         for _ in 0..8 {
             scene.etcdctl("put other writes");
         }
-        scene
-            .netpipe(1, "check")
-            .status(1)
-            .stdout_has("store: drift");
+        scene.netpipe(1, "check").status(1).stdout_has("store: drift");
         for number in [1, 2] {
             scene.netpipe(number, "check --repair").status(0);
         }
@@ -102,9 +97,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
 #[test]
 fn the_old_records_of_a_restored_backup_are_migrated() {
     let scene = Scene::new(Netpipe, 2);
-    scene
-        .netpipe(1, "bridge add br0 --address 10.1.0.1/24")
-        .status(0);
+    scene.netpipe(1, "bridge add br0 --address 10.1.0.1/24").status(0);
     scene.netpipe(2, "bridge add br1").status(0);
     scene.etcdctl("del --prefix /netpipe/v1/addresses/");
     scene.etcdctl(&format!("snapshot save {}", scene.file("backup")));
@@ -121,14 +114,10 @@ fn the_old_records_of_a_restored_backup_are_migrated() {
 #[test]
 fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
     let scene = Scene::new(Netpipe, 2);
-    scene
-        .netpipe(2, "network add unused --subnet 10.5.0.0/24")
-        .status(0);
+    scene.netpipe(2, "network add unused --subnet 10.5.0.0/24").status(0);
     scene.netpipe(1, LAB).status(0);
     for (near, far) in [(1, 2), (2, 1)] {
-        let ends = scene
-            .site(near)
-            .tunnel_endpoint_args(scene.site(far), false);
+        let ends = scene.site(near).tunnel_endpoint_args(scene.site(far), false);
         let line = format!("tunnel add vxlan vx0 {ends} --vni 7 --bridge br0");
         scene.netpipe(near, line).status(0);
     }
@@ -144,9 +133,7 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
 
     scene.replace(Netpipe, true);
     host.add_container("new");
-    scene
-        .netpipe(1, "attach netns:new net:lab auto")
-        .stdout_has("with 10.0.0.4/29");
+    scene.netpipe(1, "attach netns:new net:lab auto").stdout_has("with 10.0.0.4/29");
     assert!(!scene.keys().join("").contains("unused"));
     for number in [2, 1] {
         scene.netpipe(number, "check --repair").status(0);
@@ -156,14 +143,10 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
 #[test]
 fn a_host_is_removed_and_returns_to_a_conflict() {
     let scene = Scene::new(Netpipe, 2);
-    scene
-        .netpipe(1, format!("{LAB} --range 10.0.0.1-10.0.0.2"))
-        .status(0);
+    scene.netpipe(1, format!("{LAB} --range 10.0.0.1-10.0.0.2")).status(0);
     scene.attach(2, "db", 1);
     scene.attach(2, "cache", 2);
-    scene
-        .netpipe(2, "bridge add br9 --address 10.9.0.1/24")
-        .status(0);
+    scene.netpipe(2, "bridge add br9 --address 10.9.0.1/24").status(0);
     scene.site(1).host.add_container("web");
     for address in ["10.0.0.1/29", "auto"] {
         let refused = scene.netpipe(1, format!("attach netns:web net:lab {address}"));
@@ -177,10 +160,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
         let refused = scene.netpipe(1, line);
         refused.status(3).stderr_has("netpipe host del h2");
     }
-    scene
-        .netpipe(1, "host list")
-        .status(0)
-        .stderr_has("netpipe host del");
+    scene.netpipe(1, "host list").status(0).stderr_has("netpipe host del");
     scene.netpipe(1, "host del h1").status(2);
     let keys = scene.keys();
     scene
@@ -191,10 +171,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
     let report = scene.netpipe(1, "host del h2 --json").status(0).json();
     assert_eq!(report["records"][0]["name"], "netns:cache eth1");
     assert_eq!(scene.keys(), ["/netpipe/v1/networks/lab"]);
-    scene
-        .netpipe(1, "host del h2")
-        .status(0)
-        .stdout("not there: host h2\n");
+    scene.netpipe(1, "host del h2").status(0).stdout("not there: host h2\n");
 
     scene.attach(1, "web", 1);
     scene.attach(1, "mail", 2);
@@ -205,10 +182,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
         scene.netpipe(number, "gc").status(0);
         kernels[number - 1].assert_same(&scene.site(number).host.kernel_snapshot());
     }
-    scene
-        .netpipe(1, "ip list")
-        .stdout_has("h1/netns:mail")
-        .stdout_has("h2/netns:cache");
+    scene.netpipe(1, "ip list").stdout_has("h1/netns:mail").stdout_has("h2/netns:cache");
     let moved = "attach netns:cache net:lab 10.0.0.5/29 -i eth1 --mtu 1400 --exact";
     scene.netpipe(2, moved).status(0);
     assert!(!scene.holder(2).contains("netns:cache"));
@@ -227,25 +201,16 @@ fn a_clone_is_refused_and_a_reboot_is_not() {
     until_within(RECONNECT_TIMEOUT, "it has a lease", || {
         scene.keys().join("").contains("/agents/h1")
     });
-    scene
-        .netpipe(2, "host del h1")
-        .status(3)
-        .stderr_has("is running");
+    scene.netpipe(2, "host del h1").status(3).stderr_has("is running");
 
     let [original, clone] = [1, 2].map(|number| scene.site(number).host.state_dir());
     let (original, clone) = (original.display(), clone.display());
-    scene
-        .site(2)
-        .host
-        .sh(&format!("rm -rf {clone} && cp -a {original} {clone}"));
+    scene.site(2).host.sh(&format!("rm -rf {clone} && cp -a {original} {clone}"));
     scene.boot(2, 1);
     let as_first = |line: &str| scene.call(2, line).env("NETPIPE_HOST", "h1").run();
     let keys = scene.keys();
     for line in ["gc", "check --repair"] {
-        as_first(line)
-            .status(3)
-            .stderr_has("is a clone")
-            .stderr_has("--host-name");
+        as_first(line).status(3).stderr_has("is a clone").stderr_has("--host-name");
     }
     assert_eq!(scene.keys(), keys);
     scene.netpipe(1, "check --repair").status(0);

@@ -10,23 +10,12 @@ fn everything_is_recorded_in_etcd_and_undone() {
         let host = &scene.site(1).host;
         host.add_container("web");
         let before = host.snapshot();
-        scene
-            .netpipe(1, "attach netns:web br0 10.0.0.5/24")
-            .status(0)
-            .stderr("");
-        assert!(
-            !host.state_dir().join("kv.redb").exists(),
-            "there is a store beside it"
-        );
+        scene.netpipe(1, "attach netns:web br0 10.0.0.5/24").status(0).stderr("");
+        assert!(!host.state_dir().join("kv.redb").exists(), "there is a store beside it");
         let keys = scene.keys();
-        assert!(
-            keys.contains(&"/netpipe/v1/addresses/br0/10.0.0.5".to_owned()),
-            "{keys:?}"
-        );
+        assert!(keys.contains(&"/netpipe/v1/addresses/br0/10.0.0.5".to_owned()), "{keys:?}");
         // Again: nothing to do; another: a conflict, told as elsewhere.
-        scene
-            .netpipe(1, "attach netns:web br0 10.0.0.5/24")
-            .status(0);
+        scene.netpipe(1, "attach netns:web br0 10.0.0.5/24").status(0);
         host.add_container("app");
         scene
             .netpipe(1, "attach netns:app br0 10.0.0.5/24")
@@ -37,13 +26,9 @@ fn everything_is_recorded_in_etcd_and_undone() {
         host.sh("ip netns exec web ip link del eth1");
         scene.netpipe(1, "check --repair").status(0);
         host.sh("ip netns exec web ip link show eth1");
-        scene
-            .netpipe(1, "network add lab --subnet 10.1.0.0/29 --bridge br1")
-            .status(0);
+        scene.netpipe(1, "network add lab --subnet 10.1.0.0/29 --bridge br1").status(0);
         scene.netpipe(1, "ip reserve lab 10.1.0.1").status(0);
-        let auto = scene
-            .netpipe(1, "attach netns:app net:lab auto --json")
-            .status(0);
+        let auto = scene.netpipe(1, "attach netns:app net:lab auto --json").status(0);
         assert_eq!(auto.json()["addresses"][0], "10.1.0.2/29");
         scene.netpipe(1, "gc").status(0);
         scene.netpipe(1, "doctor").stdout_has(&scene.url());
@@ -67,11 +52,7 @@ fn what_a_crash_left_is_settled() {
     let before = host.snapshot();
     let line = "attach netns:web br0 10.0.0.5/24";
     for point in 1..=3 {
-        scene
-            .call(1, line)
-            .inject_fault(&format!("kill:{point}"))
-            .run()
-            .assert_killed();
+        scene.call(1, line).inject_fault(&format!("kill:{point}")).run().assert_killed();
         scene.call(1, "gc").run().status(0);
         scene.netpipe(1, line).status(0);
         scene.netpipe(1, "detach netns:web").status(0);
@@ -122,31 +103,20 @@ fn users_and_prefixes() {
     let host = &scene.site(1).host;
     host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
-    scene
-        .netpipe(1, line)
-        .status(1)
-        .stderr_has("pass --kv-user");
+    scene.netpipe(1, line).status(1).stderr_has("pass --kv-user");
     let with = |options: &str, password: &str| {
         let call = scene.call(1, format!("{line} {options}"));
         call.env("NETPIPE_KV_PASSWORD", password).run()
     };
-    with("--kv-user lab", "wrong")
-        .status(1)
-        .stderr_has("authentication failed");
-    with("--kv-user lab", "secret")
-        .status(1)
-        .stderr_has("permission denied");
+    with("--kv-user lab", "wrong").status(1).stderr_has("authentication failed");
+    with("--kv-user lab", "secret").status(1).stderr_has("permission denied");
     with("--kv-user lab --kv-prefix /lab", "secret").status(0);
     let copy = host.state_dir().join("copy/kv.redb");
     let copy = String::from_utf8_lossy_owned(std::fs::read(copy).unwrap());
     assert!(copy.contains("netns:web") && !copy.contains("secret"));
     let root = "--user root:top get / --prefix --keys-only";
     let keys = scene.etcdctl(root);
-    assert!(
-        keys.lines()
-            .all(|key| key.is_empty() || key.starts_with("/lab/netpipe/")),
-        "{keys}"
-    );
+    assert!(keys.lines().all(|key| key.is_empty() || key.starts_with("/lab/netpipe/")), "{keys}");
     let file = host.directory().join("password");
     std::fs::write(&file, "secret\n").unwrap();
     let file = file.display();
@@ -156,10 +126,7 @@ fn users_and_prefixes() {
             format!("detach netns:web --kv-user lab --kv-prefix /lab --kv-password-file {file}"),
         )
         .status(0);
-    scene
-        .netpipe(1, "list --kv-user lab")
-        .status(2)
-        .stderr_has("NETPIPE_KV_PASSWORD");
+    scene.netpipe(1, "list --kv-user lab").status(2).stderr_has("NETPIPE_KV_PASSWORD");
 }
 
 /// What goes together, and what no store is asked for.
@@ -171,19 +138,10 @@ fn options_that_do_not_fit_are_refused() {
         ("list --kv ftp://a:1", "needs http:// or https://"),
         ("list --kv http://root:secret@a:1", "--kv-user"),
         ("list --kv-user root", "--kv-user requires --kv"),
-        (
-            "list --kv http://a:1 --kv-user root",
-            "the password of `root` is missing",
-        ),
+        ("list --kv http://a:1 --kv-user root", "the password of `root` is missing"),
         ("list --kv http://a:1 --kv-timeout 0", "0 is not in"),
-        (
-            "list --kv https://a:1 --kv-cacert /dev/null --kv-cert /x",
-            "requires its key",
-        ),
-        (
-            "list --kv https://a:1 --kv-cacert /dev/null",
-            "there is no certificate in `/dev/null`",
-        ),
+        ("list --kv https://a:1 --kv-cacert /dev/null --kv-cert /x", "requires its key"),
+        ("list --kv https://a:1 --kv-cacert /dev/null", "there is no certificate in `/dev/null`"),
     ] {
         host.netpipe(line).status(2).stderr_has(text);
     }
@@ -220,9 +178,7 @@ fn the_last_compose_project_of_any_host_removes_its_network() {
     both_down();
     assert_eq!(scene.keys(), [""; 0]);
     // An administrator's network stays.
-    scene
-        .netpipe(1, format!("network add wan {network}"))
-        .status(0);
+    scene.netpipe(1, format!("network add wan {network}")).status(0);
     up();
     both_down();
     scene.netpipe(1, "network show wan").status(0);

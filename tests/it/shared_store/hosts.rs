@@ -11,9 +11,7 @@ fn two_hosts_never_get_one_address() {
     const EACH: usize = 6;
     for &release in RELEASES {
         let scene = Scene::new(release, 2);
-        scene
-            .netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0")
-            .status(0);
+        scene.netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0").status(0);
         let name = |number: usize| format!("c{number}");
         for host in [1, 2] {
             for number in 0..EACH {
@@ -45,9 +43,7 @@ fn two_hosts_never_get_one_address() {
         // One that is asked for by name is refused to the second, who is told whose it is.
         scene.site(1).host.add_container("web");
         scene.site(2).host.add_container("web");
-        scene
-            .netpipe(1, "attach netns:web net:lab 10.1.0.77/24")
-            .status(0);
+        scene.netpipe(1, "attach netns:web net:lab 10.1.0.77/24").status(0);
         scene
             .netpipe(2, "attach netns:web net:lab 10.1.0.77/24")
             .status(3)
@@ -57,9 +53,7 @@ fn two_hosts_never_get_one_address() {
         scene.netpipe(1, "check").status(0);
         scene.netpipe(2, "check").status(0);
         scene.netpipe(1, "detach netns:web").status(0);
-        scene
-            .netpipe(2, "attach netns:web net:lab 10.1.0.77/24")
-            .status(0);
+        scene.netpipe(2, "attach netns:web net:lab 10.1.0.77/24").status(0);
     }
 }
 
@@ -83,9 +77,7 @@ fn bridges_of_one_name_are_kept_apart_by_their_networks() {
 #[test]
 fn what_others_wrote_is_told_apart() {
     let scene = Scene::new(Etcd35, 2);
-    scene
-        .netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0")
-        .status(0);
+    scene.netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0").status(0);
     scene.site(1).host.add_container("web");
     scene.site(2).host.add_container("web");
     let line = "attach netns:web net:lab 10.1.0.77/24";
@@ -122,16 +114,10 @@ fn what_others_wrote_is_told_apart() {
 fn all_hosts_know_the_same_names() {
     let scene = Scene::new(Netpipe, 2);
     scene.site(1).host.add_container("web");
-    scene
-        .netpipe(1, "attach netns:web br0 10.0.0.5/24")
-        .status(0);
+    scene.netpipe(1, "attach netns:web br0 10.0.0.5/24").status(0);
     let db = scene.site(2).host.add_container("db");
-    scene
-        .netpipe(2, "bridge add br0 --address 10.0.0.1/24")
-        .status(0);
-    scene
-        .netpipe(2, "attach netns:db br0 10.0.0.6/24")
-        .status(0);
+    scene.netpipe(2, "bridge add br0 --address 10.0.0.1/24").status(0);
+    scene.netpipe(2, "attach netns:db br0 10.0.0.6/24").status(0);
     let agent = LoggingProcess::start(scene.call(2, "agent").env("NETPIPE_LOG", "netpipe=info"));
     agent.wait_for_line("DNS is answered");
     // The first answer may come before the store's.
@@ -144,9 +130,7 @@ fn without_a_fabric_a_tenants_name_leads_to_the_hosts_own_replica() {
     let scene = Scene::new(Netpipe, 2);
     for (host, name, last) in [(1, "far", 5), (2, "near", 6)] {
         scene.site(host).host.add_container(name);
-        scene
-            .netpipe(host, "network add shop --tenant acme --subnet 10.1.0.0/24")
-            .status(0);
+        scene.netpipe(host, "network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
         let attach = format!("attach netns:{name} net:shop 10.1.0.{last}/24 --alias web");
         scene.netpipe(host, &attach).status(0);
     }
@@ -156,8 +140,5 @@ fn without_a_fabric_a_tenants_name_leads_to_the_hosts_own_replica() {
     near.sh(&format!("timeout 60 sh -c '{ask}'"));
 
     let answer = near.sh("busybox nslookup -type=a web. 10.1.0.1");
-    assert!(
-        answer.contains("10.1.0.6") && !answer.contains("10.1.0.5"),
-        "{answer}"
-    );
+    assert!(answer.contains("10.1.0.6") && !answer.contains("10.1.0.5"), "{answer}");
 }

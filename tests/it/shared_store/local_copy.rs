@@ -32,16 +32,12 @@ impl Site {
         let site = Self { etcd, host };
         site.elsewhere("network add lab --bridge br0 --subnet 10.0.0.0/24");
         site.elsewhere("ip reserve lab 10.0.0.1");
-        site.call("bridge add br0 --address 10.0.0.254/24")
-            .run()
-            .status(0);
+        site.call("bridge add br0 --address 10.0.0.254/24").run().status(0);
         site
     }
 
     fn call(&self, line: &str) -> TestCommand<'_> {
-        let call = self
-            .host
-            .command_as(self.host.directory().join("netpipe"), line);
+        let call = self.host.command_as(self.host.directory().join("netpipe"), line);
         let nothing = self.host.directory().join("no-engine.sock");
         call.env("NETPIPE_KV", &self.etcd.url)
             .env("NETPIPE_ENGINE", format!("unix://{}", nothing.display()))
@@ -130,8 +126,7 @@ fn a_runtime_stops_and_starts_its_containers() {
     });
     let both = [(link(), "web", &web), (ipam, "db", &db)];
     let add = |site: &Site| {
-        both.each_ref()
-            .map(|(config, id, at)| address(site.cni(config, "ADD", id, at)))
+        both.each_ref().map(|(config, id, at)| address(site.cni(config, "ADD", id, at)))
     };
     let before = add(&site);
     site.etcd.stop();
@@ -161,8 +156,7 @@ fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> RunOutput
     site.host.sh(&format!("cd {state}; cp -a copy before"));
     command(site).status(0);
     site.etcd.stop();
-    site.host
-        .sh(&format!("cd {state}; rm -r copy; mv before copy"));
+    site.host.sh(&format!("cd {state}; rm -r copy; mv before copy"));
 }
 
 #[test]
@@ -202,10 +196,7 @@ fn an_unfinished_record_does_not_stop_a_repeated_call() {
     let add = || site.cni_call(&link(), "ADD", "web", &web);
     // Each call gets further, until one leaves the link.
     for nth in 1.. {
-        add()
-            .inject_fault(&format!("kill:{nth}"))
-            .run()
-            .assert_killed();
+        add().inject_fault(&format!("kill:{nth}")).run().assert_killed();
         if web.sh("ip link").contains("eth0") {
             break;
         }
@@ -248,9 +239,7 @@ fn podman_stops_and_starts_its_containers() {
 fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
     let site = Site::new();
     let [web, db] = ["web", "db"].map(|name| site.host.add_container(name));
-    site.call("attach netns:web net:lab 10.0.0.5/24")
-        .run()
-        .status(0);
+    site.call("attach netns:web net:lab 10.0.0.5/24").run().status(0);
     assert_eq!(address(site.cni(&link(), "ADD", "db", &db)), "10.0.0.2/24");
     site.etcd.send_signal(Signal::SIGSTOP);
     does_not_wait(|| timed(|| site.call("check --host --repair").run().status(0)));
@@ -320,8 +309,7 @@ fn an_address_that_another_host_has_freed_leaves_the_copy() {
     let copy = netpipe_store::LocalKv::open_read_only(&site.host.state_dir().join("copy"));
     let has = || {
         let all = netpipe_store::Kv::get_prefix(&copy, b"/").unwrap();
-        all.iter()
-            .any(|pair| pair.value.windows(6).any(|it| it == b"\"note\""))
+        all.iter().any(|pair| pair.value.windows(6).any(|it| it == b"\"note\""))
     };
     let _agent = LoggingProcess::start(site.call("agent"));
     until_within(RECONNECT_TIMEOUT, "the agent has begun", || {
@@ -340,11 +328,7 @@ fn the_devices_follow_the_networks_of_other_hosts() {
     call("setup").run().status(0);
     let devices = || {
         let checks = call("doctor --json").run().json();
-        let mut all = checks
-            .as_array()
-            .or(checks["checks"].as_array())
-            .unwrap()
-            .iter();
+        let mut all = checks.as_array().or(checks["checks"].as_array()).unwrap().iter();
         all.find(|one| one["check"] == "devices").unwrap()["status"].clone()
     };
     let has = |name: &str| {
@@ -357,8 +341,6 @@ fn the_devices_follow_the_networks_of_other_hosts() {
     until_within(RECONNECT_TIMEOUT, "the agent has caught up", || has("one"));
     site.elsewhere("network add two --subnet 10.2.0.0/24");
     site.elsewhere("network del one");
-    until_within(RECONNECT_TIMEOUT, "the devices are current", || {
-        has("two") && !has("one")
-    });
+    until_within(RECONNECT_TIMEOUT, "the devices are current", || has("two") && !has("one"));
     assert_eq!(devices(), "ok");
 }

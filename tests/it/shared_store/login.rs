@@ -45,9 +45,7 @@ fn the_agent_reports_a_watch_that_fails_and_logs_in_again_after_a_restart() {
     scene.stop();
     scene.etcd.get_mut().spawn();
     until_within(PATIENCE, "etcd does not respond", || {
-        scene
-            .try_etcdctl("--user root:secret get any")
-            .into_result()
+        scene.try_etcdctl("--user root:secret get any").into_result()
     });
     agents.push(as_user(&scene, 2, "agent").spawn());
     shows(&scene, |status| status.contains("host-joined"));

@@ -50,9 +50,7 @@ impl Scene {
     /// Starts the store, also with what it had before it was stopped.
     fn start(&self) {
         self.etcd.borrow_mut().spawn();
-        until("etcd does not respond", || {
-            self.try_etcdctl("get any").into_result()
-        });
+        until("etcd does not respond", || self.try_etcdctl("get any").into_result());
     }
 
     fn stop(&self) {
@@ -71,8 +69,7 @@ impl Scene {
     /// A command line of netpipe on host `number`, whose records are in etcd.
     fn call(&self, number: usize, args: impl IntoArgs) -> TestCommand<'_> {
         let call = self.site(number).host.command(args);
-        call.env("NETPIPE_HOST", format!("h{number}"))
-            .env("NETPIPE_KV", self.url())
+        call.env("NETPIPE_HOST", format!("h{number}")).env("NETPIPE_KV", self.url())
     }
 
     #[track_caller]
@@ -85,10 +82,7 @@ impl Scene {
         let words = format!("--endpoints {} {line}", self.url());
         let call = TestCommand::new(host.namespaces(), self.program.tool_path("etcdctl"), words);
         // A login checks a password's hash, for which the default of two seconds is too short on a busy machine.
-        let call = call.envs([
-            ("ETCDCTL_DIAL_TIMEOUT", "30s"),
-            ("ETCDCTL_COMMAND_TIMEOUT", "30s"),
-        ]);
+        let call = call.envs([("ETCDCTL_DIAL_TIMEOUT", "30s"), ("ETCDCTL_COMMAND_TIMEOUT", "30s")]);
         call.env("ETCDCTL_API", "3").run()
     }
 

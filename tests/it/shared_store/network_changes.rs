@@ -42,16 +42,9 @@ fn check_finds_and_repairs_a_member_that_lags() {
         .stderr_has("on host `h2` is in network `n`, and would stay behind");
 
     // The member misses two changes.
-    scene
-        .netpipe(1, ENLARGE_NETWORK.replace("10.0.1.1", "10.0.1.2"))
-        .status(0);
-    scene
-        .netpipe(1, ENLARGE_NETWORK)
-        .status(0)
-        .stderr_has("check --repair");
-    scene
-        .netpipe(2, "check")
-        .stdout_has("its network has changed");
+    scene.netpipe(1, ENLARGE_NETWORK.replace("10.0.1.1", "10.0.1.2")).status(0);
+    scene.netpipe(1, ENLARGE_NETWORK).status(0).stderr_has("check --repair");
+    scene.netpipe(2, "check").stdout_has("its network has changed");
     scene.netpipe(2, "check --repair").status(0);
     assert!(has_enlarged_subnets(&web));
 }
@@ -79,10 +72,7 @@ fn a_member_that_starts_again_follows_the_families() {
         web = host.add_container("web");
         scene.netpipe(2, "attach netns:web net:n").status(0);
         assert_eq!(read_addressing(&web).contains("fd00::"), has_ipv6);
-        assert_eq!(
-            scene.netpipe(1, "ip list n").out.contains("fd00::"),
-            has_ipv6
-        );
+        assert_eq!(scene.netpipe(1, "ip list n").out.contains("fd00::"), has_ipv6);
         scene.netpipe(2, "check").status(0);
     }
 }
@@ -97,13 +87,9 @@ fn the_next_agent_finishes_the_change_of_a_killed_one() {
         scene.netpipe(2, "check --repair").status(0);
         scene.netpipe(1, ENLARGE_NETWORK).status(0);
 
-        let mut killed = scene
-            .call(2, "agent")
-            .inject_fault(&format!("kill:{point}"))
-            .spawn_piped();
-        until("the agent is killed", || {
-            killed.try_wait().unwrap().is_some()
-        });
+        let mut killed =
+            scene.call(2, "agent").inject_fault(&format!("kill:{point}")).spawn_piped();
+        until("the agent is killed", || killed.try_wait().unwrap().is_some());
         assert_eq!(killed.wait().unwrap().signal(), Some(9));
         let record = scene.etcdctl("get --prefix /netpipe/v1/attachments/h2/");
         assert!(record.contains("replaces"), "{point}: {record}");
@@ -112,10 +98,7 @@ fn the_next_agent_finishes_the_change_of_a_killed_one() {
         until("the member follows", || {
             has_enlarged_subnets(&web) && scene.netpipe(2, "check").code() == Some(0)
         });
-        assert_eq!(
-            scene.netpipe(1, "ip list n").out.matches("fd00::").count(),
-            1
-        );
+        assert_eq!(scene.netpipe(1, "ip list n").out.matches("fd00::").count(), 1);
     }
 }
 
@@ -124,13 +107,8 @@ fn a_change_of_addressing_reads_only_the_holders_of_addresses() {
     let (scene, _web) = create_remote_member();
     // Whoever reads this record fails.
     scene.etcdctl(r#"put /netpipe/v1/attachments/h3/db/eth1 {"network":"n"}"#);
-    scene
-        .netpipe(1, ENLARGE_NETWORK)
-        .status(0)
-        .stderr_has("on h2");
-    scene
-        .netpipe(1, ENLARGE_NETWORK.replace("br0", "br1"))
-        .stderr_has("h3/db/eth1");
+    scene.netpipe(1, ENLARGE_NETWORK).status(0).stderr_has("on h2");
+    scene.netpipe(1, ENLARGE_NETWORK.replace("br0", "br1")).stderr_has("h3/db/eth1");
 }
 
 #[test]
@@ -142,9 +120,7 @@ fn another_host_gives_up_the_old_gateway_of_a_network_with_nat() {
     scene.netpipe(1, add).status(0);
     scene.netpipe(2, "attach netns:web net:n").status(0);
 
-    scene
-        .netpipe(1, format!("{add} --gateway 10.0.0.99 --exact"))
-        .status(0);
+    scene.netpipe(1, format!("{add} --gateway 10.0.0.99 --exact")).status(0);
     scene.netpipe(2, "check --repair").status(0);
     assert!(read_addressing(&web).contains("default via 10.0.0.99"));
     assert!(web.eventually_reaches("10.0.0.99"));
@@ -167,16 +143,10 @@ fn an_attach_on_another_host_does_not_keep_the_old_gateway() {
 fn a_rollback_spares_another_hosts_change_and_addresses() {
     let scene = Scene::new(Etcd35, 2);
     scene.netpipe(1, DUAL_STACK).status(0);
-    let members = [
-        (1, "gap", ""),
-        (1, "web", "--subnet 10.0.0.0/24"),
-        (2, "db", ""),
-    ];
+    let members = [(1, "gap", ""), (1, "web", "--subnet 10.0.0.0/24"), (2, "db", "")];
     let [_, _, db] = members.map(|(host, name, options)| {
         let container = scene.site(host).host.add_container(name);
-        scene
-            .netpipe(host, format!("attach netns:{name} net:n {options}"))
-            .status(0);
+        scene.netpipe(host, format!("attach netns:{name} net:n {options}")).status(0);
         container
     });
     scene.netpipe(1, "detach netns:gap").status(0);
@@ -184,20 +154,13 @@ fn a_rollback_spares_another_hosts_change_and_addresses() {
 
     let change = scene.call(1, DROP_IPV6).spawn_stopped(1);
     scene.netpipe(2, "check --repair").status(0);
-    scene
-        .netpipe(2, "network add n --exclude 10.0.0.99")
-        .status(0);
+    scene.netpipe(2, "network add n --exclude 10.0.0.99").status(0);
     assert!(!read_addressing(&db).contains("fd00"));
     change.send_signal(Signal::SIGINT);
     change.resume().stderr_has("nothing has changed");
 
-    scene
-        .netpipe(1, "network show n")
-        .stdout_has("fd00::/64")
-        .stdout_has("10.0.0.99");
-    scene
-        .netpipe(1, "attach netns:gap net:n fd00::2/64")
-        .stderr_has("belongs to");
+    scene.netpipe(1, "network show n").stdout_has("fd00::/64").stdout_has("10.0.0.99");
+    scene.netpipe(1, "attach netns:gap net:n fd00::2/64").stderr_has("belongs to");
     scene.netpipe(2, "check --repair").status(0);
     assert_eq!(read_addressing(&db), before);
 }

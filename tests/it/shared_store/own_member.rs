@@ -31,10 +31,7 @@ fn member(host: &Host, nth: u8) -> TestCommand<'_> {
     let call = host.command(line).current_dir(host.directory());
     match nth {
         1 => call,
-        _ => call.env(
-            "NETPIPE_STATE_DIR",
-            host.directory().join(format!("m{nth}")),
-        ),
+        _ => call.env("NETPIPE_STATE_DIR", host.directory().join(format!("m{nth}"))),
     }
 }
 
@@ -46,9 +43,7 @@ fn the_host_uses_the_other_members_while_its_own_is_away() {
         member.wait_for_line("serves clients");
     }
     let works = |line: &str| {
-        until_within(RECONNECT_TIMEOUT, line, || {
-            host.netpipe(line).code() == Some(0)
-        });
+        until_within(RECONNECT_TIMEOUT, line, || host.netpipe(line).code() == Some(0));
     };
     works("kv status");
     host.netpipe("kv status").stdout_lacks("advice");
@@ -57,25 +52,20 @@ fn the_host_uses_the_other_members_while_its_own_is_away() {
 
     members[0].send_signal(Signal::SIGSTOP);
     until_within(RECONNECT_TIMEOUT, "the repair reaches the store", || {
-        let repair = host
-            .command("check --repair")
-            .env("NETPIPE_LOG", "netpipe=info");
+        let repair = host.command("check --repair").env("NETPIPE_LOG", "netpipe=info");
         let repair = repair.run().status(0);
         !repair.err.contains("working on the local copy")
     });
     members[0].kill();
     works("attach netns:web net:lab auto");
     let status = host.netpipe("kv status").status(1);
-    status
-        .stdout_has("m1 does not respond")
-        .stdout_lacks("nothing can be changed");
+    status.stdout_has("m1 does not respond").stdout_lacks("nothing can be changed");
 }
 
 #[test]
 fn a_member_with_its_data_elsewhere_is_found_for_status_and_backup() {
     let host = host_with_certificates();
-    host.netpipe("network add lab --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add lab --subnet 10.0.0.0/24").status(0);
     let line = format!(
         "kv serve --data-dir data --listen-client https://localhost:2379 \
          --listen-peer https://localhost:2380 {TLS}"
@@ -88,17 +78,12 @@ fn a_member_with_its_data_elsewhere_is_found_for_status_and_backup() {
         "{listeners}"
     );
     host.netpipe("kv status").status(0).stdout_has("leader");
-    let backup = host
-        .command("kv snapshot save backup.db")
-        .current_dir(host.directory());
+    let backup = host.command("kv snapshot save backup.db").current_dir(host.directory());
     backup.run().status(0);
     // The keys are still those of the host's own store.
-    host.netpipe("kv get --prefix /netpipe")
-        .stdout_has("networks/lab");
+    host.netpipe("kv get --prefix /netpipe").stdout_has("networks/lab");
     member.kill();
-    host.netpipe("kv status")
-        .status(2)
-        .stderr_has("needs a server");
+    host.netpipe("kv status").status(2).stderr_has("needs a server");
 }
 
 #[test]
@@ -111,9 +96,7 @@ fn a_member_holds_up_no_boot_for_its_address_or_a_majority() {
     host.netpipe(line).status(1).stderr_has("cannot listen");
     let path = host.directory().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
-    systemd
-        .set_read_timeout(Some(Duration::from_mins(1)))
-        .unwrap();
+    systemd.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
     let start = || {
         let member = LoggingProcess::start(host.command(line).env("NOTIFY_SOCKET", &path));
         let mut text = [0; 7];
@@ -130,13 +113,9 @@ fn a_member_holds_up_no_boot_for_its_address_or_a_majority() {
     let other = "kv serve --insecure --name b --listen-client http://127.0.0.1:2279 \
                  --listen-peer http://127.0.0.1:2280 \
                  --initial-cluster a=http://192.0.2.1:2380,b=http://127.0.0.1:2280";
-    let other = host
-        .command(other)
-        .env("NETPIPE_STATE_DIR", host.directory().join("b"));
+    let other = host.command(other).env("NETPIPE_STATE_DIR", host.directory().join("b"));
     let _other = LoggingProcess::start(other);
     second.wait_for_line("serves clients");
     let put = "kv put key value --endpoints http://192.0.2.1:2379";
-    until_within(RECONNECT_TIMEOUT, put, || {
-        host.netpipe(put).code() == Some(0)
-    });
+    until_within(RECONNECT_TIMEOUT, put, || host.netpipe(put).code() == Some(0));
 }

@@ -9,8 +9,7 @@ const NOBODY: u32 = 65534;
 fn host_with_records() -> Host {
     let host = Host::new();
     host.sh("ip link set lo up");
-    host.netpipe("network add lan --subnet 10.1.0.0/16 --bridge br0")
-        .status(0);
+    host.netpipe("network add lan --subnet 10.1.0.0/16 --bridge br0").status(0);
     host
 }
 
@@ -46,12 +45,7 @@ fn the_hosts_member_and_its_proxies_refuse_other_users() {
         "--kv http://127.0.0.1:2379 --state-dir other kv proxy --listen-addr 127.0.0.1:23791",
     );
 
-    for address in [
-        "127.0.0.1:2379",
-        "[::1]:2379",
-        "127.0.0.1:23790",
-        "127.0.0.1:23791",
-    ] {
+    for address in ["127.0.0.1:2379", "[::1]:2379", "127.0.0.1:23790", "127.0.0.1:23791"] {
         assert_only_root_reads(&host, address);
     }
     member.wait_for_line("refused a connection from user 65534");
@@ -75,11 +69,7 @@ fn a_password_or_insecure_admits_other_users() {
     let _proxy = start(&host, "kv proxy --endpoints localhost:2379 --insecure");
     assert!(can_read(&host, NOBODY, "127.0.0.1:23790"));
 
-    for line in [
-        "user add root:secret",
-        "user grant-role root root",
-        "auth enable",
-    ] {
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
         host.netpipe(format!("kv {line}")).status(0);
     }
     let login = r#"-d {"name":"root","password":"secret"} 127.0.0.1:2379/v3/auth/authenticate"#;
@@ -107,20 +97,15 @@ fn a_member_that_would_refuse_its_peers_does_not_start() {
         format!("{alone} --initial-cluster a=https://192.0.2.1:2380,b=https://192.0.2.2:2380");
     let assert_refused = |line: String| {
         let run = host.command(line).current_dir(host.directory()).run();
-        run.status(2)
-            .stderr_has("--peer-trusted-ca-file")
-            .stderr_has("--insecure");
+        run.status(2).stderr_has("--peer-trusted-ca-file").stderr_has("--insecure");
     };
     assert_refused(format!("kv serve {founder}"));
-    assert_refused(format!(
-        "setup --dry-run --root image --member -- {founder}"
-    ));
+    assert_refused(format!("setup --dry-run --root image --member -- {founder}"));
     host.netpipe("network list").status(0).stdout_has("lan");
 
     start(&host, &format!("kv serve {alone}")).kill();
     let mut member = start(&host, &format!("kv serve {alone}"));
-    host.netpipe("kv member add b --learner --peer-urls https://192.0.2.2:2380")
-        .status(0);
+    host.netpipe("kv member add b --learner --peer-urls https://192.0.2.2:2380").status(0);
     member.kill();
     assert_refused(format!("kv serve {alone}"));
     start(&host, &format!("kv serve {alone} --insecure")).kill();

@@ -12,13 +12,9 @@ use crate::support::{ChildGuard, TestCommand};
 fn blocks(number: usize) -> Vec<String> {
     let page = checkout::repo_root().join("docs/cluster.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let chapter = page
-        .split("\n## ")
-        .find(|chapter| chapter.starts_with("Three hosts"));
+    let chapter = page.split("\n## ").find(|chapter| chapter.starts_with("Three hosts"));
     let blocks = chapter.unwrap().split("```sh\n").skip(1);
-    blocks
-        .map(|block| here(block.split("```").next().unwrap(), number))
-        .collect()
+    blocks.map(|block| here(block.split("```").next().unwrap(), number)).collect()
 }
 
 /// A block that is the first host's, with this one's name and address, and the addresses that the
@@ -44,10 +40,7 @@ fn three_hosts_share_a_registry_as_shown() {
     let call = |number: usize, text: &str| {
         let host = &wan.hosts[number - 1].host;
         TestCommand::new(host.namespaces(), "sh", ["-ec", text])
-            .env(
-                "PATH",
-                format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", program.display()),
-            )
+            .env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", program.display()))
             .env("NETPIPE_STATE_DIR", host.state_dir())
             .env("NETPIPE_HOST", format!("h{number}"))
             .env("NETPIPE_SETUP_ROOT", host.directory())
@@ -58,9 +51,7 @@ fn three_hosts_share_a_registry_as_shown() {
     };
     call(1, certs).run().status(0);
     // A store without records, as the package's agent leaves it, is in nobody's way.
-    call(2, "netpipe gc; test -e $NETPIPE_STATE_DIR/kv.redb")
-        .run()
-        .status(0);
+    call(2, "netpipe gc; test -e $NETPIPE_STATE_DIR/kv.redb").run().status(0);
     assert!(setup.starts_with("netpipe setup"));
     // Below another root, systemd's part is the test's.
     let serve = |number| {

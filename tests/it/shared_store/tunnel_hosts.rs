@@ -24,13 +24,8 @@ impl Scene {
     #[track_caller]
     fn apply_tunnels(&self, tunnels: &str, options: &str) -> RunOutput {
         let path = self.site(1).host.directory().join("site.yaml");
-        std::fs::write(
-            &path,
-            format!("version: 1\nname: site\ntunnels:\n  {tunnels}\n"),
-        )
-        .unwrap();
-        self.netpipe(1, format!("apply -f {} {options}", path.display()))
-            .status(0)
+        std::fs::write(&path, format!("version: 1\nname: site\ntunnels:\n  {tunnels}\n")).unwrap();
+        self.netpipe(1, format!("apply -f {} {options}", path.display())).status(0)
     }
 
     /// Claims that the links and ports of h1 send to just these addresses.
@@ -109,9 +104,7 @@ fn a_mesh_follows(kind: &str, id: &str, bridge: &str) {
     scene.repair(&[3, 1]);
     scene.assert_h1_sends_to(&["192.0.2.44", "192.0.3.55", FOREIGN]);
 
-    scene
-        .apply_tunnels(&file, "")
-        .stderr_has("netpipe tunnel peer add wan 192.0.2.2");
+    scene.apply_tunnels(&file, "").stderr_has("netpipe tunnel peer add wan 192.0.2.2");
     scene.netpipe(1, "tunnel peer add wan 192.0.2.2").status(0);
     scene.repair(&[1]);
     scene.apply_tunnels(&file, "");
@@ -152,16 +145,9 @@ fn a_tunnel_waits_for_its_only_host() {
     let scene = Scene::new(Netpipe, 2);
     let file = "wan: {kind: vxlan, vni: 7, bridge: br0, remote: 192.0.2.2}";
     scene.apply_tunnels(file, "");
-    scene
-        .netpipe(
-            2,
-            "tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.1.2",
-        )
-        .status(0);
+    scene.netpipe(2, "tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.1.2").status(0);
     // This one has no counterpart.
-    scene
-        .netpipe(1, "tunnel add vxlan pair --vni 8 --remote 192.0.2.2")
-        .status(0);
+    scene.netpipe(1, "tunnel add vxlan pair --vni 8 --remote 192.0.2.2").status(0);
 
     scene.netpipe(1, "host del h2").status(0);
     scene.repair(&[1]);

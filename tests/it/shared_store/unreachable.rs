@@ -45,8 +45,7 @@ impl Scene {
             self.rewrite(&end, &boot, "11111111-2222-3333-4444-555555555555");
         }
         // Any command that changes something keeps the copy.
-        self.netpipe(1, "network add lab --subnet 10.9.0.0/24 --bridge br9")
-            .status(0);
+        self.netpipe(1, "network add lab --subnet 10.9.0.0/24 --bridge br9").status(0);
         self.stop();
         self.site(1).host.sh("ip link del br0");
         for name in attached {
@@ -68,10 +67,7 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
     let web = host.add_container("web");
     host.add_container("db");
     scene.netpipe(1, "bridge add br0").status(0);
-    for line in [
-        "attach netns:web br0 10.0.0.5/24",
-        "attach netns:db br0 10.0.0.6/24",
-    ] {
+    for line in ["attach netns:web br0 10.0.0.5/24", "attach netns:db br0 10.0.0.6/24"] {
         scene.netpipe(1, line).status(0);
     }
     scene.reboot(&["web", "db"]);
@@ -81,10 +77,7 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
     scene.netpipe(1, "check --repair").status(0);
     let shown = web.sh("ip -o address show dev eth1");
     assert!(shown.contains("10.0.0.5/24"), "{shown}");
-    scene
-        .netpipe(1, "attach netns:web br0 10.0.0.7/24")
-        .status(1)
-        .stderr_has("does not respond");
+    scene.netpipe(1, "attach netns:web br0 10.0.0.7/24").status(1).stderr_has("does not respond");
 
     scene.start();
     let (_, before) = scene.record("netns:web/eth1");
@@ -94,9 +87,7 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
         let (_, now) = scene.record(&format!("netns:{name}/eth1"));
         assert!(now.contains(&boot()) && now.contains("active"), "{now}");
     }
-    scene
-        .netpipe(1, "attach netns:web br0 10.0.0.7/24 -i eth2 --same-subnet")
-        .status(0);
+    scene.netpipe(1, "attach netns:web br0 10.0.0.7/24 -i eth2 --same-subnet").status(0);
     scene.netpipe(1, "detach netns:web --all").status(0);
     scene.netpipe(1, "detach netns:db").status(0);
     scene.netpipe(1, "network del lab").status(0);
@@ -127,10 +118,7 @@ fn a_container_keeps_its_address_if_the_host_boots_on_a_copy_that_lags() {
     let is_stopped = |ip| scene.record(ip).1.contains("/docker-stopped/");
 
     scene
-        .netpipe(
-            1,
-            "network add lan --bridge br0 --subnet 10.1.0.0/24 --gateway 10.1.0.1",
-        )
+        .netpipe(1, "network add lan --bridge br0 --subnet 10.1.0.0/24 --gateway 10.1.0.1")
         .status(0);
     let agent = start_agent();
     for (name, last) in [("web", 2), ("db", 3)] {
@@ -143,17 +131,12 @@ fn a_container_keeps_its_address_if_the_host_boots_on_a_copy_that_lags() {
     // `db` has started again, but the power fails before the copy is on the disk.
     scene.rewrite("10.1.0.3", "/docker-stopped/", "/docker/");
     scene.stop();
-    host.sh(&format!(
-        "ln -sfn earlier {}/docker-boot",
-        host.state_dir().display()
-    ));
+    host.sh(&format!("ln -sfn earlier {}/docker-boot", host.state_dir().display()));
     let _agent = start_agent();
     assert_eq!(request_address("web", 4), "10.1.0.2/24");
 
     scene.start();
-    until("the address of `db` stays in use", || {
-        is_stopped("10.1.0.3")
-    });
+    until("the address of `db` stays in use", || is_stopped("10.1.0.3"));
     assert!(!is_stopped("10.1.0.2"));
     assert_eq!(request_address("db", 5), "10.1.0.3/24");
 }
@@ -210,10 +193,7 @@ fn what_somebody_changed_meanwhile_stays() {
 
     scene.start();
     scene.rewrite("netns:web/eth1", MTU, OTHER_MTU);
-    scene
-        .netpipe(1, "list")
-        .status(0)
-        .stderr_has("were changed in the shared store");
+    scene.netpipe(1, "list").status(0).stderr_has("were changed in the shared store");
     let (_, web) = scene.record("netns:web/eth1");
     assert!(web.contains(OTHER_MTU) && web.contains(&boot()), "{web}");
     let (_, db) = scene.record("netns:db/eth1");
@@ -238,9 +218,7 @@ fn repairs_at_the_same_time_keep_each_others_changes() {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     scene.reboot(&names);
     let repair = |name| format!("check netns:{name} --repair");
-    let calls = names
-        .iter()
-        .map(|name| scene.call(1, repair(name)).spawn_piped());
+    let calls = names.iter().map(|name| scene.call(1, repair(name)).spawn_piped());
     for call in calls.collect::<Vec<_>>() {
         let output = call.wait_with_output().unwrap();
         let err = String::from_utf8_lossy(&output.stderr);
@@ -308,9 +286,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
     // What cannot be read is made anew.
     let directory = host.state_dir().join("copy");
     fs::write(directory.join("kv.redb"), "of another release").unwrap();
-    scene
-        .netpipe(1, "network add lab --subnet 10.9.0.0/24 --bridge br9")
-        .status(0);
+    scene.netpipe(1, "network add lab --subnet 10.9.0.0/24 --bridge br9").status(0);
     scene.stop();
     web.sh("ip link del eth1");
     scene.netpipe(1, "check --repair").status(0);
@@ -319,10 +295,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
     let machine = copy.get_prefix(b"/netpipe/v1/hosts/").unwrap().remove(0);
     let other = br#"{"version":1,"machine":"another"}"#;
     copy.put(&machine.key, other).unwrap();
-    scene
-        .netpipe(1, "check --repair")
-        .status(1)
-        .stderr_has("belongs to another machine");
+    scene.netpipe(1, "check --repair").status(1).stderr_has("belongs to another machine");
     assert_ne!(web.try_sh("ip link show eth1").code(), Some(0));
     // With a name of its own, that machine has other records.
     scene.start();
@@ -354,9 +327,7 @@ fn a_store_that_says_nothing_is_not_waited_for() {
         let mut states = threads
             .flatten()
             .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
-        states
-            .find(|stat| !stat.contains(") T "))
-            .map_or(Ok(()), Err)
+        states.find(|stat| !stat.contains(") T ")).map_or(Ok(()), Err)
     });
     let begin = Instant::now();
     scene.netpipe(1, "check --repair").status(0);

@@ -60,9 +60,7 @@ fn kv_status_takes_a_refusal_for_an_answer() {
         ] {
             scene.etcdctl(line);
         }
-        let run = scene
-            .netpipe(1, "kv status --user host:secret --command-timeout 30s")
-            .status(0);
+        let run = scene.netpipe(1, "kv status --user host:secret --command-timeout 30s").status(0);
         assert!(!run.out.contains("answer"), "{}", run.out);
     }
 }

@@ -35,11 +35,7 @@ fn is_followed(variables: &str, rules: &str) {
         "shop --tenant acme --subnet 10.1.0.0/24 --subnet fd00:10:1::/64",
         "lan --bridge br0 --nat --subnet 10.5.0.0/24 --subnet fd00:10:5::/64",
     ] {
-        let said = site
-            .host
-            .netpipe(format!("network add {network}"))
-            .status(0)
-            .err;
+        let said = site.host.netpipe(format!("network add {network}")).status(0).err;
         for (_, fix) in said.lines().filter_map(|it| it.split_once("run: ")) {
             run(&site, fix);
         }

@@ -10,8 +10,7 @@ use crate::support::{Host, needs};
 
 /// Whether a server can have this address, for TCP and for UDP.
 fn free(host: &Host, at: &str) -> [bool; 2] {
-    host.namespaces()
-        .run(|| [TcpListener::bind(at).is_ok(), UdpSocket::bind(at).is_ok()])
+    host.namespaces().run(|| [TcpListener::bind(at).is_ok(), UdpSocket::bind(at).is_ok()])
 }
 
 /// Waits without binding, which could take a port just before the agent does.
@@ -40,24 +39,16 @@ fn no_server_gets_a_port_while_it_is_published() {
     site.start_container("two");
     site.start_container("phone");
     let host = &site.host;
-    let rival = host
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:8080"))
-        .unwrap();
+    let rival = host.namespaces().run(|| TcpListener::bind("0.0.0.0:8080")).unwrap();
     host.netpipe("status").stdout_has("has bound port 8080/tcp");
     drop(rival);
     let agent = Agent::start(host);
     awaits_udp_sockets(host, 8080, 2);
-    host.netpipe(format!("attach netns:two net:shop {shared}"))
-        .status(0);
+    host.netpipe(format!("attach netns:two net:shop {shared}")).status(0);
     host.netpipe("detach netns:one").status(0);
-    host.netpipe("attach netns:one net:shop -p 10000-11100:10000-11100/udp")
-        .status(0);
+    host.netpipe("attach netns:one net:shop -p 10000-11100:10000-11100/udp").status(0);
     let ports = "-p 192.168.7.2:8081:80 -p [fd00:192:168:7::2]:8081:80 -p fabric:20000:80/udp";
-    host.netpipe(format!(
-        "attach netns:phone net:shop --service phone {ports}"
-    ))
-    .status(0);
+    host.netpipe(format!("attach netns:phone net:shop --service phone {ports}")).status(0);
     awaits_udp_sockets(host, 20000, 2);
     for (at, expected) in [
         ("0.0.0.0:8080", [false, false]),
@@ -76,10 +67,7 @@ fn no_server_gets_a_port_while_it_is_published() {
     host.netpipe("status").stdout_lacks("has bound");
 
     // Only a refusal makes a client of `localhost` try 127.0.0.1 at once.
-    let client = host
-        .namespaces()
-        .run(|| UdpSocket::bind("[::1]:0"))
-        .unwrap();
+    let client = host.namespaces().run(|| UdpSocket::bind("[::1]:0")).unwrap();
     client.set_read_timeout(Some(PROBE_TIMEOUT * 20)).unwrap();
     client.connect("[::1]:8080").unwrap();
     let answer = client.send(b"hello").and_then(|_| client.recv(&mut [0]));

@@ -40,10 +40,8 @@ fn the_host_forwards_where_its_packets_arrive() {
     host.sh("for to in 1 0; do echo $to >/proc/sys/net/ipv4/ip_forward; done");
     site.assert_reachability(both_ways);
     // The way out has no address of its own.
-    host.sh(
-        "set -e; ip -4 address flush dev eth0; ip address add 192.168.7.2/32 dev lo
-        ip route add 192.168.7.9 dev eth0; ip route replace default via 192.168.7.9",
-    );
+    host.sh("set -e; ip -4 address flush dev eth0; ip address add 192.168.7.2/32 dev lo
+        ip route add 192.168.7.9 dev eth0; ip route replace default via 192.168.7.9");
     until("whole", || host.netpipe("check").into_result());
     site.assert_reachability(both_ways);
     agent.wait_for_no_problems();
@@ -54,9 +52,7 @@ fn ports_outlast_a_second_network() {
     let site = site();
     let host = &site.host;
     site.add_network("back", "10.2.0.0", "--tenant acme");
-    host.netpipe("attach netns:web net:back")
-        .status(0)
-        .stderr("");
+    host.netpipe("attach netns:web net:back").status(0).stderr("");
     site.assert_reachability("far 192.168.7.2:8080 web");
     host.netpipe("detach netns:web eth2").status(0);
 
@@ -64,8 +60,7 @@ fn ports_outlast_a_second_network() {
     host.netpipe("attach netns:db net:shop -p 8080:80 --dry-run")
         .stdout("")
         .stderr_has("port 8080/tcp is already in use by `netns:web`");
-    host.netpipe("attach netns:web net:shop -p 8080:81 --dry-run")
-        .status(0);
+    host.netpipe("attach netns:web net:shop -p 8080:81 --dry-run").status(0);
 
     // Other ports are meant for the attachment that is there.
     let more = "attach netns:web net:shop -p 8081:80";
@@ -112,8 +107,7 @@ fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
     let host = Host::new();
     host.add_container("web");
     host.netpipe("network add shop --tenant acme").status(0);
-    host.netpipe("attach netns:web net:shop -p 8080:80")
-        .status(0);
+    host.netpipe("attach netns:web net:shop -p 8080:80").status(0);
     // The test stands in for a detach that has marked its record, and has yet to withdraw the port.
     let held = lock::acquire(&host, "bridge", "npr1");
     host.rewrite_store_values(|text| {
@@ -128,18 +122,15 @@ fn the_agent_leaves_the_ports_of_a_running_detach_to_it() {
     host.sh("nft list table inet netpipe-nat | grep -q 8080");
     drop(held);
     until("the port goes", || {
-        host.try_sh("! nft list table inet netpipe-nat | grep -q 8080")
-            .into_result()
+        host.try_sh("! nft list table inet netpipe-nat | grep -q 8080").into_result()
     });
 }
 
 #[test]
 fn a_removal_that_fails_leaves_stopped_containers_their_addresses() {
     let host = Host::new();
-    host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
-        .status(0);
-    host.netpipe("ip reserve shop 10.1.0.9 --note STOPPED")
-        .status(0);
+    host.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
+    host.netpipe("ip reserve shop 10.1.0.9 --note STOPPED").status(0);
     let note = "netpipe:h1/docker-stopped/web/0123456789ab/1";
     host.rewrite_store_values(|text| text.replace("STOPPED", note));
     let before = host.dump_store();
@@ -157,14 +148,8 @@ fn a_client_that_keeps_sending_follows_a_subnet_into_the_tenant() {
     let mut site = site();
     let web = site.host.get_container("web");
     let open = |ip| {
-        EchoClient::connect(
-            web.namespaces(),
-            Protocol::Udp,
-            None,
-            (ip, 80).into(),
-            PROBE_TIMEOUT,
-        )
-        .unwrap()
+        EchoClient::connect(web.namespaces(), Protocol::Udp, None, (ip, 80).into(), PROBE_TIMEOUT)
+            .unwrap()
     };
     let clients = Vec::from_iter(dual_stack_ips("203.0.113.1").into_iter().map(open));
     let ask = |client: &EchoClient| until("an answer", || client.round_trip("who"));

@@ -46,14 +46,10 @@ fn bridge(site: &TenantFixture, backend: &str, name: &str, number: u8, rules: &s
 
 fn with_lan(backend: &str, machines: &str) -> TenantFixture {
     let mut site = TenantFixture::new();
-    for name in machines
-        .split(' ')
-        .chain(["br-lan", "pods", "cni4", "cni6"])
-    {
+    for name in machines.split(' ').chain(["br-lan", "pods", "cni4", "cni6"]) {
         site.start_container(name);
     }
-    site.host
-        .sh("cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding");
+    site.host.sh("cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding");
     bridge(&site, backend, "br-lan", 20, UNDECIDED);
     bridge(&site, backend, "pods", 21, PODMAN);
     for (name, number, family) in [("cni4", 26, "ip"), ("cni6", 27, "ip6")] {
@@ -73,10 +69,7 @@ fn populate(site: &mut TenantFixture) {
 /// Claims the rows for both containers, and that only the host reaches the `closed` machines.
 fn holds(site: &TenantFixture, rows: &[&str], closed: &[(&str, u8)]) {
     let usual = ["10.20.0.5:80 br-lan", "203.0.113.1:80 far"];
-    let open = rows
-        .iter()
-        .chain(&usual)
-        .map(|row| format!("a1 {row}\nn1 {row}\n"));
+    let open = rows.iter().chain(&usual).map(|row| format!("a1 {row}\nn1 {row}\n"));
     let always = [("pods", 21), ("cni4", 26), ("cni6", 27)];
     let closed = closed.iter().chain(&always).map(|(name, number)| {
         let to = format!("10.{number}.0.5:80");
@@ -97,11 +90,7 @@ fn the_networks_of_an_older_docker_are_closed_from_their_start() {
             bridge(&site, backend, name, number, DOCKER);
         }
         let ports = ["192.168.7.2:8022/tcp blog", "192.168.7.2:8025/tcp wiki"];
-        holds(
-            &site,
-            &ports,
-            &[later, [("blog", 22), ("virbr0", 23)]].concat(),
-        );
+        holds(&site, &ports, &[later, [("blog", 22), ("virbr0", 23)]].concat());
         for line in ["check", "detach netns:n1", "network del lan", "check"] {
             site.host.netpipe(line).status(0);
         }

@@ -17,17 +17,11 @@ const ADDRESSES: &str = "192.168.7.3,fd00:192:168:7::3";
 /// `a1` of acme and `b1` of emca publish a port each. Both `far` and `side` have 203.0.113.1, with a server at port 82.
 fn site() -> TenantFixture {
     let mut site = TenantFixture::new();
-    site.host
-        .get_container("side")
-        .sh("set -e; ip link set lo up
+    site.host.get_container("side").sh("set -e; ip link set lo up
         ip address add 203.0.113.1/32 dev lo; ip address add fd00:203:0:113::1/128 dev lo nodad");
     for name in ["far", "side"] {
         for ip in dual_stack_ips("203.0.113.1") {
-            site.servers.add(
-                name,
-                site.host.get_container(name).namespaces(),
-                (ip, 82).into(),
-            );
+            site.servers.add(name, site.host.get_container(name).namespaces(), (ip, 82).into());
         }
     }
     site.add_network("shop", "10.1.0.0", "--tenant acme");
@@ -86,25 +80,15 @@ fn an_address_is_the_only_source_of_its_tenant() {
     let (host, before) = (&site.host, leftovers(&site));
     site.assert_reachability("a1 203.0.113.1:82 far 192.168.7.2");
     let [stream, flow] = [Protocol::Tcp, Protocol::Udp].map(|it| open(&site, it));
-    until("no answer", || {
-        stream.round_trip("before").and(flow.round_trip("before"))
-    });
+    until("no answer", || stream.round_trip("before").and(flow.round_trip("before")));
 
-    let set = host
-        .netpipe(format!("network add shop --exit {ADDRESSES}"))
-        .status(0);
-    set.stdout_has("updated: network shop")
-        .stdout_has(ADDRESSES);
+    let set = host.netpipe(format!("network add shop --exit {ADDRESSES}")).status(0);
+    set.stdout_has("updated: network shop").stdout_has(ADDRESSES);
     assert!(
         stream.round_trip("old connection").is_err()
             && !site.servers.have_received("old connection")
     );
-    assert_eq!(
-        until("no answer", || flow.round_trip("after"))
-            .1
-            .to_string(),
-        "192.168.7.3"
-    );
+    assert_eq!(until("no answer", || flow.round_trip("after")).1.to_string(), "192.168.7.3");
     site.assert_reachability(&format!("a1 203.0.113.1:82 far 192.168.7.3 {OTHERS}"));
     let traced = host.netpipe("trace netns:a1 203.0.113.1").status(0);
     traced.stdout_has("NAT to 192.168.7.3, the exit of acme");
@@ -127,11 +111,8 @@ fn an_address_is_the_only_source_of_its_tenant() {
     let why = "tenant `acme` has no outbound access over IPv4: this host has none of the exit's \
                addresses";
     host.netpipe("check --repair").status(0).stderr_has(why);
-    host.netpipe("doctor")
-        .stdout_has("no outbound access over IPv6");
-    host.netpipe("trace netns:a1 203.0.113.1")
-        .status(1)
-        .stdout_has("no outbound access over IPv4");
+    host.netpipe("doctor").stdout_has("no outbound access over IPv6");
+    host.netpipe("trace netns:a1 203.0.113.1").status(1).stdout_has("no outbound access over IPv4");
 
     let set = host.netpipe("tenant set acme --exit 192.168.7.2").status(0);
     set.stderr_has("has no outbound access over IPv6: the exit has no address");
@@ -150,9 +131,7 @@ fn a_link_with_a_gateway_is_the_only_way_of_its_tenant() {
     }
     let site = site();
     let (host, before) = (&site.host, leftovers(&site));
-    host.netpipe("tenant set acme --exit eth1")
-        .status(0)
-        .stderr_has("has no gateway for IPv4");
+    host.netpipe("tenant set acme --exit eth1").status(0).stderr_has("has no gateway for IPv4");
     host.sh("ip route add default via 192.168.8.9 metric 9; ip route add default via fd00:192:168:8::9 metric 9999");
     repair(&site);
     let works = "a1 203.0.113.1:82 side 192.168.8.2";
@@ -161,9 +140,7 @@ fn a_link_with_a_gateway_is_the_only_way_of_its_tenant() {
     traced.stdout_has("to eth1, NAT to 192.168.8.2, the exit of acme");
 
     // A client that comes by the exit gets its answers that way, although the host's route to it is another.
-    let ends = dual_stack_ips("203.0.113.1")
-        .into_iter()
-        .zip(dual_stack_ips("192.168.8.2"));
+    let ends = dual_stack_ips("203.0.113.1").into_iter().zip(dual_stack_ips("192.168.8.2"));
     for (own, port) in ends {
         let (own, to) = (Some((own, 0).into()), (port, 8080).into());
         let client = EchoClient::connect(
@@ -188,8 +165,7 @@ fn a_link_with_a_gateway_is_the_only_way_of_its_tenant() {
     site.assert_reachability(works);
 
     // An address of the second link takes that link too.
-    host.netpipe("tenant set acme --exit 192.168.8.2 --exit fd00:192:168:8::2")
-        .status(0);
+    host.netpipe("tenant set acme --exit 192.168.8.2 --exit fd00:192:168:8::2").status(0);
     site.assert_reachability(works);
     host.sh("ip link set eth1 down");
     site.assert_reachability(CLOSED);
@@ -217,11 +193,8 @@ while True:
 "#;
 
 fn tunnel(site: &TenantFixture) -> LoggingProcess {
-    let program = LoggingProcess::start(TestCommand::new(
-        site.host.namespaces(),
-        "python3",
-        ["-c", TUNNEL],
-    ));
+    let program =
+        LoggingProcess::start(TestCommand::new(site.host.namespaces(), "python3", ["-c", TUNNEL]));
     program.wait_for_line("connected");
     program
 }
@@ -239,24 +212,14 @@ fn the_agent_follows_a_vpn_that_comes_and_goes_beside_other_rules() {
 
     // The server sends no segment that the tunnel cannot carry.
     let at: SocketAddr = "203.0.113.1:83".parse().unwrap();
-    let listener = host
-        .get_container("side")
-        .namespaces()
-        .run(|| TcpListener::bind(at))
-        .unwrap();
-    let _client = host
-        .get_container("a1")
-        .namespaces()
-        .run(|| TcpStream::connect(at))
-        .unwrap();
+    let listener = host.get_container("side").namespaces().run(|| TcpListener::bind(at)).unwrap();
+    let _client = host.get_container("a1").namespaces().run(|| TcpStream::connect(at)).unwrap();
     assert!(getsockopt(&listener.accept().unwrap().0, sockopt::TcpMaxSeg).unwrap() <= 1360);
 
     vpn.kill();
     site.assert_reachability(CLOSED);
     let _agent = LoggingProcess::start(host.command("agent"));
-    until("the agent keeps the rules", || {
-        !leftovers(&site).contains("fwmark")
-    });
+    until("the agent keeps the rules", || !leftovers(&site).contains("fwmark"));
     let _vpn = tunnel(&site);
     site.assert_reachability(works);
 
@@ -264,10 +227,8 @@ fn the_agent_follows_a_vpn_that_comes_and_goes_beside_other_rules() {
     host.sh("set -e; ip route add default via 192.168.7.9 table 52; ip route add default via fd00:192:168:7::9 table 52
         for family in -4 -6; do ip $family rule add priority 5270 table 52; done");
     site.assert_reachability(works);
-    host.sh(
-        "set -e; for family in -4 -6; do ip $family rule add not fwmark 51820 table 52
-        ip $family rule add table main suppress_prefixlength 0; done",
-    );
+    host.sh("set -e; for family in -4 -6; do ip $family rule add not fwmark 51820 table 52
+        ip $family rule add table main suppress_prefixlength 0; done");
     site.assert_reachability(&format!("{works} {OTHERS}"));
     host.sh(&format!("{FLUSH_RULES}; nft flush ruleset"));
     site.assert_reachability(works);
@@ -306,22 +267,15 @@ fn each_host_of_a_fabric_uses_the_address_that_it_has() {
     }
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "");
-    let guests = [
-        scene.start_container(1, "acme", 5),
-        scene.start_container(2, "acme", 6),
-    ];
+    let guests = [scene.start_container(1, "acme", 5), scene.start_container(2, "acme", 6)];
     scene.host(2).sh("ip address add 198.51.100.2/32 dev lo");
     let set = scene.run_until_ok(1, "tenant set acme --exit 198.51.100.1,198.51.100.2");
     set.stderr_has("this host has none of the exit's addresses");
     scene.host(1).sh("ip address add 198.51.100.1/32 dev lo");
     for number in [1, 2] {
         until("the agent does not follow", || {
-            let table = scene
-                .host(number)
-                .try_sh("nft list table inet netpipe-exit");
-            table
-                .out
-                .contains(&format!("snat ip to 198.51.100.{number}"))
+            let table = scene.host(number).try_sh("nft list table inet netpipe-exit");
+            table.out.contains(&format!("snat ip to 198.51.100.{number}"))
         });
         until("drift", || scene.netpipe(number, "check").into_result());
     }
@@ -342,54 +296,24 @@ fn an_exit_belongs_to_the_whole_tenant_and_a_wrong_one_changes_nothing() {
     let site = TenantFixture::new();
     let host = &site.host;
     host.netpipe("network add shop --tenant acme").status(0);
-    host.netpipe("network add back --tenant acme --exit eth1")
-        .status(0);
+    host.netpipe("network add back --tenant acme --exit eth1").status(0);
     host.netpipe("network add more --tenant acme").status(0);
     assert_eq!(exits(&site), vec![json!(["eth1"]); 3]);
-    assert_eq!(
-        host.netpipe("tenant show acme --json").json()["exit"],
-        json!(["eth1"])
-    );
+    assert_eq!(host.netpipe("tenant show acme --json").json()["exit"], json!(["eth1"]));
     host.netpipe("tenant list").stdout_has("EXIT");
     host.netpipe("network show shop").stdout_has("exit eth1");
-    host.netpipe("network add shop --tenant acme")
-        .status(0)
-        .stdout_has("--exit eth1");
+    host.netpipe("network add shop --tenant acme").status(0).stdout_has("--exit eth1");
 
     let before = host.snapshot();
     for (line, status, text) in [
         ("network add shop --exit eht0", 4, "these links: eth0, eth1"),
-        (
-            "network add new --exit 192.168.7.4",
-            4,
-            "192.168.7.2, 192.168.7.3, 192.168.8.2",
-        ),
-        (
-            "network add new --exit 192.168.7.400",
-            2,
-            "neither an address nor",
-        ),
-        (
-            "network add new --exit eth0 --exit 192.168.7.2",
-            2,
-            "cannot be combined",
-        ),
+        ("network add new --exit 192.168.7.4", 4, "192.168.7.2, 192.168.7.3, 192.168.8.2"),
+        ("network add new --exit 192.168.7.400", 2, "neither an address nor"),
+        ("network add new --exit eth0 --exit 192.168.7.2", 2, "cannot be combined"),
         ("network add new --exit npr1", 2, "leads into a tenant"),
-        (
-            "network add new --nat --bridge br0 --exit eth0",
-            2,
-            "applies only to a tenant's network",
-        ),
-        (
-            "network add new --tenant acme --exit eth0",
-            3,
-            "tenant set acme --exit eth0",
-        ),
-        (
-            "network add new --tenant acme --no-exit",
-            3,
-            "tenant set acme --no-exit",
-        ),
+        ("network add new --nat --bridge br0 --exit eth0", 2, "applies only to a tenant's network"),
+        ("network add new --tenant acme --exit eth0", 3, "tenant set acme --exit eth0"),
+        ("network add new --tenant acme --no-exit", 3, "tenant set acme --no-exit"),
         ("tenant set amce --exit eth0", 4, "no such tenant"),
     ] {
         host.netpipe(line).status(status).stderr_has(text);
@@ -412,8 +336,7 @@ fn a_topology_names_an_exit_once_and_keeps_it_until_it_is_pruned() {
     let site = TenantFixture::new();
     let (host, empty) = (&site.host, leftovers(&site));
     for name in ["shop", "back", "more"] {
-        host.netpipe(format!("network add {name} --tenant acme --exit eth1"))
-            .status(0);
+        host.netpipe(format!("network add {name} --tenant acme --exit eth1")).status(0);
     }
     let file = host.directory().join("topology.yaml");
     let apply = |text: &str, options: &str| {
@@ -457,21 +380,17 @@ fn a_second_network_does_not_bypass_the_exit() {
             ip address add fd00:192:168:20::{last}/64 dev side1 nodad"
         ));
     }
-    host.get_container("a1")
-        .sh("set -e; ip route add 203.0.113.1 via 192.168.20.1
+    host.get_container("a1").sh("set -e; ip route add 203.0.113.1 via 192.168.20.1
         ip route add fd00:203:0:113::1 via fd00:192:168:20::1");
     site.assert_reachability("a1 203.0.113.1:82 side");
 
     // The twin of that address is a private one.
-    host.netpipe(format!("tenant set acme --exit {ADDRESSES}"))
-        .status(0);
+    host.netpipe(format!("tenant set acme --exit {ADDRESSES}")).status(0);
     site.assert_reachability(
         "a1 4 203.0.113.1:82 -\n a1 192.168.20.1:80 side\n side 192.168.20.2:80 a1",
     );
-    host.netpipe("trace netns:a1 203.0.113.1")
-        .stdout_has("its tenant has an exit");
-    host.get_container("a1")
-        .sh("set -e; nft list ruleset | nft --check --file -
+    host.netpipe("trace netns:a1 203.0.113.1").stdout_has("its tenant has an exit");
+    host.get_container("a1").sh("set -e; nft list ruleset | nft --check --file -
         ip route del 203.0.113.1; ip route del fd00:203:0:113::1");
     site.assert_reachability("a1 203.0.113.1:82 far 192.168.7.3");
     host.netpipe("check").status(0);

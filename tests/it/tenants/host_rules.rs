@@ -58,11 +58,9 @@ fn a_route_and_a_bridge_with_nat_warn_in_either_order() {
 fn containers_fit_the_mtu_of_the_default_route() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
-    for (last, card, option, mtu) in [
-        (5, 1400, "", "1400"),
-        (6, 1400, "--mtu 1450", "1450"),
-        (7, 9000, "", "1500"),
-    ] {
+    for (last, card, option, mtu) in
+        [(5, 1400, "", "1400"), (6, 1400, "--mtu 1450", "1450"), (7, 9000, "", "1500")]
+    {
         let name = format!("a{last}");
         site.host.sh(&format!("ip link set eth0 mtu {card}"));
         site.attach(&name, "shop", &format!("10.1.0.{last}"), option);
@@ -77,20 +75,12 @@ fn containers_fit_the_mtu_of_the_default_route() {
 fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
-    site.attach(
-        "a1",
-        "shop",
-        "10.1.0.5",
-        &(publish_tcp_udp_args("8080:80") + " --in lan"),
-    );
+    site.attach("a1", "shop", "10.1.0.5", &(publish_tcp_udp_args("8080:80") + " --in lan"));
     site.attach("a2", "shop", "10.1.0.6", &publish_tcp_udp_args("8081:80"));
     let (host, far) = (&site.host, site.host.get_container("far"));
     let comes_from = |ip: &str| {
-        let (to, nodad) = if ip.contains(':') {
-            ("fd00:192:168:7::2", "nodad")
-        } else {
-            ("192.168.7.2", "")
-        };
+        let (to, nodad) =
+            if ip.contains(':') { ("fd00:192:168:7::2", "nodad") } else { ("192.168.7.2", "") };
         far.sh(&format!(
             "ip address replace {ip} dev lo {nodad}; ip route replace {to} dev eth0 src {ip}"
         ));
@@ -114,10 +104,7 @@ fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
     );
     for line in ["denied", "denied --suggest"] {
         let said = host.netpipe(line).status(0).stderr_has("MASQUERADE").out;
-        assert!(
-            said.contains("masqueraded") && !said.contains("from internet"),
-            "{said}"
-        );
+        assert!(said.contains("masqueraded") && !said.contains("from internet"), "{said}");
     }
     host.sh("iptables-legacy -w -t nat -I POSTROUTING -o npr+ -j ACCEPT");
     site.assert_reachability("side 4 192.168.8.2:8080 a1 192.168.8.9");

@@ -33,23 +33,18 @@ fn a_published_port_can_be_closed() {
 
 #[test]
 fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
-    for (network, (guards, removal)) in NETWORKS.into_iter().zip([
-        ("--in any --out none", "--no-out"),
-        ("--port-security", "--no-port-security"),
-    ]) {
+    for (network, (guards, removal)) in NETWORKS
+        .into_iter()
+        .zip([("--in any --out none", "--no-out"), ("--port-security", "--no-port-security")])
+    {
         let mut site = TenantFixture::new();
         site.add_network("shop", "10.1.0.0", network);
         site.attach("web", "shop", "10.1.0.5", "-p 7007:7/udp");
         let host = &site.host;
         let [client, server] = ["far", "web"].map(|name| {
-            let socket = host
-                .get_container(name)
-                .namespaces()
-                .run(|| UdpSocket::bind("0.0.0.0:7"))
-                .unwrap();
-            socket
-                .set_read_timeout(Some(Duration::from_secs(5)))
-                .unwrap();
+            let socket =
+                host.get_container(name).namespaces().run(|| UdpSocket::bind("0.0.0.0:7")).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
             socket
         });
 
@@ -85,12 +80,7 @@ fn a_first_port_answers_although_a_later_interface_had_the_default_route() {
     site.attach("web", "shop", "10.1.0.5", "");
     site.host.netpipe("attach netns:web net:blog").status(0);
 
-    site.host
-        .netpipe(format!(
-            "{ATTACH} {} --exact",
-            publish_tcp_udp_args("8080:80")
-        ))
-        .status(0);
+    site.host.netpipe(format!("{ATTACH} {} --exact", publish_tcp_udp_args("8080:80"))).status(0);
     site.assert_reachability("far 192.168.7.2:8080 web");
 }
 
@@ -107,10 +97,7 @@ fn assert_reachable_at_each_step(host: &Host, address: &str, commands: &[String;
         let mut is_complete = true;
         for (command, result) in commands.iter().zip(&results) {
             let fault = format!("kill:{step}");
-            let child = host
-                .command(command)
-                .env("NETPIPE_FAULT", &fault)
-                .spawn_piped();
+            let child = host.command(command).env("NETPIPE_FAULT", &fault).spawn_piped();
             is_complete &= child.wait_with_output().unwrap().status.code().is_some();
             assert!(db.reaches(address), "{fault} in {command}");
 
@@ -132,8 +119,7 @@ fn an_address_stays_reachable_while_it_is_reordered_or_resized() {
         let host = Host::new();
         host.add_container("web");
         host.add_container("db");
-        host.netpipe("attach netns:db br0 10.0.0.9/24 fd00::9/64")
-            .status(0);
+        host.netpipe("attach netns:db br0 10.0.0.9/24 fd00::9/64").status(0);
 
         let commands = [old, new].map(|it| format!("attach netns:web br0 {it} --exact"));
         assert_reachable_at_each_step(&host, address, &commands);
@@ -148,8 +134,7 @@ fn a_routed_member_stays_reachable_while_its_ipv6_subnet_is_resized() {
     host.netpipe(&commands[1]).status(0);
     for name in ["web", "db"] {
         host.add_container(name);
-        host.netpipe(format!("attach netns:{name} net:shop"))
-            .status(0);
+        host.netpipe(format!("attach netns:{name} net:shop")).status(0);
     }
 
     for command in commands {
@@ -162,14 +147,11 @@ fn the_host_cannot_change_to_a_subnet_that_it_routes_elsewhere() {
     let site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     let host = &site.host;
-    host.netpipe("attach host net:shop fd00:10:1::5/64")
-        .status(0);
+    host.netpipe("attach host net:shop fd00:10:1::5/64").status(0);
     host.sh("ip link add lan up type bridge && ip address add 10.1.0.200/24 dev lan");
 
     host.netpipe("attach host net:shop 10.1.0.5/24 --exact")
         .status(3)
         .stderr_has("already routes subnet 10.1.0.0/24");
-    host.try_sh("ip address")
-        .stdout_has("fd00:10:1::5/")
-        .stdout_lacks("10.1.0.5/");
+    host.try_sh("ip address").stdout_has("fd00:10:1::5/").stdout_lacks("10.1.0.5/");
 }

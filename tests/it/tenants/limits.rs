@@ -11,9 +11,7 @@ use crate::support::Namespaces;
 use crate::support::poll::until_within;
 
 fn tracked(site: &TenantFixture, name: &str) -> u32 {
-    let value = site
-        .host
-        .sh(&format!("cat /proc/sys/net/netfilter/nf_conntrack_{name}"));
+    let value = site.host.sh(&format!("cat /proc/sys/net/netfilter/nf_conntrack_{name}"));
     value.trim().parse().unwrap()
 }
 
@@ -29,13 +27,8 @@ fn flows(from: &Namespaces, ports: Range<u16>) {
 
 fn metric(site: &TenantFixture, name: &str) -> u64 {
     let all = site.host.netpipe("metrics").status(0).out;
-    let value = all
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value
-        .unwrap_or_else(|| panic!("no {name} in {all}"))
-        .parse()
-        .unwrap()
+    let value = all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("no {name} in {all}")).parse().unwrap()
 }
 
 #[test]
@@ -55,12 +48,7 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
         EchoClient::connect(a1.namespaces(), Protocol::Tcp, None, server, REPLY_TIMEOUT).unwrap();
     let most = metric(&site, r#"netpipe_tenant_max_connections{tenant="busy"}"#) as u32;
     assert_eq!(most, 16_384.min(tracked(&site, "max") / 4));
-    let refused = || {
-        metric(
-            &site,
-            r#"netpipe_tenant_refused_connections_total{tenant="busy"}"#,
-        )
-    };
+    let refused = || metric(&site, r#"netpipe_tenant_refused_connections_total{tenant="busy"}"#);
 
     let usual = (most * 9 / 10) as u16;
     flows(a1.namespaces(), 1024..1024 + usual);
@@ -85,20 +73,13 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
     flows(site.host.get_container("b2").namespaces(), 1024..1044);
     let traced = site.host.netpipe("trace netns:b2 203.0.113.1").status(1);
     traced.stdout_has("netpipe tenant set quiet --max-connections N");
-    site.host
-        .netpipe("tenant set quiet --max-connections default")
-        .status(0);
+    site.host.netpipe("tenant set quiet --max-connections default").status(0);
     site.assert_reachability("b2 203.0.113.1:80 far");
     let shown = site.host.netpipe("tenant show quiet --json").json();
     assert_eq!(shown["max_connections"], most);
     site.host.netpipe("check").status(0);
-    for (line, status) in [
-        ("quiet --max-connections 0", 2),
-        ("quite --max-connections 9", 4),
-    ] {
-        site.host
-            .netpipe(format!("tenant set {line}"))
-            .status(status);
+    for (line, status) in [("quiet --max-connections 0", 2), ("quite --max-connections 9", 4)] {
+        site.host.netpipe(format!("tenant set {line}")).status(status);
     }
 }
 
@@ -135,24 +116,11 @@ fn closed_connections_are_limited_only_when_they_fill_half_of_the_table() {
         outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     };
     let a1 = site.host.get_container("a1");
-    let answered = a1
-        .namespaces()
-        .run(|| (0..size).take_while(is_answered).last());
-    assert!(
-        (size / 2 - 10..size * 3 / 4).contains(&answered.unwrap()),
-        "{answered:?}"
-    );
+    let answered = a1.namespaces().run(|| (0..size).take_while(is_answered).last());
+    assert!((size / 2 - 10..size * 3 / 4).contains(&answered.unwrap()), "{answered:?}");
     site.assert_reachability(&"b1 4 203.0.113.1:80 far\n".repeat(20));
-    assert!(
-        metric(
-            &site,
-            r#"netpipe_tenant_refused_connections_total{tenant="busy"}"#
-        ) > 0
-    );
-    let doctor = site
-        .host
-        .netpipe("doctor")
-        .stdout_has("tenant `busy` opens connections too fast");
+    assert!(metric(&site, r#"netpipe_tenant_refused_connections_total{tenant="busy"}"#) > 0);
+    let doctor = site.host.netpipe("doctor").stdout_has("tenant `busy` opens connections too fast");
     doctor.stdout_lacks("tenant `quiet` opens");
     site.host.netpipe("check").status(0);
 }
@@ -163,31 +131,19 @@ fn doctor_trace_and_metrics_tell_of_a_full_table() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "");
-    site.host
-        .netpipe("doctor --all")
-        .stdout_has("no tenant may take more than");
+    site.host.netpipe("doctor --all").stdout_has("no tenant may take more than");
     let size = tracked(&site, "max");
-    site.host
-        .sh("ip link set lo up; echo 600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout");
-    let socket = site
-        .host
-        .namespaces()
-        .run(|| UdpSocket::bind("127.0.0.1:0"))
-        .unwrap();
+    site.host.sh("ip link set lo up; echo 600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout");
+    let socket = site.host.namespaces().run(|| UdpSocket::bind("127.0.0.1:0")).unwrap();
     for nth in 0..size - size / 20 {
         let to = std::net::Ipv4Addr::from_bits(0x7f00_0002 + nth);
         socket.send_to(b"x", (to, 9)).unwrap();
     }
     let hint = "sysctl -w net.netfilter.nf_conntrack_max=";
     let doctor = site.host.netpipe("doctor");
-    doctor
-        .stdout_has("the conntrack table is full")
-        .stdout_has(hint);
+    doctor.stdout_has("the conntrack table is full").stdout_has(hint);
     let traced = site.host.netpipe("trace netns:a1 203.0.113.77").status(1);
     traced.stdout_has(hint);
-    assert_eq!(
-        metric(&site, "netpipe_conntrack_entries_limit"),
-        u64::from(size)
-    );
+    assert_eq!(metric(&site, "netpipe_conntrack_entries_limit"), u64::from(size));
     assert!(metric(&site, "netpipe_conntrack_entries") >= u64::from(size) * 9 / 10);
 }

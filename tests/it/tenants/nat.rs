@@ -31,18 +31,9 @@ const TABLE: &str = "
 fn populate(site: &mut TenantFixture) {
     site.add_network("lan", "10.5.0.0", "--bridge br0 --nat");
     site.add_network("shop", "10.1.0.0", "--tenant acme");
-    let ports = [
-        "127.0.0.1:8082:80",
-        "192.168.7.3:8083:80",
-        "[fd00:192:168:7::3]:8083:80",
-    ];
+    let ports = ["127.0.0.1:8082:80", "192.168.7.3:8083:80", "[fd00:192:168:7::3]:8083:80"];
     site.attach("n1", "lan", "10.5.0.5", &publish_tcp_udp_args("8080:80"));
-    site.attach(
-        "n2",
-        "lan",
-        "10.5.0.6",
-        &ports.map(publish_tcp_udp_args).concat(),
-    );
+    site.attach("n2", "lan", "10.5.0.6", &ports.map(publish_tcp_udp_args).concat());
     site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8081:80"));
     route_loopback_via_gateway(&site.host.get_container("n2"));
 }
@@ -88,11 +79,7 @@ fn the_agent_repairs_it_and_its_death_stops_nothing() {
     populate(&mut site);
     let host = &site.host;
     let agent = Agent::start_settled(host);
-    for damage in [
-        "nft flush ruleset",
-        "ip address flush dev br0",
-        "ip link del br0",
-    ] {
+    for damage in ["nft flush ruleset", "ip address flush dev br0", "ip link del br0"] {
         host.sh(damage);
         until(damage, || host.netpipe("check").into_result());
         site.assert_reachability(TABLE);

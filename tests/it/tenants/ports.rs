@@ -57,19 +57,10 @@ fn a_client_that_keeps_sending_follows_the_port() {
     site.add_network("lan", "10.5.0.0", "--bridge br0 --nat");
     let far = site.host.get_container("far");
     let open = |ip| {
-        EchoClient::connect(
-            far.namespaces(),
-            Protocol::Udp,
-            None,
-            (ip, 9000).into(),
-            PROBE_TIMEOUT,
-        )
-        .unwrap()
+        EchoClient::connect(far.namespaces(), Protocol::Udp, None, (ip, 9000).into(), PROBE_TIMEOUT)
+            .unwrap()
     };
-    let clients: Vec<_> = dual_stack_ips("192.168.7.2")
-        .into_iter()
-        .map(open)
-        .collect();
+    let clients: Vec<_> = dual_stack_ips("192.168.7.2").into_iter().map(open).collect();
     for (name, network, address) in [
         ("a1", "shop", "10.1.0.5"),
         ("a2", "shop", "10.1.0.6"),

@@ -59,10 +59,7 @@ impl Connection {
     #[track_caller]
     fn assert_at_most_8mbit(&self) {
         let times = self.time_each_way(200_000);
-        assert!(
-            times.iter().all(|time| time.as_millis() >= 190),
-            "{times:?}"
-        );
+        assert!(times.iter().all(|time| time.as_millis() >= 190), "{times:?}");
     }
 
     fn assert_above_80kbit(&self) {
@@ -179,15 +176,11 @@ fn the_limit_is_the_tenants_and_is_repaired() {
     host.netpipe("tenant set acme --rate 1mbit").status(0);
     site.add_network("blog", "10.2.0.0", "--tenant acme");
     host.netpipe("network del shop").status(0);
-    host.netpipe("network add blog --tenant acme --exact")
-        .status(0);
+    host.netpipe("network add blog --tenant acme --exact").status(0);
 
     let shown = host.netpipe("tenant show acme");
     shown.stdout_has("RATE").stdout_has("1mbit");
-    assert_eq!(
-        host.netpipe("tenant show acme --json").json()["rate"],
-        "1mbit"
-    );
+    assert_eq!(host.netpipe("tenant show acme --json").json()["rate"], "1mbit");
     host.netpipe("metrics")
         .stdout_has("netpipe_tenant_max_bytes_per_second{tenant=\"acme\"} 125000");
     let limited = show_qdiscs(&site);
@@ -259,9 +252,7 @@ fn a_host_without_the_router_refuses_a_rate_that_its_kernel_lacks() {
         set.status(0);
     } else {
         set.status(1).stderr_has("kernel has no tbf support");
-        scene
-            .run_until_ok(1, "tenant show acme")
-            .stdout_lacks("8mbit");
+        scene.run_until_ok(1, "tenant show acme").stdout_lacks("8mbit");
     }
 }
 
@@ -277,19 +268,13 @@ fn each_host_limits_what_it_receives_and_not_what_is_between_hosts() {
 
     let web = scene.start_container(1, "acme", 5);
     let web = web.container.namespaces();
-    scene.run_until_ok(
-        1,
-        "attach netns:acme-5 net:acme --service api --publish fabric:7000:90",
-    );
+    scene.run_until_ok(1, "attach netns:acme-5 net:acme --service api --publish fabric:7000:90");
     Connection::open(scene.host(3).namespaces(), web, "192.0.2.2:7000").assert_at_most_8mbit();
 
     let job = scene.start_container(2, "acme", 6);
     scene.run_until_ok(1, "tenant set acme --rate 80kbit");
     until_within(FAILOVER_TIMEOUT, "h2 keeps the old rate", || {
-        scene
-            .host(2)
-            .sh("tc qdisc show dev npr1")
-            .contains("rate 80Kbit")
+        scene.host(2).sh("tc qdisc show dev npr1").contains("rate 80Kbit")
     });
     Connection::open(job.container.namespaces(), web, "10.1.0.5:90").assert_above_80kbit();
 }
@@ -309,14 +294,10 @@ fn a_rate_is_refused_beside_an_agent_that_would_ignore_it() {
         });
     } else {
         let record = r#"{"version":1,"since":1,"release":"0.6.0"}"#;
-        scene
-            .netpipe(1, ["kv", "put", "/netpipe/v1/agents/h2", record])
-            .status(0);
+        scene.netpipe(1, ["kv", "put", "/netpipe/v1/agents/h2", record]).status(0);
     }
     let refused = scene.run_until_store_responds(1, "tenant set acme --rate 8mbit");
-    refused
-        .status(3)
-        .stderr_has("host `h2` runs a release of netpipe without --rate");
+    refused.status(3).stderr_has("host `h2` runs a release of netpipe without --rate");
 
     if old.is_ok() {
         scene.stop_agent(2, Signal::SIGTERM);

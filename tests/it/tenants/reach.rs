@@ -84,9 +84,7 @@ fn uplinks(site: &TenantFixture) -> String {
         r#"ip -j address | jq 'map(select(.ifname | startswith("npr")))' | {GLOBAL}"#
     ));
     assert_eq!([inner.lines().count(), outer.lines().count()], [2, 6]);
-    let inner = inner
-        .lines()
-        .map(|ip| format!("b1 {ip}:8082 -\n far {ip}:8082 -\n"));
+    let inner = inner.lines().map(|ip| format!("b1 {ip}:8082 -\n far {ip}:8082 -\n"));
     let outer = outer.lines().map(|ip| format!("a1 {ip}:81 -\n"));
     inner.chain(outer).collect()
 }
@@ -102,20 +100,12 @@ fn a_container_cannot_send_as_another() {
     site.assert_reachability("a4 10.1.0.5:80 a1 10.3.0.5\n a1 203.0.113.1:80 far 192.168.7.2");
 
     // Another container's, free ones of both networks, a gateway's, and one from outside.
-    let forged = [
-        "10.1.0.6",
-        "10.1.0.77",
-        "10.3.0.77",
-        "10.1.0.1",
-        "192.168.7.77",
-    ];
+    let forged = ["10.1.0.6", "10.1.0.77", "10.3.0.77", "10.1.0.1", "192.168.7.77"];
     let a4 = site.host.get_container("a4");
     let mut lines = Vec::new();
     for address in forged {
         for (family, own) in dual_stack_ips(address).into_iter().enumerate() {
-            a4.sh(&format!(
-                "ip link set lo up && ip address add {own} dev lo nodad"
-            ));
+            a4.sh(&format!("ip link set lo up && ip address add {own} dev lo nodad"));
             for to in ["10.1.0.5", "203.0.113.1"] {
                 let to = SocketAddr::new(dual_stack_ips(to)[family], 80);
                 let client = EchoClient::connect(

@@ -11,12 +11,7 @@ use crate::support::poll::until;
 #[track_caller]
 fn is_whole(site: &TenantFixture, port: u16) {
     site.assert_reachability(
-        &[
-            ACME_REACHABILITY,
-            NON_ACME_REACHABILITY,
-            PUBLISHED_PORT_REACHABILITY,
-        ]
-        .concat(),
+        &[ACME_REACHABILITY, NON_ACME_REACHABILITY, PUBLISHED_PORT_REACHABILITY].concat(),
     );
     site.assert_same_source_port_works(&["a1", "b1", "c1"], port);
 }
@@ -36,10 +31,9 @@ fn the_agent_repairs_and_its_death_stops_nothing() {
     );
     let lasting = lasting.unwrap();
     let router = site.router_netns_name("acme");
-    for (damage, port) in [
-        ("nft flush ruleset".to_owned(), 20001),
-        (format!("ip netns del {router}"), 20002),
-    ] {
+    for (damage, port) in
+        [("nft flush ruleset".to_owned(), 20001), (format!("ip netns del {router}"), 20002)]
+    {
         host.sh(&damage);
         until(&damage, || host.netpipe("check").into_result());
         is_whole(&site, port);

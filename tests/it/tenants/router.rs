@@ -17,9 +17,7 @@ fn metadata_services_are_closed_but_for_dns() {
         site.router_netns_name("acme")
     );
     let listed = site.host.sh(&format!("{list} metadata"));
-    let rules = listed
-        .lines()
-        .filter_map(|it| Some(it.trim().split_once(" comment")?.0));
+    let rules = listed.lines().filter_map(|it| Some(it.trim().split_once(" comment")?.0));
     assert_eq!(
         Vec::from_iter(rules),
         [
@@ -41,10 +39,7 @@ fn an_existing_router_gets_the_timeout_for_half_closed_connections() {
     let site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     let inside = |line: &str| {
-        site.host.sh(&format!(
-            "ip netns exec {} sh -c '{line}'",
-            site.router_netns_name("acme")
-        ))
+        site.host.sh(&format!("ip netns exec {} sh -c '{line}'", site.router_netns_name("acme")))
     };
     let key = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
     // As an earlier release has left it.
@@ -60,20 +55,12 @@ fn a_half_closed_connection_gets_a_late_answer() {
     site.attach("a1", "shop", "10.1.0.5", "--in none");
     site.attach("a2", "shop", "10.1.0.6", "");
     let [a1, a2] = ["a1", "a2"].map(|name| site.host.get_container(name));
-    let listener = a2
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:7000"))
-        .unwrap();
-    let mut client = a1
-        .namespaces()
-        .run(|| TcpStream::connect("10.1.0.6:7000"))
-        .unwrap();
+    let listener = a2.namespaces().run(|| TcpListener::bind("0.0.0.0:7000")).unwrap();
+    let mut client = a1.namespaces().run(|| TcpStream::connect("10.1.0.6:7000")).unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     let mut server = listener.accept().unwrap().0;
     // The first read outlasts the kernel's usual timeout of 60 seconds.
-    client
-        .set_read_timeout(Some(Duration::from_secs(65)))
-        .unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(65))).unwrap();
     client.read_exact(&mut [0]).unwrap_err();
     server.write_all(b"!").unwrap();
     client.read_exact(&mut [0]).unwrap();

@@ -46,16 +46,8 @@ impl TenantFixture {
               ip address add ${1}2/$2 dev eth1 $3; ip -n side address add ${1}9/$2 dev eth0 $3
               ip -n side route add default via ${1}2; done");
         let mut servers = EchoServers::default();
-        servers.add(
-            "side",
-            side.namespaces(),
-            (Ipv6Addr::UNSPECIFIED, 80).into(),
-        );
-        servers.add(
-            "host",
-            host.namespaces(),
-            (Ipv6Addr::UNSPECIFIED, 81).into(),
-        );
+        servers.add("side", side.namespaces(), (Ipv6Addr::UNSPECIFIED, 80).into());
+        servers.add("host", host.namespaces(), (Ipv6Addr::UNSPECIFIED, 81).into());
         // One for each address, so that a datagram is answered from the address that it was sent to.
         for address in ["192.168.7.9", "203.0.113.1", "169.254.9.9"] {
             for ip in dual_stack_ips(address) {
@@ -78,26 +70,11 @@ impl TenantFixture {
             on(format!("192.168.7.{nth}")) + &on(format!("[fd00:192:168:7::{nth}]"))
         });
         site.attach("a1", "shop", "10.1.0.5", &publish_tcp_udp_args("8080:80"));
-        site.attach(
-            "a2",
-            "shop",
-            "10.1.0.6",
-            &publish_tcp_udp_args("127.0.0.1:8082:80"),
-        );
-        site.attach(
-            "a3",
-            "back",
-            "10.2.0.5",
-            &publish_tcp_udp_args("0.0.0.0:8084:80"),
-        );
+        site.attach("a2", "shop", "10.1.0.6", &publish_tcp_udp_args("127.0.0.1:8082:80"));
+        site.attach("a3", "back", "10.2.0.5", &publish_tcp_udp_args("0.0.0.0:8084:80"));
         site.attach("a4", "vault", "10.3.0.5", "");
         site.attach("b1", "blog", "10.1.0.5", &second);
-        site.attach(
-            "b2",
-            "blog",
-            "10.1.0.7",
-            &publish_tcp_udp_args("8089-8090:79-80"),
-        );
+        site.attach("b2", "blog", "10.1.0.7", &publish_tcp_udp_args("8089-8090:79-80"));
         site.attach("c1", "wiki", "10.1.0.5", &third);
         site.attach("c2", "wiki", "10.1.0.6", "-p 8083:80");
         route_loopback_via_gateway(&site.host.get_container("b2"));
@@ -131,9 +108,7 @@ impl TenantFixture {
     /// The name of a tenant's router for `ip netns`.
     #[track_caller]
     pub fn router_netns_name(&self, tenant: &str) -> String {
-        let name = self
-            .host
-            .sh(&format!("cd /run/netns; ls netpipe-{tenant}-*"));
+        let name = self.host.sh(&format!("cd /run/netns; ls netpipe-{tenant}-*"));
         name.trim().to_owned()
     }
 
@@ -147,9 +122,7 @@ impl TenantFixture {
         // The answers come first: a silence proves something only when neighbours are known.
         let mut faults = self.faults(&open);
         faults.extend(self.faults(&shut));
-        let leaks = shut
-            .iter()
-            .filter(|one| self.servers.have_received(&one.line));
+        let leaks = shut.iter().filter(|one| self.servers.have_received(&one.line));
         faults.extend(leaks.map(|probe| format!("{}: it was heard", probe.line)));
         assert!(faults.is_empty(), "{faults:#?}\n{}", self.state());
     }
@@ -163,10 +136,7 @@ impl TenantFixture {
                     EchoClient::connect(place, probe.protocol, None, probe.to, PROBE_TIMEOUT)
                 })
             };
-            let all: Vec<_> = probes
-                .iter()
-                .map(|probe| scope.spawn(move || ask(probe)))
-                .collect();
+            let all: Vec<_> = probes.iter().map(|probe| scope.spawn(move || ask(probe))).collect();
             let ended = all.into_iter().map(|one| one.join().unwrap());
             ended.flatten().collect()
         })
@@ -206,9 +176,7 @@ impl TenantFixture {
     /// The port must be below the ephemeral ones, which earlier probes may still hold.
     #[track_caller]
     pub fn assert_same_source_port_works(&self, names: &[&str], port: u16) {
-        let ends = dual_stack_ips("10.1.0.5")
-            .into_iter()
-            .zip(dual_stack_ips("203.0.113.1"));
+        let ends = dual_stack_ips("10.1.0.5").into_iter().zip(dual_stack_ips("203.0.113.1"));
         for ((own, far), protocol) in ends.flat_map(|ends| PROTOCOLS.map(|one| (ends, one))) {
             let (own, far) = (Some((own, port).into()), (far, 80).into());
             let open = |name: &&str| {

@@ -75,19 +75,14 @@ fn a_store_on_another_machine_is_closed_by_address_and_by_name() {
     assert_connections(&site, &first, &[]);
 
     use_store(&site, "http://203.0.113.1,[fd00:203:0:113::1]:2379");
-    assert_connections(
-        &site,
-        &[web, second].concat(),
-        &[first[0], first[1], "203.0.113.1:2380"],
-    );
+    assert_connections(&site, &[web, second].concat(), &[first[0], first[1], "203.0.113.1:2380"]);
 
     let hosts = host.directory().join("hosts");
     fs::write(&hosts, "192.168.7.9 db.test\nfd00:192:168:7::9 db.test\n").unwrap();
     host.sh(&format!("mount --bind {} /etc/hosts", hosts.display()));
     use_store(&site, "http://db.test");
     host.add_container("a2");
-    host.netpipe("attach netns:a2 net:shop -p 8080:80")
-        .status(0);
+    host.netpipe("attach netns:a2 net:shop -p 8080:80").status(0);
     // The etcd names its first address in its list of members.
     assert_connections(&site, &web, &[second[0], second[1], first[0]]);
 
@@ -115,10 +110,7 @@ fn a_name_that_does_not_resolve_keeps_its_last_address() {
         nsswitch.display()
     ));
     // The first endpoint keeps the store usable. Port 80 is that of the web servers.
-    use_store(
-        &site,
-        "http://203.0.113.1,http://db.test:80,http://other.test:4001",
-    );
+    use_store(&site, "http://203.0.113.1,http://db.test:80,http://other.test:4001");
 
     fs::write(&hosts, "").unwrap();
     host.sh("nft flush ruleset");
@@ -130,8 +122,7 @@ fn a_name_that_does_not_resolve_keeps_its_last_address() {
         // The other name keeps the agent trying, after the events of its start have ended.
         fs::write(&hosts, format!("{address} db.test\n")).unwrap();
         poll::until("the agent closes the new address", || {
-            host.sh("nft list ruleset")
-                .contains(&format!("{address} . tcp . 80"))
+            host.sh("nft list ruleset").contains(&format!("{address} . tcp . 80"))
         });
     }
 }
@@ -150,12 +141,7 @@ fn a_store_on_the_host_is_closed_at_every_address() {
     use_store(&site, "127.0.0.1");
 
     site.assert_reachability("n1 10.5.0.1:81 host");
-    let closed = [
-        "10.5.0.1:2379",
-        "[fd00:10:5::1]:2379",
-        "192.168.7.2:2379",
-        "192.168.7.3:2379",
-    ];
+    let closed = ["10.5.0.1:2379", "[fd00:10:5::1]:2379", "192.168.7.2:2379", "192.168.7.3:2379"];
     assert_connections(&site, &["192.168.7.3:8080"], &closed);
 }
 
@@ -172,10 +158,8 @@ fn a_store_on_the_host_is_closed_to_a_drivers_own_bridge() {
 
     // The drivers' bridges are recognised by their names.
     let app = host.add_container("app");
-    host.netpipe("bridge add npb0123456789ab --address 10.5.0.1/24")
-        .status(0);
-    host.netpipe("attach netns:app npb0123456789ab 10.5.0.5/24")
-        .status(0);
+    host.netpipe("bridge add npb0123456789ab --address 10.5.0.1/24").status(0);
+    host.netpipe("attach netns:app npb0123456789ab 10.5.0.5/24").status(0);
     let connects = |wait| {
         let store = "10.5.0.1:2379".parse().unwrap();
         EchoClient::connect(app.namespaces(), Protocol::Tcp, None, store, wait).is_ok()

@@ -85,11 +85,7 @@ fn a_routing_rule_for_a_tenants_subnet_is_reported_with_the_rule_that_works() {
     let [(detail, fix)] = doctor(&site, "warn").try_into().unwrap();
     assert!(detail.contains("`from 10.1.0.0/24` misses network `shop`"));
     site.host.sh(&fix);
-    assert!(
-        site.host
-            .get_container("a1")
-            .eventually_reaches("198.51.100.1")
-    );
+    assert!(site.host.get_container("a1").eventually_reaches("198.51.100.1"));
     assert_eq!(doctor(&site, "warn"), []);
 }
 
@@ -128,10 +124,7 @@ const OF_LINK_LOCAL: [(&str, &str); 3] = [
         "iptables-legacy -w 60 -A FORWARD -s 169.254.64.3 -d 192.168.8.9 -j DROP",
         "iptables-legacy -w 60 -F",
     ),
-    (
-        "ip rule add pref 9 from 169.254.64.3 to 192.168.8.9 prohibit",
-        "ip rule del pref 9",
-    ),
+    ("ip rule add pref 9 from 169.254.64.3 to 192.168.8.9 prohibit", "ip rule del pref 9"),
 ];
 
 #[test]
@@ -141,10 +134,7 @@ fn the_link_local_range_stays_while_rules_name_it_and_no_connection_ends_with_it
     }
     for (rule, removal) in OF_LINK_LOCAL {
         let site = site_after(&format!("iptables-nft -P FORWARD DROP; {rule}"));
-        let (a1, far) = (
-            site.host.get_container("a1"),
-            site.host.get_container("far"),
-        );
+        let (a1, far) = (site.host.get_container("a1"), site.host.get_container("far"));
         assert!(a1.eventually_reaches("192.168.7.9") && !a1.reaches("192.168.8.9"));
         let ends = [(&a1, "203.0.113.1:80"), (&far, "192.168.7.2:8080")];
         let open = ends.into_iter().flat_map(|(from, to)| {
@@ -210,17 +200,9 @@ fn the_hosts_helper_for_ftp_opens_a_published_servers_passive_port() {
     );
     site.attach("a2", "shop", "10.1.0.6", "-p 21:21");
     site.assert_reachability(WORKS);
-    let (a2, far) = (
-        site.host.get_container("a2"),
-        site.host.get_container("far"),
-    );
-    let listener = a2
-        .namespaces()
-        .run(|| TcpListener::bind("0.0.0.0:21"))
-        .unwrap();
-    let client = far
-        .namespaces()
-        .run(|| TcpStream::connect("192.168.7.2:21"));
+    let (a2, far) = (site.host.get_container("a2"), site.host.get_container("far"));
+    let listener = a2.namespaces().run(|| TcpListener::bind("0.0.0.0:21")).unwrap();
+    let client = far.namespaces().run(|| TcpStream::connect("192.168.7.2:21"));
     let (client, (mut server, _)) = (client.unwrap(), listener.accept().unwrap());
     client.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     let mut lines = BufReader::new(&client).lines();

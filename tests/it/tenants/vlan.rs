@@ -54,12 +54,8 @@ fn keep_apart(site: &TenantFixture) {
     site.assert_reachability(OF_EMCA);
     site.assert_same_source_port_works(&["a1", "b1"], 20000);
 
-    let socket = |name| {
-        host.get_container(name)
-            .namespaces()
-            .run(|| UdpSocket::bind("0.0.0.0:67"))
-            .unwrap()
-    };
+    let socket =
+        |name| host.get_container(name).namespaces().run(|| UdpSocket::bind("0.0.0.0:67")).unwrap();
     let sender = socket("a1");
     sender.set_broadcast(true).unwrap();
     for name in ["a2", "box"] {
@@ -106,10 +102,7 @@ fn on_open_vswitch() {
 /// With br_netfilter, the host's connection tracking and NAT see the frames of every VLAN.
 #[test]
 fn on_a_linux_bridge_under_dockers_firewall() {
-    if !["vlan_filtering", "nftables", "br_netfilter"]
-        .into_iter()
-        .all(needs)
-    {
+    if !["vlan_filtering", "nftables", "br_netfilter"].into_iter().all(needs) {
         return;
     }
     let mut site = TenantFixture::new();
@@ -119,10 +112,8 @@ fn on_a_linux_bridge_under_dockers_firewall() {
     let host = &site.host;
     host.sh("ip link add trunk0 up master br0 type veth peer name eth0 netns box");
     host.netpipe("vlan add br0 trunk0 10").status(0);
-    machine.sh(
-        "set -e; ip link set eth0 up; ip link add eth1 link eth0 up type vlan id 10
+    machine.sh("set -e; ip link set eth0 up; ip link add eth1 link eth0 up type vlan id 10
         ip address add 10.1.0.200/24 dev eth1; ip address add fd00:10:1::200/64 dev eth1 nodad
-        ip route add default via 10.1.0.1; ip route add default via fd00:10:1::1",
-    );
+        ip route add default via 10.1.0.1; ip route add default via fd00:10:1::1");
     keep_apart(&site);
 }

@@ -12,8 +12,7 @@ fn start_host() -> Host {
     } else {
         host.start_ovs();
         for name in ["netpipe0", "br0"] {
-            host.netpipe(format!("bridge add {name} --ovs --datapath netdev"))
-                .status(0);
+            host.netpipe(format!("bridge add {name} --ovs --datapath netdev")).status(0);
         }
     }
     host
@@ -21,21 +20,13 @@ fn start_host() -> Host {
 
 #[track_caller]
 fn assert_network(host: &Host, name: &str, expected: &serde_json::Value) {
-    let shown = host
-        .netpipe(format!("network show {name} --json"))
-        .status(0)
-        .json();
-    assert_eq!(
-        &json!([shown["bridge"], shown["tenant"], shown["carried_by"]]),
-        expected
-    );
+    let shown = host.netpipe(format!("network show {name} --json")).status(0).json();
+    assert_eq!(&json!([shown["bridge"], shown["tenant"], shown["carried_by"]]), expected);
 }
 
 fn run_file(host: &Host, command: &str, networks: &str) -> RunOutput {
     let file = format!("version: 1\nname: site\nnetworks: {{{networks}}}\n");
-    host.command(format!("{command} -f -"))
-        .stdin_text(&file)
-        .run()
+    host.command(format!("{command} -f -")).stdin_text(&file).run()
 }
 
 #[test]
@@ -46,8 +37,7 @@ fn an_automatic_ovs_bridge_stays_the_fabrics_for_later_vlans() {
     let host = Host::new();
     host.start_ovs();
     let add = |name: &str, vlan: u16, carrier: &str| {
-        host.netpipe(format!("network add {name} --bridge ovs0 --vlan {vlan}"))
-            .status(0);
+        host.netpipe(format!("network add {name} --bridge ovs0 --vlan {vlan}")).status(0);
         assert_network(&host, name, &json!(["ovs0", name, carrier]));
     };
 
@@ -68,8 +58,7 @@ fn a_command_decides_once() {
     host.netpipe("network add office --vlan 20 --bridge br0")
         .status(0)
         .stdout_has("carried by a trunk");
-    host.netpipe("network add lab --vlan 30 --bridge br0 --tenant acme --layer2")
-        .status(0);
+    host.netpipe("network add lab --vlan 30 --bridge br0 --tenant acme --layer2").status(0);
     host.netpipe(
         "network add plain --vlan 40 --bridge br0 --subnet 10.0.0.0/24 --carried-by trunk",
     )
@@ -86,8 +75,7 @@ fn a_command_decides_once() {
             .stdout_has("there already");
         assert_network(&host, name, &expected);
     }
-    host.netpipe("network add plain --vlan 40")
-        .stderr_has("--tenant plain");
+    host.netpipe("network add plain --vlan 40").stderr_has("--tenant plain");
     host.netpipe("network add lab --vlan 30 --bridge br0 --tenant acme --exact")
         .stdout_has("there already");
     host.netpipe("network add office --layer2").status(0);
@@ -118,11 +106,9 @@ fn files_and_the_provider_have_the_same_defaults() {
             .stdout_has("ADDRESS_DB=10.");
     }
     assert_network(&host, "shop", &json!(["netpipe0", "shop", "fabric"]));
-    host.netpipe(format!("{up} --carried-by=trunk net"))
-        .status(0);
+    host.netpipe(format!("{up} --carried-by=trunk net")).status(0);
     assert_network(&host, "shop", &json!(["netpipe0", "shop", "trunk"]));
-    host.netpipe("compose --project-name=shop down net")
-        .status(0);
+    host.netpipe("compose --project-name=shop down net").status(0);
     host.netpipe("network show shop").status(4);
 }
 
@@ -132,26 +118,17 @@ fn the_provider_keeps_an_existing_vlan_and_gives_a_new_one_a_tenant() {
         return;
     }
     let host = start_host();
-    host.netpipe("network add office --vlan 10 --bridge br0 --tenant acme")
-        .status(0);
-    host.netpipe("network add plain --vlan 20 --bridge br0 --subnet 10.0.0.0/24")
-        .status(0);
+    host.netpipe("network add office --vlan 10 --bridge br0 --tenant acme").status(0);
+    host.netpipe("network add plain --vlan 20 --bridge br0 --subnet 10.0.0.0/24").status(0);
 
     for (name, options, expected) in [
         ("office", "--vlan=10", json!(["br0", "acme", "trunk"])),
         ("plain", "--vlan=20", json!(["br0", null, null])),
-        (
-            "shop",
-            "--vlan=30 --bridge=br0",
-            json!(["br0", "shop", "trunk"]),
-        ),
+        ("shop", "--vlan=30 --bridge=br0", json!(["br0", "shop", "trunk"])),
     ] {
         let up = format!("compose --project-name={name} up --network={name} {options} net");
         for _ in 0..2 {
-            host.netpipe(up.as_str())
-                .status(0)
-                .stdout_has("BRIDGE=br0")
-                .stdout_has("SUBNET=10.");
+            host.netpipe(up.as_str()).status(0).stdout_has("BRIDGE=br0").stdout_has("SUBNET=10.");
         }
         assert_network(&host, name, &expected);
     }
@@ -165,13 +142,9 @@ fn an_existing_vlan_needs_no_name_that_suits_a_tenant() {
     let host = start_host();
     let name = "_lab";
     let add = format!("network add {name} --vlan 10");
-    host.netpipe(add.as_str())
-        .status(2)
-        .stderr_has("--tenant NAME");
+    host.netpipe(add.as_str()).status(2).stderr_has("--tenant NAME");
     host.netpipe(format!("{add} --tenant acme")).status(0);
-    host.netpipe(add.as_str())
-        .status(0)
-        .stdout_has("there already");
+    host.netpipe(add.as_str()).status(0).stdout_has("there already");
     assert_network(&host, name, &json!(["netpipe0", "acme", "fabric"]));
 }
 
@@ -180,9 +153,7 @@ fn the_default_bridge_comes_and_goes_with_a_port() {
     let host = Host::new();
     host.sh("ip link add eth1 type veth peer name far1");
     let before = host.snapshot();
-    host.netpipe("bridge port add netpipe0 eth1 --dry-run")
-        .status(0)
-        .stdout_has("type bridge");
+    host.netpipe("bridge port add netpipe0 eth1 --dry-run").status(0).stdout_has("type bridge");
     host.netpipe("bridge port add netpipe0 none0").status(4);
     assert_eq!(host.snapshot(), before);
 

@@ -26,10 +26,7 @@ fn create_plain_vlan(options: &str) -> TenantFixture {
 fn add_machine(site: &mut TenantFixture, addresses: &str) {
     let machine = site.start_container("box");
     let host = &site.host;
-    host.netpipe(format!(
-        "attach netns:box ovs1 {addresses} --vlan 10 --no-register"
-    ))
-    .status(0);
+    host.netpipe(format!("attach netns:box ovs1 {addresses} --vlan 10 --no-register")).status(0);
     host.sh("ip link add trunk0 up type veth peer name trunk1 && ip link set trunk1 up");
     host.vsctl("add-port ovs0 trunk0 -- add-port ovs1 trunk1 trunks=10");
     machine.sh("ip link set lo up; ip address add 203.0.113.1/32 dev lo");
@@ -44,10 +41,7 @@ fn read_links(host: &Host) -> String {
 #[track_caller]
 fn assert_gateway(host: &Host, container: &str, gateway: &str) {
     let routes = host.sh(&format!("ip -n {container} -4 route show default"));
-    assert!(
-        routes.starts_with(&format!("default via {gateway} ")),
-        "{routes}"
-    );
+    assert!(routes.starts_with(&format!("default via {gateway} ")), "{routes}");
     assert_eq!(routes.lines().count(), 1, "{routes}");
 }
 
@@ -79,14 +73,11 @@ fn containers_keep_their_links_and_get_a_way_out_and_ports() {
     for old_command in [PLAIN, "attach netns:a1 net:shop", "check"] {
         host.netpipe(old_command).status(0);
     }
-    host.netpipe(format!("{PLAIN} --exact"))
-        .status(3)
-        .stderr_has("to keep the tenant");
+    host.netpipe(format!("{PLAIN} --exact")).status(3).stderr_has("to keep the tenant");
     moved.assert_same(&host.snapshot());
 
     let ports = publish_tcp_udp_args("8080:80");
-    host.netpipe(format!("attach netns:a1 net:shop {ports}"))
-        .status(0);
+    host.netpipe(format!("attach netns:a1 net:shop {ports}")).status(0);
     assert_eq!(read_links(host), links);
     site.assert_reachability(
         "a1 10.1.0.2:80       a2 10.1.0.1
@@ -105,27 +96,18 @@ fn a_failure_at_any_step_leaves_the_vlan_without_a_tenant() {
     let read_state = || {
         host.netpipe("check").status(0);
         let kernel = host.sh("ls /run/netns; ip -n a1 route; ip -n a2 route; nft list tables");
-        [
-            host.netpipe("export").out,
-            host.netpipe("list").out,
-            read_links(host),
-            kernel,
-        ]
+        [host.netpipe("export").out, host.netpipe("list").out, read_links(host), kernel]
     };
     let before = read_state();
 
     let change = format!("{PLAIN} --tenant acme --exact");
     for nth in 1.. {
-        let run = host
-            .command(&change)
-            .inject_fault(&format!("fail:{nth}"))
-            .run();
+        let run = host.command(&change).inject_fault(&format!("fail:{nth}")).run();
         if run.code() == Some(0) {
             assert!(nth > 5, "only {nth} fault points");
             break;
         }
-        run.stderr_has("fault injected")
-            .stderr_has("nothing has changed");
+        run.stderr_has("fault injected").stderr_has("nothing has changed");
         assert_eq!(read_state(), before, "at fault point {nth}");
     }
     assert_gateway(host, "a2", "10.1.0.3");
@@ -146,25 +128,19 @@ fn the_router_of_a_plain_vlan_stays_its_gateway() {
     let apply = |file: &str| host.command("apply --replace -f -").stdin_text(file).run();
     apply(file).status(0);
     assert_gateway(host, "a1", "10.1.0.254");
-    let exported = host
-        .netpipe("export")
-        .stdout_has("default-route: 10.1.0.254")
-        .out;
+    let exported = host.netpipe("export").stdout_has("default-route: 10.1.0.254").out;
     assert!(exported.contains("10.1.0.3"), "{exported}");
 
     let moved = host.kernel_snapshot();
     apply(file).status(0);
     for rest in ["", "--tenant acme --exact"] {
-        host.netpipe(format!("{PLAIN} {old_options} {rest}"))
-            .status(0)
-            .stdout_has("there already");
+        host.netpipe(format!("{PLAIN} {old_options} {rest}")).status(0).stdout_has("there already");
     }
     host.netpipe("attach netns:a1 net:shop --exact").status(0);
     moved.assert_same_kernel(&host.kernel_snapshot());
 
     let ports = publish_tcp_udp_args("8080:80");
-    host.netpipe(format!("attach netns:a1 net:shop {ports}"))
-        .status(0);
+    host.netpipe(format!("attach netns:a1 net:shop {ports}")).status(0);
     site.assert_reachability(
         "a2 4 203.0.113.1:80/tcp box 10.1.0.2
          far 4 192.168.7.2:8080  a1 10.1.0.3",
@@ -199,17 +175,11 @@ fn a_container_is_the_router_also_for_podman() {
     run_plugin(&site.host, &format!("setup {}", pod.netns_path()), &request).status(0);
 
     let host = &site.host;
-    host.netpipe(format!(
-        "network add shop {OWN_ROUTER} --range 10.1.0.254-10.1.0.254"
-    ))
-    .status(0);
+    host.netpipe(format!("network add shop {OWN_ROUTER} --range 10.1.0.254-10.1.0.254")).status(0);
     let router = site.start_container("router");
     let host = &site.host;
-    host.netpipe("attach netns:router net:shop")
-        .status(3)
-        .stderr_has("no free address");
-    host.netpipe("attach netns:router net:shop 10.1.0.254/24 fd00:10:1::254/64")
-        .status(0);
+    host.netpipe("attach netns:router net:shop").status(3).stderr_has("no free address");
+    host.netpipe("attach netns:router net:shop 10.1.0.254/24 fd00:10:1::254/64").status(0);
     router.sh("ip link set lo up; ip address add 203.0.113.1/32 dev lo
         ip address add fd00:203:0:113::1/128 dev lo nodad");
 
@@ -267,29 +237,19 @@ fn a_routing_container_needs_no_port_security_and_others_no_list() {
     let own_router = "network add shop --default-route=10.1.0.254";
     let attach_router = "attach netns:router net:shop 10.1.0.254/24";
     let attach_listed = "attach netns:web net:shop --out none";
-    for command in [
-        "network add shop --vlan 10 --subnet 10.1.0.0/24 --port-security",
-        attach_router,
-    ] {
+    for command in
+        ["network add shop --vlan 10 --subnet 10.1.0.0/24 --port-security", attach_router]
+    {
         host.netpipe(command).status(0);
     }
-    host.netpipe(own_router)
-        .status(3)
-        .stderr_has("--no-port-security");
+    host.netpipe(own_router).status(3).stderr_has("--no-port-security");
     host.netpipe("detach netns:router").status(0);
     host.netpipe(attach_listed).status(0);
-    host.netpipe(own_router)
-        .status(3)
-        .stderr_has("your own router");
+    host.netpipe(own_router).status(3).stderr_has("your own router");
     host.netpipe("detach netns:web").status(0);
 
     host.netpipe(own_router).status(0);
-    host.netpipe(attach_listed)
-        .status(2)
-        .stderr_has("your own router");
-    host.netpipe(attach_router)
-        .status(3)
-        .stderr_has("--no-port-security");
-    host.netpipe(format!("{attach_router} --no-port-security"))
-        .status(0);
+    host.netpipe(attach_listed).status(2).stderr_has("your own router");
+    host.netpipe(attach_router).status(3).stderr_has("--no-port-security");
+    host.netpipe(format!("{attach_router} --no-port-security")).status(0);
 }

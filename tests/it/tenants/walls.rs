@@ -10,13 +10,9 @@ use crate::support::needs;
 fn with_servers_at(ports: &[u16]) -> TenantFixture {
     let mut site = TenantFixture::new();
     let far = site.host.get_container("far");
-    for ip in ["192.168.7.9", "203.0.113.1"]
-        .into_iter()
-        .flat_map(dual_stack_ips)
-    {
+    for ip in ["192.168.7.9", "203.0.113.1"].into_iter().flat_map(dual_stack_ips) {
         for port in ports {
-            site.servers
-                .add("far", far.namespaces(), (ip, *port).into());
+            site.servers.add("far", far.namespaces(), (ip, *port).into());
         }
     }
     site
@@ -60,15 +56,9 @@ fn no_container_sends_into_a_tunnel() {
     site.host.sh("nft delete table inet netpipe-nat");
     site.host.netpipe("detach netns:a2").status(0);
     site.assert_reachability(table);
-    assert!(
-        !lines
-            .iter()
-            .any(|(.., line)| site.servers.have_received(line))
-    );
+    assert!(!lines.iter().any(|(.., line)| site.servers.have_received(line)));
 
-    site.host
-        .netpipe("tunnel peer add vx7 203.0.113.1")
-        .status(0);
+    site.host.netpipe("tunnel peer add vx7 203.0.113.1").status(0);
     site.assert_reachability("a1 4 203.0.113.1:4800/udp -");
     site.host.netpipe("tunnel del vx7").status(0);
     site.assert_reachability("a1 192.168.7.9:4800/udp far");
@@ -83,10 +73,7 @@ fn no_container_sends_into_a_tunnel_of_gre() {
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme");
     site.attach("a1", "shop", "10.1.0.5", "");
-    let (a1, far) = (
-        site.host.get_container("a1"),
-        site.host.get_container("far"),
-    );
+    let (a1, far) = (site.host.get_container("a1"), site.host.get_container("far"));
     a1.sh(
         "ip link add own up type gre remote 192.168.7.9 key 7 && ip route add 10.7.0.0/24 dev own",
     );
@@ -162,8 +149,7 @@ fn ipv6_for_a_tenant_makes_no_router_of_an_older_kernel() {
          late fd00:192:168:8::9:80 -",
     );
     // The administrator makes the host a router after all.
-    site.host
-        .sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding");
+    site.host.sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding");
     site.host.netpipe("check --repair").status(0);
     site.assert_reachability("far fd00:192:168:8::9:80 side");
 }

@@ -14,13 +14,7 @@ fn keys() {
             "get foo",
             "get none",
         ]);
-        pair.assert_same(&[
-            "put a/1 3",
-            "put a/2 2",
-            "put a/3 1",
-            "put b ''",
-            "put a/1 4",
-        ]);
+        pair.assert_same(&["put a/1 3", "put a/2 2", "put a/3 1", "put b ''", "put a/1 4"]);
         pair.assert_same_with_stdin("put stdin", "from\nstdin\n");
         pair.assert_same_with_stdin("put nothing", "");
         pair.assert_same(&[
@@ -185,18 +179,14 @@ fn snapshots() {
             let ours = super::stdout(super::netpipe().args(args));
             let [theirs, ours] = [theirs, &ours].map(|text| {
                 let lines = text.lines().map(mask_durations);
-                lines
-                    .filter(|line| !line.starts_with(['+', '┌', '├', '└']))
-                    .collect::<Vec<_>>()
+                lines.filter(|line| !line.starts_with(['+', '┌', '├', '└'])).collect::<Vec<_>>()
             });
             assert_eq!(ours, theirs, "{version:?}: {form}");
         }
         // What etcdctl restores is what was saved.
         let restored = etcd.directory().join("restored");
         let mut restore = etcd.etcdctl();
-        restore
-            .args(["snapshot", "restore", name, "--data-dir"])
-            .arg(restored);
+        restore.args(["snapshot", "restore", name, "--data-dir"]).arg(restored);
         super::stdout(&mut restore);
         // One bit is told from none.
         let mut bytes = std::fs::read(&file).unwrap();
@@ -236,23 +226,11 @@ fn users_and_roles() {
             "role revoke-permission r z --from-key",
         ]);
         pair.assert_same_in_all_formats(&["role get r", "role get s", "role list"]);
-        pair.assert_same(&[
-            "user add u:pw",
-            "user add u:pw",
-            "user add :pw",
-            "user add root:root",
-        ]);
-        pair.assert_same(&[
-            "user add v --no-password",
-            "user add w --new-user-password x -w json",
-        ]);
+        pair.assert_same(&["user add u:pw", "user add u:pw", "user add :pw", "user add root:root"]);
+        pair.assert_same(&["user add v --no-password", "user add w --new-user-password x -w json"]);
         pair.assert_same_with_stdin("user add x --interactive=false", "secret\n");
         pair.assert_same_with_stdin("user passwd u --interactive=false", "new\n");
-        pair.assert_same(&[
-            "user grant-role u r",
-            "user grant-role u s",
-            "user grant-role u none",
-        ]);
+        pair.assert_same(&["user grant-role u r", "user grant-role u s", "user grant-role u none"]);
         pair.assert_same(&[
             "user get u",
             "user get u --detail",
@@ -280,14 +258,8 @@ fn users_and_roles() {
             "--user u:new get secret",
             "--user u:new user list",
         ]);
-        pair.assert_same(&[
-            "--user u --password new get foo",
-            "--user root:root role get r",
-        ]);
-        pair.assert_same(&[
-            "--user root:root endpoint health",
-            "--user u:new endpoint health",
-        ]);
+        pair.assert_same(&["--user u --password new get foo", "--user root:root role get r"]);
+        pair.assert_same(&["--user root:root endpoint health", "--user u:new endpoint health"]);
         pair.assert_same(&["--user root:root auth disable", "get foo"]);
     });
 }
@@ -301,10 +273,7 @@ fn the_newest_snapshots_are_kept_and_nothing_else_is_removed() {
     for value in ["1", "2", "3"] {
         super::stdout(kv(etcd.endpoint()).args(["put", "a", value]));
         let mut save = kv(etcd.endpoint());
-        super::stdout(
-            save.args(["snapshot", "save", "--keep", "2"])
-                .arg(directory.path()),
-        );
+        super::stdout(save.args(["snapshot", "save", "--keep", "2"]).arg(directory.path()));
     }
     let all = std::fs::read_dir(directory.path()).unwrap();
     let names = all.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -324,9 +293,5 @@ fn the_backup_units_command_saves_a_snapshot() {
     super::stdout(kv(etcd.endpoint()).args(words.split(' ')).arg(&directory));
     let saved = std::fs::read_dir(directory).unwrap().next().unwrap();
     let mut status = super::netpipe();
-    super::stdout(
-        status
-            .args(["snapshot", "status"])
-            .arg(saved.unwrap().path()),
-    );
+    super::stdout(status.args(["snapshot", "status"]).arg(saved.unwrap().path()));
 }

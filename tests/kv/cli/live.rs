@@ -17,23 +17,13 @@ fn watched(etcd: &TestKvServer, args: &[&str], lines: usize) {
 fn a_watch_shows_what_etcdctls_shows() {
     for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let etcd = serve(version);
-        for line in [
-            "put a 1", "put b 2", "put a 3", "del a", "put c 4", "put a 5",
-        ] {
+        for line in ["put a 1", "put b 2", "put a 3", "del a", "put c 4", "put a 5"] {
             stdout(kv(etcd.endpoint()).args(super::words(line)));
         }
         watched(&etcd, &["watch", "a", "--rev", "1"], 12);
         watched(&etcd, &["watch", "a", "b", "--rev", "2", "--prev-kv"], 16);
-        watched(
-            &etcd,
-            &["watch", "--prefix", "", "--rev", "1", "-w", "json"],
-            1,
-        );
-        watched(
-            &etcd,
-            &["watch", "a", "--rev", "3", "--prev-kv", "-w", "fields"],
-            20,
-        );
+        watched(&etcd, &["watch", "--prefix", "", "--rev", "1", "-w", "json"], 1);
+        watched(&etcd, &["watch", "a", "--rev", "3", "--prev-kv", "-w", "fields"], 20);
         watched(&etcd, &["--hex", "watch", "c", "--rev", "1"], 3);
         let exec = [
             "watch",
@@ -50,14 +40,8 @@ fn a_watch_shows_what_etcdctls_shows() {
         let watch = run(kv(etcd.endpoint()).args(["watch", "a", "--rev", "2"]), "");
         let said = String::from_utf8(watch.stderr).unwrap();
         assert_eq!(watch.status.code(), Some(1));
-        assert!(
-            said.contains("required revision has been compacted"),
-            "{said}"
-        );
-        assert!(
-            said.contains("the oldest revision that can be watched is 4"),
-            "{said}"
-        );
+        assert!(said.contains("required revision has been compacted"), "{said}");
+        assert!(said.contains("the oldest revision that can be watched is 4"), "{said}");
     }
 }
 
@@ -119,16 +103,8 @@ fn a_watch_goes_on_at_another_member_and_misses_nothing() {
     let health = run(kv(&endpoints).args(["endpoint", "health"]), "");
     assert_eq!(health.status.code(), Some(1));
     let healthy = format!("{} is healthy", second.endpoint());
-    assert!(
-        String::from_utf8(health.stdout)
-            .unwrap()
-            .starts_with(&healthy)
-    );
-    assert!(
-        String::from_utf8(health.stderr)
-            .unwrap()
-            .contains("is unhealthy")
-    );
+    assert!(String::from_utf8(health.stdout).unwrap().starts_with(&healthy));
+    assert!(String::from_utf8(health.stderr).unwrap().contains("is unhealthy"));
 }
 
 #[test]
@@ -170,10 +146,7 @@ fn a_lock_has_one_holder_whichever_program_that_is() {
 fn the_status_is_the_commands_whatever_becomes_of_the_server() {
     let etcd = serve(Etcd35);
     let script = format!("kill -9 {}; exit 7", etcd.pid());
-    let output = super::run(
-        kv(etcd.endpoint()).args(["lock", "l", "sh", "-c", &script]),
-        "",
-    );
+    let output = super::run(kv(etcd.endpoint()).args(["lock", "l", "sh", "-c", &script]), "");
     assert_eq!(output.status.code(), Some(7), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(said.contains("cannot release the lock"), "{said}");
@@ -229,24 +202,13 @@ fn a_lease_is_kept_alive_until_it_ends() {
     stdout(kv(etcd.endpoint()).args(["lease", "revoke", lease]));
     let (status, rest) = alive.end();
     assert_eq!(status, 0);
-    assert!(
-        rest.ends_with(&format!("lease {lease} expired or revoked.\n")),
-        "{rest}"
-    );
+    assert!(rest.ends_with(&format!("lease {lease} expired or revoked.\n")), "{rest}");
 }
 
 #[test]
 fn a_load_is_put_and_cleaned_away() {
     let etcd = serve(Etcd35);
-    let perf = [
-        "check",
-        "perf",
-        "--duration",
-        "1s",
-        "--auto-compact",
-        "--auto-defrag",
-        "--json",
-    ];
+    let perf = ["check", "perf", "--duration", "1s", "--auto-compact", "--auto-defrag", "--json"];
     let output = run(kv(etcd.endpoint()).args(perf), "");
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(report["puts"].as_u64().unwrap() > 10, "{report}");
@@ -262,10 +224,7 @@ fn a_load_is_put_and_cleaned_away() {
 fn a_server_that_is_silent_is_left_after_a_time() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = silent.local_addr().unwrap().to_string();
-    let said = super::fails(
-        kv(&endpoint).args(["get", "a", "--command-timeout", "200ms"]),
-        1,
-    );
+    let said = super::fails(kv(&endpoint).args(["get", "a", "--command-timeout", "200ms"]), 1);
     assert!(said.contains("--command-timeout"), "{said}");
     // It got what a client sends first.
     let (mut peer, _) = silent.accept().unwrap();
@@ -284,11 +243,7 @@ fn lived(etcd: &TestKvServer, tool: ServerProgram) -> Vec<String> {
     said.push(stdout(ctl().args(["lock", "l", "echo", "held"])));
     let mut elected = Running::start(ctl().args(["elect", "e", "one"]));
     said.push(elected.lines(2).remove(1));
-    said.push(
-        Running::start(ctl().args(["elect", "-l", "e"]))
-            .lines(2)
-            .remove(1),
-    );
+    said.push(Running::start(ctl().args(["elect", "-l", "e"])).lines(2).remove(1));
     let granted = stdout(ctl().args(["lease", "grant", "100"]));
     let lease = granted.split(' ').nth(1).unwrap();
     let renewed = Running::start(ctl().args(["lease", "keep-alive", lease])).lines(1);
@@ -299,11 +254,7 @@ fn lived(etcd: &TestKvServer, tool: ServerProgram) -> Vec<String> {
     until_there_are(&mirror, "m", 1);
     said.push(stdout(mirror.etcdctl().args(["get", "m"])));
     let scaled = stdout(ctl().args(["check", "datascale", "--load", "s"]));
-    said.push(
-        scaled
-            .contains("PASS: Approximate system memory")
-            .to_string(),
-    );
+    said.push(scaled.contains("PASS: Approximate system memory").to_string());
     said
 }
 

@@ -11,10 +11,7 @@ use crate::server::Etcd35;
 /// What a command printed, and whether it succeeded.
 fn outcome(command: &mut Command, stdin: &str) -> (bool, String) {
     let output = run(command, stdin);
-    (
-        output.status.success(),
-        String::from_utf8(output.stdout).unwrap(),
-    )
+    (output.status.success(), String::from_utf8(output.stdout).unwrap())
 }
 
 #[test]
@@ -23,8 +20,7 @@ fn a_hosts_own_store_answers_as_a_server_does() {
     let host = TempDir::new().unwrap();
     // The store is there once something is in it, by `netpipe ip reserve` say.
     let mut made = Command::new(checkout::netpipe_binary());
-    made.args(["ip", "reserve", "n", "10.0.0.1", "--state-dir"])
-        .arg(host.path());
+    made.args(["ip", "reserve", "n", "10.0.0.1", "--state-dir"]).arg(host.path());
     assert!(run(&mut made, "").status.success());
     let made = run(on(host.path()).args(["del", "", "--prefix"]), "");
     assert!(made.status.success(), "{made:?}");
@@ -79,13 +75,7 @@ fn what_needs_a_server_says_so_and_reading_makes_no_store() {
     assert!(!state.exists());
     std::fs::create_dir(&state).unwrap();
     std::fs::write(state.join("kv.redb"), "").unwrap();
-    for line in [
-        "member list",
-        "watch a",
-        "lock l",
-        "elect e v",
-        "lease keep-alive 7",
-    ] {
+    for line in ["member list", "watch a", "lock l", "elect e v", "lease keep-alive 7"] {
         let said = fails(on(&state).args(words(line)), 2);
         assert!(said.contains("needs a server"), "{line}: {said}");
         assert!(said.contains("--endpoints"), "{line}: {said}");
@@ -95,9 +85,7 @@ fn what_needs_a_server_says_so_and_reading_makes_no_store() {
 /// Runs a script with the program as `$0` and a state directory as `$1`, where it may mount.
 fn script(state: &std::path::Path, script: &str) -> String {
     let mut command = Command::new("env");
-    command
-        .args(checkout::unshare_mounts_prefix())
-        .args(["sh", "-ec", script]);
+    command.args(checkout::unshare_mounts_prefix()).args(["sh", "-ec", script]);
     command.arg(checkout::netpipe_binary()).arg(state);
     super::stdout(command.env("NETPIPE_STATE_DIR", state))
 }
@@ -111,10 +99,7 @@ fn a_store_that_may_only_be_read_is() {
          mount --bind \"$1\" \"$1\"; mount -o remount,bind,ro \"$1\"
          \"$0\" kv get a; \"$0\" list --json; \"$0\" kv put a 2 || \"$0\" kv get a",
     );
-    assert!(
-        said.starts_with("OK\na\n1\n") && said.ends_with("a\n1\n"),
-        "{said}"
-    );
+    assert!(said.starts_with("OK\na\n1\n") && said.ends_with("a\n1\n"), "{said}");
 }
 
 #[test]

@@ -105,10 +105,7 @@ fn a_command_that_ends_by_itself_may_leave_a_daemon() {
     let server = serve(NetpipeAsEtcd);
     for status in [0, 255] {
         let script = format!("sleep 600 >/dev/null 2>&1 & echo $!; exit {status}");
-        let output = run(
-            kv(server.endpoint()).args(["lock", "l", "sh", "-c", &script]),
-            "",
-        );
+        let output = run(kv(server.endpoint()).args(["lock", "l", "sh", "-c", &script]), "");
         assert_eq!(output.status.code(), Some(status));
         stdout(Command::new("kill").arg(String::from_utf8_lossy(&output.stdout).trim()));
     }

@@ -47,25 +47,17 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
     let endpoint = first.endpoint();
     await_cluster_version(endpoint);
     let url = url_of(peer_b);
-    let added = until_done(
-        endpoint,
-        &["member", "add", "b", "--peer-urls", &url, "--learner"],
-    );
+    let added = until_done(endpoint, &["member", "add", "b", "--peer-urls", &url, "--learner"]);
     let id = added.split_whitespace().nth(1).unwrap().to_owned();
     // What it prints is what the new member is started with.
     let said: Vec<_> = added
         .lines()
-        .filter_map(|line| {
-            line.strip_prefix("ETCD_")
-                .and_then(|rest| rest.split_once('='))
-        })
+        .filter_map(|line| line.strip_prefix("ETCD_").and_then(|rest| rest.split_once('=')))
         .map(|(name, value)| (format!("ETCD_{name}"), value.trim_matches('"').to_owned()))
         .collect();
     assert_eq!(said.len(), 4, "{added}");
-    let mut variables: Vec<_> = said
-        .iter()
-        .map(|(name, value)| (name.as_str(), value.as_str()))
-        .collect();
+    let mut variables: Vec<_> =
+        said.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     variables.push(("ETCD_LISTEN_PEER_URLS", &url));
     let second = serve_at(Etcd35, &url_of(client_b), &variables);
     until_done(endpoint, &["member", "promote", &id]);
@@ -73,10 +65,7 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
     let found: serde_json::Value = serde_json::from_str(&found).unwrap();
     let members = found["members"].as_array().unwrap();
     let b = members.iter().find(|member| member["name"] == "b").unwrap();
-    assert_eq!(
-        (&b["id"], &b["learner"]),
-        (&id.clone().into(), &false.into())
-    );
+    assert_eq!((&b["id"], &b["learner"]), (&id.clone().into(), &false.into()));
     let moved = until_done(endpoint, &["move-leader", &id, "--cluster"]);
     assert!(moved.trim_end().ends_with(&format!(" to {id}")), "{moved}");
     let status = stdout(kv(endpoint).args(["endpoint", "status", "--cluster", "--json"]));
@@ -86,11 +75,7 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
     assert_eq!(leader["member"], id.as_str());
     let said = super::fails(kv(endpoint).args(["move-leader", &id]), 1);
     assert!(said.contains("no leader endpoint given"), "{said}");
-    for verb in [
-        &["endpoint", "health"][..],
-        &["endpoint", "hashkv"],
-        &["defrag"],
-    ] {
+    for verb in [&["endpoint", "health"][..], &["endpoint", "hashkv"], &["defrag"]] {
         let lines = stdout(kv(endpoint).args(verb).arg("--cluster"));
         assert_eq!(lines.lines().count(), 2, "{lines}");
     }
@@ -99,10 +84,5 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
     let a = back["id"].as_str().unwrap();
     until_done(second.endpoint(), &["move-leader", a, "--cluster"]);
     until_done(endpoint, &["member", "remove", &id]);
-    assert_eq!(
-        stdout(kv(endpoint).args(["member", "list"]))
-            .lines()
-            .count(),
-        1
-    );
+    assert_eq!(stdout(kv(endpoint).args(["member", "list"])).lines().count(), 1);
 }

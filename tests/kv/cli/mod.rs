@@ -100,11 +100,7 @@ fn stdout(command: &mut Command) -> String {
 /// Runs a command that has to fail with this status; what it said.
 fn fails(command: &mut Command, status: i32) -> String {
     let output = run(command, "");
-    assert_eq!(
-        output.status.code(),
-        Some(status),
-        "{command:?}: {output:?}"
-    );
+    assert_eq!(output.status.code(), Some(status), "{command:?}: {output:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 
@@ -116,11 +112,7 @@ struct Running {
 
 impl Running {
     fn start(command: &mut Command) -> Self {
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
         let process = ChildGuard(child);
         Self { process, lines }

@@ -34,9 +34,7 @@ fn comparable(pair: &ServerPair, side: usize, text: &[u8]) -> String {
         for (term, of_etcd) in
             ["\"raft_term\":", "\"RaftTerm\" : "].map(|mark| (mark, format!("{mark}2")))
         {
-            text = (1..9).fold(text, |text, nth| {
-                text.replace(&format!("{term}{nth}"), &of_etcd)
-            });
+            text = (1..9).fold(text, |text, nth| text.replace(&format!("{term}{nth}"), &of_etcd));
         }
     }
     text = text.replace(etcd.endpoint(), "ENDPOINT");
@@ -81,10 +79,7 @@ pub fn mask_durations(line: &str) -> String {
     }
     // The same, but for the padding of a table's cells.
     if line.starts_with('│') {
-        line.split_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ")
-            .replace('|', "│")
+        line.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "│")
     } else {
         line
     }
@@ -128,20 +123,14 @@ impl ServerPair {
         };
         let output = run(asks.args(words(&words_of_line)), stdin);
         let text = String::from_utf8_lossy(&output.stdout);
-        let told = text
-            .strip_prefix("Member ")
-            .and_then(|rest| rest.split_once(" added"));
+        let told = text.strip_prefix("Member ").and_then(|rest| rest.split_once(" added"));
         if let Some((id, _)) = told {
             self.added[side] = id.trim().to_owned();
         }
         if let Some(granted) = text.split(' ').nth(1).filter(|_| line.contains("grant")) {
             self.leases[side] = granted.to_owned();
         }
-        let outcome = if output.status.success() {
-            "done"
-        } else {
-            FAILED
-        };
+        let outcome = if output.status.success() { "done" } else { FAILED };
         let shown = comparable(self, side, &output.stdout);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         (format!("{outcome}\n{shown}"), said)
@@ -208,11 +197,7 @@ impl ServerPair {
     fn end(mut self) {
         self.assert_same(&["get '' --from-key -w json", "role list", "user list"]);
         self.answers.finish();
-        assert!(
-            self.differences.is_empty(),
-            "{}",
-            self.differences.join("\n\n")
-        );
+        assert!(self.differences.is_empty(), "{}", self.differences.join("\n\n"));
     }
 }
 

@@ -18,11 +18,8 @@ struct Proxy {
 impl Proxy {
     /// One that is told of the first member alone.
     fn start(cluster: &Cluster) -> Self {
-        let proxy = Self::with(
-            netpipe().arg("proxy"),
-            &cluster.url(0),
-            free_loopback_addresses(1)[0],
-        );
+        let proxy =
+            Self::with(netpipe().arg("proxy"), &cluster.url(0), free_loopback_addresses(1)[0]);
         while proxy.figure("members") < 3 {}
         proxy
     }
@@ -45,11 +42,7 @@ impl Proxy {
         while TcpStream::connect(address).is_err() {
             assert_eq!(process.process.0.try_wait().unwrap(), None);
         }
-        Self {
-            _process: process,
-            address,
-            url: format!("http://{address}"),
-        }
+        Self { _process: process, address, url: format!("http://{address}") }
     }
 
     /// The answer to a request of HTTP/1.1.
@@ -89,12 +82,9 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
             }
             let key = format!("a/{change}");
             // etcd refuses what is asked just when its leader dies.
-            while !run(
-                kv_with_long_timeout(&proxy.url).args(["put", &key, "v"]),
-                "",
-            )
-            .status
-            .success()
+            while !run(kv_with_long_timeout(&proxy.url).args(["put", &key, "v"]), "")
+                .status
+                .success()
             {}
         }
         stdout(kv_with_long_timeout(&proxy.url).args(["put", "a/end", "v"]));
@@ -200,10 +190,7 @@ fn within_a_namespace(version: ServerProgram) -> Vec<String> {
 fn a_namespace_is_that_of_etcds_proxy() {
     let seen = within_a_namespace(NetpipeAsEtcd);
     assert_eq!(seen, within_a_namespace(Etcd35));
-    assert_eq!(
-        seen.last().unwrap(),
-        "a\noutside\nshop/a\n3\nshop/c\n4\nz\noutside\n"
-    );
+    assert_eq!(seen.last().unwrap(), "a\noutside\nshop/a\n3\nshop/c\n4\nz\noutside\n");
 }
 
 #[test]
@@ -214,10 +201,7 @@ fn locks_elections_leases_and_json_stay_in_the_namespace() {
     for line in ["lock l", "elect l me"] {
         let mut holder = Running::start(kv_with_long_timeout(&proxy.url).args(words(line)));
         let key = holder.lines(1).remove(0);
-        assert_eq!(
-            outside("get '' --prefix --keys-only").trim(),
-            format!("shop/{key}")
-        );
+        assert_eq!(outside("get '' --prefix --keys-only").trim(), format!("shop/{key}"));
         let lease = key.strip_prefix("l/").unwrap();
         outside(&format!("put secret 1 --lease {lease}"));
         let keys =
@@ -269,20 +253,13 @@ fn the_port_for_metrics_serves_no_keys() {
     assert!(proxy.plain("GET", "/health", "").contains(r#""true""#));
     let answer = proxy.plain("POST", "/v3/kv/range", r#"{"key": "YQ=="}"#);
     assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-    fails(
-        kv_with_long_timeout(&address.to_string()).args(["get", "a"]),
-        1,
-    );
+    fails(kv_with_long_timeout(&address.to_string()).args(["get", "a"]), 1);
 }
 
 #[test]
 fn a_watch_in_a_namespace_ends_with_a_request_that_is_too_long() {
     let member = serve(NetpipeAsEtcd);
-    let proxy = Proxy::as_etcd(
-        NetpipeAsEtcd,
-        &member,
-        "--namespace shop/ --max-send-bytes 1000",
-    );
+    let proxy = Proxy::as_etcd(NetpipeAsEtcd, &member, "--namespace shop/ --max-send-bytes 1000");
     let request = format!(r#"{{"create_request": {{"key": "{}"}}}}"#, "a".repeat(1600));
     let answer = proxy.plain("POST", "/v3/watch", &request);
     assert!(answer.contains("too large"), "{answer}");

@@ -12,10 +12,7 @@ fn outcomes(version: ServerProgram) -> Vec<Outcome> {
     let etcd = serve_at(version, &url, ALONE);
     let ctl = |line: &str| {
         let mut command = etcd.etcdctl_of_release(Etcd34);
-        let output = run(
-            command.args(["--endpoints", &url]).args(line.split(' ')),
-            "",
-        );
+        let output = run(command.args(["--endpoints", &url]).args(line.split(' ')), "");
         let said = String::from_utf8(output.stdout).unwrap();
         (output.status.success(), said)
     };

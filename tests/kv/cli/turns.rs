@@ -28,10 +28,7 @@ pub(super) fn for_each_cluster_kind(test: impl Fn(Cluster) + Sync) {
 
 /// Writes a key: etcd refuses what is asked just when its leader dies.
 fn put(urls: &str, key: &str, value: &str) {
-    while !run(kv_with_long_timeout(urls).args(["put", key, value]), "")
-        .status
-        .success()
-    {}
+    while !run(kv_with_long_timeout(urls).args(["put", key, value]), "").status.success() {}
 }
 
 #[test]
@@ -57,10 +54,7 @@ fn an_office_and_a_watchers_command_go_on_without_a_member() {
         let told = std::iter::repeat_with(|| watch.lines(1).remove(0));
         let before = told.take_while(|line| line != r#"ran for "w/after""#);
         let before: Vec<_> = before.collect();
-        assert!(
-            before.contains(&r#"ran for "w/before""#.to_owned()),
-            "{before:?}"
-        );
+        assert!(before.contains(&r#"ran for "w/before""#.to_owned()), "{before:?}");
         first.signal("TERM");
         assert_eq!(second.lines(2)[1], "two");
     });
@@ -117,10 +111,7 @@ fn a_queue_waits_for_its_conditions() {
             stdout(kv_with_long_timeout(&urls).args(["queue", "push", "q", value]));
         }
         stdout(kv_with_long_timeout(&urls).args(["queue", "push", "q/others", "four"]));
-        assert_eq!(
-            stdout(kv_with_long_timeout(&urls).args(["queue", "len", "q"])),
-            "3\n"
-        );
+        assert_eq!(stdout(kv_with_long_timeout(&urls).args(["queue", "len", "q"])), "3\n");
         cluster.members[0].kill();
         put(&urls, "go", "");
         assert_eq!(waiting.lines(2), ["one", "two"]);
@@ -196,14 +187,7 @@ fn services_are_found_while_they_run() {
         assert_eq!(value["Addr"], "10.0.0.1:80");
         cluster.members[2].kill();
         // Whoever uses an address has the next one get another.
-        let used = [
-            "resolve",
-            "shop",
-            "--",
-            "sh",
-            "-c",
-            "echo $SERVICE_ADDRESS; exec cat",
-        ];
+        let used = ["resolve", "shop", "--", "sh", "-c", "echo $SERVICE_ADDRESS; exec cat"];
         let mut users = [(); 2].map(|()| {
             let mut user = Running::start(&mut service(&urls, &used));
             (user.lines(1).remove(0), user)
@@ -213,19 +197,11 @@ fn services_are_found_while_they_run() {
         first.signal("TERM");
         assert_eq!(first.end().0, 0);
         assert_eq!(watch.lines(1), ["- 10.0.0.1:80"]);
-        assert_eq!(
-            stdout(&mut service(&urls, &["resolve", "shop"])),
-            "10.0.0.2:80\n"
-        );
+        assert_eq!(stdout(&mut service(&urls, &["resolve", "shop"])), "10.0.0.2:80\n");
         // Its host is gone: nobody says so.
         second.signal("KILL");
         assert_eq!(watch.lines(1), ["- 10.0.0.2:80"]);
-        assert_eq!(
-            run(&mut service(&urls, &["resolve", "shop"]), "")
-                .status
-                .code(),
-            Some(4)
-        );
+        assert_eq!(run(&mut service(&urls, &["resolve", "shop"]), "").status.code(), Some(4));
     });
 }
 
@@ -239,9 +215,7 @@ fn a_file_has_the_values_and_its_program_is_told() {
         let script =
             "trap 'cat \"$0\"' USR1; cat \"$0\"; while kill -0 $PPID; do read -r _ || :; done";
         let mut fifo = kv_with_long_timeout(&urls);
-        fifo.args([
-            "watch", "conf/", "--prefix", "--render", file, "--signal", "USR1",
-        ]);
+        fifo.args(["watch", "conf/", "--prefix", "--render", file, "--signal", "USR1"]);
         let mut watch = Running::start(fifo.args(["--", "sh", "-c", script, file]));
         stdout(kv_with_long_timeout(&urls).args(["put", "conf/a", "listen 80"]));
         assert_eq!(watch.lines(1), ["listen 80"]);
@@ -249,10 +223,7 @@ fn a_file_has_the_values_and_its_program_is_told() {
         put(&urls, "conf/b", "listen 81");
         watch.write("\n");
         assert_eq!(watch.lines(2), ["listen 80", "listen 81"]);
-        assert_eq!(
-            std::fs::read_to_string(file).unwrap(),
-            "listen 80\nlisten 81\n"
-        );
+        assert_eq!(std::fs::read_to_string(file).unwrap(), "listen 80\nlisten 81\n");
         watch.signal("TERM");
         assert_eq!(watch.end().0, 143);
     });

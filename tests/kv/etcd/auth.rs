@@ -27,14 +27,9 @@ async fn enable(connection: &EtcdConnection) {
     })
     .await
     .unwrap();
-    let role = pb::AuthRoleAddRequest {
-        name: "root".to_owned(),
-    };
+    let role = pb::AuthRoleAddRequest { name: "root".to_owned() };
     auth.role_add(role).await.unwrap();
-    let grant = pb::AuthUserGrantRoleRequest {
-        user: "root".to_owned(),
-        role: "root".to_owned(),
-    };
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() };
     auth.user_grant_role(grant).await.unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
 }
@@ -44,10 +39,7 @@ fn a_user_is_known_by_the_password() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start(release, 1);
         let urls = cluster.urls();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let root = Some(("root", "secret"));
         // Before there are users, one that is given does no harm.
         let kv = EtcdKv::open(&access(&urls, root)).unwrap();
@@ -78,13 +70,7 @@ fn a_user_is_known_by_the_password() {
         assert!(error.hints()[0].contains("--kv-user"), "{error}");
         let wrong = EtcdKv::open(&access(&urls, Some(("root", "wrong"))));
         let error = wrong.err().unwrap();
-        assert!(
-            error.to_string().contains("authentication failed"),
-            "{error}"
-        );
-        assert!(
-            !format!("{error:?}").contains("wrong"),
-            "the password is shown"
-        );
+        assert!(error.to_string().contains("authentication failed"), "{error}");
+        assert!(!format!("{error:?}").contains("wrong"), "the password is shown");
     }
 }

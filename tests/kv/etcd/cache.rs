@@ -45,10 +45,8 @@ fn the_cache_conforms_on_every_server() {
 fn a_cache_resumes_after_a_break_and_lists_again_after_a_compaction() {
     for release in ALL {
         let cluster = Cluster::start(release, 1);
-        let (store, proxy) = (
-            open(&cluster.urls()),
-            FaultProxy::start(cluster.members[0].address()),
-        );
+        let (store, proxy) =
+            (open(&cluster.urls()), FaultProxy::start(cluster.members[0].address()));
         store.put(b"a/1", b"1").unwrap();
         let followed = follow(&format!("http://{}", proxy.address));
 

@@ -25,9 +25,8 @@ impl Cluster {
         options: impl Fn(usize) -> Vec<String>,
     ) -> Self {
         let all = free_loopback_addresses(count * 2);
-        let urls = all
-            .chunks(2)
-            .map(|at| [format!("{scheme}://{}", at[0]), format!("http://{}", at[1])]);
+        let urls =
+            all.chunks(2).map(|at| [format!("{scheme}://{}", at[0]), format!("http://{}", at[1])]);
         let mut members = TestKvServer::new_cluster(program, &Vec::from_iter(urls));
         let quiet = ["--logger", "zap", "--log-level", "error"];
         let quick = (program == Etcd35).then_some("--unsafe-no-fsync");

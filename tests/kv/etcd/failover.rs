@@ -34,10 +34,7 @@ fn open(cluster: &Cluster, patience: Duration) -> EtcdKv {
 
 /// The place of the member that leads.
 fn leader(cluster: &Cluster) -> usize {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let leads = |member: &usize| {
         runtime.block_on(async {
             let access = KvClientConfig::parse_endpoints(&cluster.url(*member)).unwrap();
@@ -63,11 +60,7 @@ fn a_killed_member_is_not_missed() {
         cluster.members[0].kill();
         (0..20).for_each(|_| increment(&kv));
         assert_eq!(number(&kv).0, 40);
-        assert_eq!(
-            kv.get(b"counter").unwrap().unwrap().version,
-            40,
-            "none twice"
-        );
+        assert_eq!(kv.get(b"counter").unwrap().unwrap().version, 40, "none twice");
         let lease = kv.lease_grant(60, 0).unwrap().id;
         assert_eq!(kv.lease_keepalive(lease).unwrap(), 60);
     }
@@ -83,18 +76,10 @@ fn a_hung_member_is_left() {
         cluster.members[0].send_signal(Signal::SIGSTOP);
         let start = Instant::now();
         increment(&kv);
-        assert!(
-            start.elapsed() < Duration::from_secs(20),
-            "{:?}",
-            start.elapsed()
-        );
+        assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
         cluster.members[0].send_signal(Signal::SIGCONT);
         assert_eq!(number(&kv).0, 2);
-        assert_eq!(
-            kv.get(b"counter").unwrap().unwrap().version,
-            2,
-            "none twice"
-        );
+        assert_eq!(kv.get(b"counter").unwrap().unwrap().version, 2, "none twice");
     }
 }
 
@@ -109,13 +94,7 @@ fn a_store_that_is_gone_is_told() {
     let error = kv.get(b"counter").unwrap_err();
     assert!(start.elapsed() < Duration::from_secs(10));
     let text = error.to_string();
-    assert!(
-        text.contains("does not respond") && text.contains("refused"),
-        "{text}"
-    );
+    assert!(text.contains("does not respond") && text.contains("refused"), "{text}");
     let refused = kv.put(b"a", b"").unwrap_err().to_string();
-    assert!(
-        !refused.contains("may or may not"),
-        "nothing was sent: {refused}"
-    );
+    assert!(!refused.contains("may or may not"), "nothing was sent: {refused}");
 }

@@ -42,10 +42,7 @@ impl Scene {
     }
 
     fn revision(&self) -> i64 {
-        self.direct
-            .range(&RangeRequest::for_key("any"))
-            .unwrap()
-            .revision
+        self.direct.range(&RangeRequest::for_key("any")).unwrap().revision
     }
 
     /// Makes a change whose answer is lost.
@@ -95,9 +92,7 @@ fn start(kv: EtcdKv, txn: Txn) -> JoinHandle<KvResult<TxnResponse>> {
 }
 
 fn swap() -> Txn {
-    Txn::when([Compare::key_missing("a")])
-        .then([Op::put("a", "mine")])
-        .otherwise([Op::get("a")])
+    Txn::when([Compare::key_missing("a")]).then([Op::put("a", "mine")]).otherwise([Op::get("a")])
 }
 
 #[test]
@@ -107,10 +102,7 @@ fn a_swap_without_an_answer_is_looked_up() {
         let done = scene.lose_answer(swap()).unwrap();
         let found = scene.direct.get(b"a").unwrap().unwrap();
         assert!(done.succeeded);
-        assert_eq!(
-            (done.revision, done.responses.len()),
-            (found.mod_revision, 1)
-        );
+        assert_eq!((done.revision, done.responses.len()), (found.mod_revision, 1));
         assert_eq!(found.version, 1, "not repeated");
     }
 }
@@ -119,9 +111,7 @@ fn a_swap_without_an_answer_is_looked_up() {
 fn a_write_without_an_answer_is_looked_up() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let scene = Scene::new(release);
-        let done = scene
-            .lose_answer(Txn::unconditional([Op::put("a", "1")]))
-            .unwrap();
+        let done = scene.lose_answer(Txn::unconditional([Op::put("a", "1")])).unwrap();
         assert!(done.succeeded && scene.version("a") == 1);
         // The answer is as it was lost: what was there before, and what was deleted.
         scene.direct.put(b"b", b"").unwrap();
@@ -199,10 +189,7 @@ fn a_swap_that_comes_late_is_not_made_again() {
         scene.proxy.wait_for_delayed_request(b"mine");
         scene.proxy.close_client_sides();
         assert!(made.join().unwrap().unwrap().succeeded);
-        scene
-            .direct
-            .txn(&Txn::unconditional([Op::delete("a")]))
-            .unwrap();
+        scene.direct.txn(&Txn::unconditional([Op::delete("a")])).unwrap();
         let before = scene.applied();
         scene.proxy.deliver_delayed_requests();
         let end = Instant::now() + Duration::from_secs(20);
@@ -220,11 +207,7 @@ fn a_connection_that_ended_in_a_pause_loses_nothing() {
     let kv = scene.writer();
     scene.proxy.close_connections();
     std::thread::sleep(Duration::from_millis(1100));
-    assert!(
-        kv.txn(&Txn::unconditional([Op::put("a", "1")]))
-            .unwrap()
-            .succeeded
-    );
+    assert!(kv.txn(&Txn::unconditional([Op::put("a", "1")])).unwrap().succeeded);
     assert_eq!(scene.version("a"), 1);
 }
 

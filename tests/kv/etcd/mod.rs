@@ -119,9 +119,7 @@ fn nobody_answers() {
     let cluster = Cluster::start(Etcd35, 1);
     let url = cluster.urls();
     drop(cluster);
-    let error = EtcdKv::open(&KvClientConfig::parse_endpoints(&url).unwrap())
-        .err()
-        .unwrap();
+    let error = EtcdKv::open(&KvClientConfig::parse_endpoints(&url).unwrap()).err().unwrap();
     assert_eq!(error.exit_code(), 1);
     let text = error.to_string();
     assert!(text.contains(&url) && text.contains("refused"), "{text}");

@@ -68,10 +68,7 @@ impl RevisionOffsetKv {
 
     fn range_down(&self, response: &mut RangeResponse) {
         self.down(&mut response.revision);
-        response
-            .kvs
-            .iter_mut()
-            .for_each(|pair| self.pair_down(pair));
+        response.kvs.iter_mut().for_each(|pair| self.pair_down(pair));
     }
 
     fn txn_down(&self, response: &mut TxnResponse) {
@@ -84,10 +81,7 @@ impl RevisionOffsetKv {
                 }
                 OpResponse::Delete(delete) => {
                     self.down(&mut delete.revision);
-                    delete
-                        .prev_kvs
-                        .iter_mut()
-                        .for_each(|pair| self.pair_down(pair));
+                    delete.prev_kvs.iter_mut().for_each(|pair| self.pair_down(pair));
                 }
                 OpResponse::Range(range) => self.range_down(range),
                 OpResponse::Txn(nested) => self.txn_down(nested),

@@ -30,14 +30,10 @@ impl Authority {
     fn sign(&self, directory: &Path, name: &str) -> (PathBuf, PathBuf) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![format!("{name}.test")]).unwrap();
-        params
-            .subject_alt_names
-            .push(SanType::IpAddress("127.0.0.1".parse().unwrap()));
+        params.subject_alt_names.push(SanType::IpAddress("127.0.0.1".parse().unwrap()));
         let cert = params.signed_by(&key, &self.0).unwrap();
-        let files = (
-            directory.join(format!("{name}.pem")),
-            directory.join(format!("{name}-key.pem")),
-        );
+        let files =
+            (directory.join(format!("{name}.pem")), directory.join(format!("{name}-key.pem")));
         std::fs::write(&files.0, cert.pem()).unwrap();
         std::fs::write(&files.1, key.serialize_pem()).unwrap();
         files
@@ -79,28 +75,12 @@ fn both_sides_show_certificates() {
         let answer = opened.and_then(|kv| kv.get(b"a").map_err(Into::into));
         answer.unwrap_err().to_string()
     };
-    let of_stranger = refused(ClientTlsFiles {
-        ca: Some(strange),
-        ..tls.clone()
-    });
-    assert!(
-        of_stranger.contains("invalid peer certificate"),
-        "{of_stranger}"
-    );
-    let of_address = refused(ClientTlsFiles {
-        server_name: None,
-        ..tls.clone()
-    });
+    let of_stranger = refused(ClientTlsFiles { ca: Some(strange), ..tls.clone() });
+    assert!(of_stranger.contains("invalid peer certificate"), "{of_stranger}");
+    let of_address = refused(ClientTlsFiles { server_name: None, ..tls.clone() });
     assert!(of_address.contains("not valid for name"), "{of_address}");
-    let without_key = refused(ClientTlsFiles {
-        key: None,
-        ..tls.clone()
-    });
+    let without_key = refused(ClientTlsFiles { key: None, ..tls.clone() });
     assert!(without_key.contains("requires its key"), "{without_key}");
-    let anonymous = refused(ClientTlsFiles {
-        cert: None,
-        key: None,
-        ..tls
-    });
+    let anonymous = refused(ClientTlsFiles { cert: None, key: None, ..tls });
     assert!(anonymous.contains("does not respond"), "{anonymous}");
 }

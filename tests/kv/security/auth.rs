@@ -34,12 +34,7 @@ struct Talk {
 macro_rules! ask {
     ($talk:ident, $client:ident.$call:ident, $request:expr) => {{
         let asked = $request;
-        let what = format!(
-            "{} {:?} as {:?}",
-            stringify!($call),
-            asked,
-            $talk.token.is_some()
-        );
+        let what = format!("{} {:?} as {:?}", stringify!($call), asked, $talk.token.is_some());
         let request = $talk.signed(asked);
         let answer = $talk.$client.$call(request).await.map(|answer| {
             let mut answer = answer.into_inner();
@@ -55,9 +50,7 @@ impl Talk {
     fn signed<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
-            request
-                .metadata_mut()
-                .insert("token", token.parse().unwrap());
+            request.metadata_mut().insert("token", token.parse().unwrap());
         }
         request
     }
@@ -78,18 +71,11 @@ impl Talk {
 }
 
 fn login(name: &str, password: &str) -> pb::AuthenticateRequest {
-    pb::AuthenticateRequest {
-        name: name.into(),
-        password: password.into(),
-    }
+    pb::AuthenticateRequest { name: name.into(), password: password.into() }
 }
 
 fn user(name: &str, password: &str) -> pb::AuthUserAddRequest {
-    pb::AuthUserAddRequest {
-        name: name.into(),
-        password: password.into(),
-        ..Default::default()
-    }
+    pb::AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() }
 }
 
 fn role(name: &str) -> pb::AuthRoleAddRequest {
@@ -97,27 +83,17 @@ fn role(name: &str) -> pb::AuthRoleAddRequest {
 }
 
 fn give(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
-    pb::AuthUserGrantRoleRequest {
-        user: user.into(),
-        role: role.into(),
-    }
+    pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() }
 }
 
 fn take(user: &str, role: &str) -> pb::AuthUserRevokeRoleRequest {
-    pb::AuthUserRevokeRoleRequest {
-        name: user.into(),
-        role: role.into(),
-    }
+    pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() }
 }
 
 fn permit(role: &str, access: Type, key: &str, end: &str) -> pb::AuthRoleGrantPermissionRequest {
     pb::AuthRoleGrantPermissionRequest {
         name: role.into(),
-        perm: Some(Permission {
-            perm_type: access.into(),
-            key: key.into(),
-            range_end: end.into(),
-        }),
+        perm: Some(Permission { perm_type: access.into(), key: key.into(), range_end: end.into() }),
     }
 }
 
@@ -139,11 +115,7 @@ fn range(key: &str, end: &str) -> pb::RangeRequest {
 }
 
 fn put(key: &str) -> pb::PutRequest {
-    pb::PutRequest {
-        key: key.into(),
-        value: b"value".to_vec(),
-        ..Default::default()
-    }
+    pb::PutRequest { key: key.into(), value: b"value".to_vec(), ..Default::default() }
 }
 
 /// Users and roles while authentication is off, and what keeps it from being turned on.
@@ -151,12 +123,7 @@ async fn setting_up(t: &mut Talk) {
     let _ = ask!(t, auth.auth_status, pb::AuthStatusRequest {});
     let _ = ask!(t, auth.authenticate, login("root", "rootpwd"));
     let _ = ask!(t, auth.auth_enable, pb::AuthEnableRequest {});
-    for (name, password) in [
-        ("", "x"),
-        ("root", "rootpwd"),
-        ("root", "x"),
-        ("alice", "secret"),
-    ] {
+    for (name, password) in [("", "x"), ("root", "rootpwd"), ("root", "x"), ("alice", "secret")] {
         let _ = ask!(t, auth.user_add, user(name, password));
     }
     let _ = ask!(t, auth.user_add, user("long", &"x".repeat(73)));
@@ -191,27 +158,14 @@ async fn setting_up(t: &mut Talk) {
         ("writer", Type::Readwrite, "k", ""),
         ("reader", Type::Read, "p", "q"),
     ] {
-        let _ = ask!(
-            t,
-            auth.role_grant_permission,
-            permit(role, access, key, end)
-        );
+        let _ = ask!(t, auth.role_grant_permission, permit(role, access, key, end));
     }
-    let nothing = pb::AuthRoleGrantPermissionRequest {
-        name: "reader".into(),
-        perm: None,
-    };
+    let nothing = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: None };
     let _ = ask!(t, auth.role_grant_permission, nothing);
-    for (role, key, end) in [
-        ("none", "a", ""),
-        ("reader", "a", "b"),
-        ("reader", "p", "q"),
-    ] {
+    for (role, key, end) in [("none", "a", ""), ("reader", "a", "b"), ("reader", "p", "q")] {
         let _ = ask!(t, auth.role_revoke_permission, forbid(role, key, end));
     }
-    let gone = || pb::AuthRoleDeleteRequest {
-        role: "gone".into(),
-    };
+    let gone = || pb::AuthRoleDeleteRequest { role: "gone".into() };
     let _ = ask!(t, auth.role_delete, gone());
     let _ = ask!(t, auth.role_delete, gone());
     let _ = ask!(t, auth.user_revoke_role, take("alice", "gone"));
@@ -224,18 +178,10 @@ async fn setting_up(t: &mut Talk) {
 /// Everything that looks at users and roles.
 async fn looks(t: &mut Talk) {
     for name in ["root", "alice", "nobody"] {
-        let _ = ask!(
-            t,
-            auth.user_get,
-            pb::AuthUserGetRequest { name: name.into() }
-        );
+        let _ = ask!(t, auth.user_get, pb::AuthUserGetRequest { name: name.into() });
     }
     for role in ["root", "reader", "writer", "none"] {
-        let _ = ask!(
-            t,
-            auth.role_get,
-            pb::AuthRoleGetRequest { role: role.into() }
-        );
+        let _ = ask!(t, auth.role_get, pb::AuthRoleGetRequest { role: role.into() });
     }
     let _ = ask!(t, auth.user_list, pb::AuthUserListRequest {});
     let _ = ask!(t, auth.role_list, pb::AuthRoleListRequest {});
@@ -290,9 +236,7 @@ async fn lends(t: &mut Talk) {
             range_end: end.into(),
             ..pb::WatchCreateRequest::default()
         };
-        let create = pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let endless =
             tokio_stream::StreamExt::chain(tokio_stream::once(create), tokio_stream::pending());
         let request = t.signed(endless);
@@ -309,16 +253,8 @@ async fn lends(t: &mut Talk) {
 /// What must not be done while authentication is on, by whoever asks.
 async fn refused(t: &mut Talk) {
     let root = || "root".to_owned();
-    let _ = ask!(
-        t,
-        auth.user_delete,
-        pb::AuthUserDeleteRequest { name: root() }
-    );
-    let _ = ask!(
-        t,
-        auth.role_delete,
-        pb::AuthRoleDeleteRequest { role: root() }
-    );
+    let _ = ask!(t, auth.user_delete, pb::AuthUserDeleteRequest { name: root() });
+    let _ = ask!(t, auth.role_delete, pb::AuthRoleDeleteRequest { role: root() });
     let _ = ask!(t, auth.user_revoke_role, take("root", "root"));
     let _ = ask!(t, auth.user_add, user("root", "again"));
     let _ = ask!(t, auth.role_add, role("reader"));
@@ -339,11 +275,7 @@ async fn maintains(t: &mut Talk) {
     let _ = ask!(t, maintenance.hash, pb::HashRequest {});
     let _ = ask!(t, maintenance.hash_kv, pb::HashKvRequest { revision: 0 });
     let _ = ask!(t, maintenance.status, pb::StatusRequest {});
-    let _ = ask!(
-        t,
-        maintenance.move_leader,
-        pb::MoveLeaderRequest { target_id: 1 }
-    );
+    let _ = ask!(t, maintenance.move_leader, pb::MoveLeaderRequest { target_id: 1 });
     for linearizable in [false, true] {
         let request = t.signed(pb::MemberListRequest { linearizable });
         let members = t.cluster.member_list(request).await.map(drop);
@@ -372,19 +304,8 @@ async fn talk(port: u16) -> Vec<Exchange> {
     };
     let t = &mut talk;
     // One with a key that alice may not touch.
-    let _ = ask!(
-        t,
-        lease.lease_grant,
-        pb::LeaseGrantRequest { ttl: 1000, id: 600 }
-    );
-    let _ = ask!(
-        t,
-        kv.put,
-        pb::PutRequest {
-            lease: 600,
-            ..put("z")
-        }
-    );
+    let _ = ask!(t, lease.lease_grant, pb::LeaseGrantRequest { ttl: 1000, id: 600 });
+    let _ = ask!(t, kv.put, pb::PutRequest { lease: 600, ..put("z") });
     setting_up(t).await;
     // Nobody, and who only says to be somebody.
     for token in [None, Some("abc"), Some("abcdefghijklmnop.1"), Some("x.y")] {
@@ -459,12 +380,6 @@ fn answer_alike(name: &str, flags: &[String]) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(talk(port))
     };
-    let on = |program| {
-        talk(
-            TestKvServer::start_with_options(program, flags)
-                .address()
-                .port(),
-        )
-    };
+    let on = |program| talk(TestKvServer::start_with_options(program, flags).address().port());
     assert_same_as_etcd(name, 300, || on(Etcd35), || on(Netpipe));
 }

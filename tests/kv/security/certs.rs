@@ -21,12 +21,7 @@ fn the_command_tells_what_it_made() {
     let output = certs(&directory, &["--host", "10.0.0.1", "--days", "9", "--json"]);
     assert!(output.status.success(), "{output:?}");
     let made: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let purposes: Vec<_> = made
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|one| &one["purpose"])
-        .collect();
+    let purposes: Vec<_> = made.as_array().unwrap().iter().map(|one| &one["purpose"]).collect();
     assert_eq!(purposes, ["ca", "server", "peer", "client"]);
     assert_eq!(made[1]["hosts"][0], "10.0.0.1");
     assert_eq!(made[3]["name"], "root");
@@ -40,8 +35,5 @@ fn the_command_tells_what_it_made() {
     assert!(String::from_utf8_lossy(&again.stderr).contains("hint: pass --force"));
     assert_eq!(certs(&directory, &["--force"]).status.code(), Some(2));
     let alice = certs(&directory, &["--client", "alice"]);
-    assert!(
-        String::from_utf8_lossy(&alice.stdout).contains("client-alice.crt"),
-        "{alice:?}"
-    );
+    assert!(String::from_utf8_lossy(&alice.stdout).contains("client-alice.crt"), "{alice:?}");
 }

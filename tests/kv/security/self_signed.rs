@@ -15,10 +15,7 @@ fn make(directory: &Path, name: &str) -> [String; 2] {
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let cert = params.self_signed(&key).unwrap();
-    let pair = [
-        (format!("{name}.crt"), cert.pem()),
-        (format!("{name}.key"), key.serialize_pem()),
-    ];
+    let pair = [(format!("{name}.crt"), cert.pem()), (format!("{name}.key"), key.serialize_pem())];
     pair.map(|(file, pem)| {
         let path = directory.join(file);
         std::fs::write(&path, pem).unwrap();

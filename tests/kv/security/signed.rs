@@ -16,11 +16,8 @@ use crate::server::{Etcd35, Netpipe, TestKvServer};
 /// Makes a key with openssl, and its public half.
 fn make(directory: &Path, name: &str, words: &str) {
     let openssl = |words: &str| {
-        let done = Command::new("openssl")
-            .args(words.split(' '))
-            .current_dir(directory)
-            .output()
-            .unwrap();
+        let done =
+            Command::new("openssl").args(words.split(' ')).current_dir(directory).output().unwrap();
         assert!(done.status.success(), "{words}: {done:?}");
     };
     openssl(&format!("{words} -out {name}"));
@@ -50,10 +47,7 @@ async fn guard(channel: &Channel) {
 
 /// What a member says to a password.
 async fn log_in(channel: &Channel) -> Result<String, String> {
-    let login = pb::AuthenticateRequest {
-        name: "root".into(),
-        password: "secret".into(),
-    };
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
     let answer = AuthClient::new(channel.clone()).authenticate(login).await;
     let answer = answer.map_err(|status| format!("{:?} {}", status.code(), status.message()));
     Ok(answer?.into_inner().token)
@@ -61,14 +55,9 @@ async fn log_in(channel: &Channel) -> Result<String, String> {
 
 /// What a member says to a token.
 async fn read(channel: &Channel, token: &str) -> String {
-    let range = pb::RangeRequest {
-        key: "k".into(),
-        ..pb::RangeRequest::default()
-    };
+    let range = pb::RangeRequest { key: "k".into(), ..pb::RangeRequest::default() };
     let mut request = Request::new(range);
-    request
-        .metadata_mut()
-        .insert("token", token.parse().unwrap());
+    request.metadata_mut().insert("token", token.parse().unwrap());
     match KvClient::new(channel.clone()).range(request).await {
         Ok(_) => "read".into(),
         Err(status) => status.message().into(),
@@ -82,11 +71,7 @@ async fn members_of_both_take_each_others_tokens() {
     make(directory, "rsa1", "genrsa -traditional");
     make(directory, "rsa8", "genpkey -algorithm RSA");
     make(directory, "p256", "ecparam -genkey -noout -name prime256v1");
-    make(
-        directory,
-        "p384",
-        "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384",
-    );
+    make(directory, "p384", "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384");
     let file = |name: &str| directory.join(name).display().to_string();
     for (method, key) in [
         ("HS512", "rsa1"),
@@ -115,10 +100,7 @@ async fn members_of_both_take_each_others_tokens() {
         }
     }
     // A member with the public key alone.
-    let checks = format!(
-        "--auth-token=jwt,sign-method=RS256,pub-key={}",
-        file("rsa8.pub")
-    );
+    let checks = format!("--auth-token=jwt,sign-method=RS256,pub-key={}", file("rsa8.pub"));
     let etcd = TestKvServer::start_with_options(Etcd35, [&checks]);
     let checking = TestKvServer::start_with_options(Netpipe, [checks]);
     let signs = format!(
@@ -150,19 +132,10 @@ fn what_makes_no_signer_is_refused() {
         ("jwt,sign-method=none", "unknown sign-method `none`"),
         ("jwt,sign-method=RS256", "there is no priv-key"),
         ("jwt,sign-method=RS256,priv-key=none", "cannot read `none`"),
-        (
-            "jwt,sign-method=ES256,priv-key=one",
-            "not a PEM private key",
-        ),
+        ("jwt,sign-method=ES256,priv-key=one", "not a PEM private key"),
         ("jwt,sign-method=RS256,pub-key=one", "not a PEM public key"),
-        (
-            "jwt,sign-method=RS256,priv-key=one,pub-key=two.pub",
-            "does not belong to priv-key",
-        ),
-        (
-            "jwt,sign-method=RS256,priv-key=one,ttl=x",
-            "is not a duration",
-        ),
+        ("jwt,sign-method=RS256,priv-key=one,pub-key=two.pub", "does not belong to priv-key"),
+        ("jwt,sign-method=RS256,priv-key=one,ttl=x", "is not a duration"),
         ("jwt,ttl=1m,ttl=2m", "twice"),
         ("jwt,ttl", "unknown option `ttl`"),
     ] {

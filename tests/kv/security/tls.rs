@@ -68,24 +68,15 @@ fn real_etcd_works_with_the_certificates() {
     assert!(good && text.contains("value"), "{text}");
     let cacert = format!("--cacert={}", file("ca.crt"));
     let endpoint = format!("--endpoints=https://127.0.0.1:{}", ports[0]);
-    assert!(
-        !etcdctl(&[&endpoint, &cacert, "get", "key"])
-            .status
-            .success()
-    );
+    assert!(!etcdctl(&[&endpoint, &cacert, "get", "key"]).status.success());
 }
 
 /// Adds `root` and `alice`, without passwords: etcdctl would ask for them.
 fn add_users(files: TlsPathsAndPolicy, port: u16) {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let connector = PeerConnector::new(Some(ReloadingTls::load(files).unwrap()));
-        let channel = connector
-            .lazy_grpc_channel(&format!("https://127.0.0.1:{port}"))
-            .unwrap();
+        let channel = connector.lazy_grpc_channel(&format!("https://127.0.0.1:{port}")).unwrap();
         let mut auth = AuthClient::new(channel);
         for name in ["root", "alice"] {
             let options = netpipe_store::proto::authpb::UserAddOptions { no_password: true };
@@ -125,14 +116,7 @@ fn a_certificate_is_a_user() {
     for command in [
         &["user", "grant-role", "root", "root"][..],
         &["role", "add", "r"],
-        &[
-            "role",
-            "grant-permission",
-            "r",
-            "--prefix",
-            "readwrite",
-            "a/",
-        ],
+        &["role", "grant-permission", "r", "--prefix", "readwrite", "a/"],
         &["user", "grant-role", "alice", "r"],
         &["auth", "enable"],
         &["user", "list"],
@@ -143,15 +127,9 @@ fn a_certificate_is_a_user() {
     let (good, text) = alice(&["put", "a/key", "value"]);
     assert!(good, "{text}");
     let denied = alice(&["put", "b", "value"]);
-    assert!(
-        !denied.0 && denied.1.contains("permission denied"),
-        "{denied:?}"
-    );
+    assert!(!denied.0 && denied.1.contains("permission denied"), "{denied:?}");
     let denied = alice(&["user", "list"]);
-    assert!(
-        !denied.0 && denied.1.contains("permission denied"),
-        "{denied:?}"
-    );
+    assert!(!denied.0 && denied.1.contains("permission denied"), "{denied:?}");
     let (good, text) = alice(&["user", "get", "alice"]);
     assert!(good && text.contains('r'), "{text}");
     let (good, text) = root(&["put", "b", "value"]);
@@ -159,11 +137,7 @@ fn a_certificate_is_a_user() {
     // Without a certificate nobody gets in at all, and not in the clear.
     let cacert = format!("--cacert={}", pki.join("ca.crt").display());
     let https = format!("--endpoints=https://127.0.0.1:{port}");
-    assert!(
-        !etcdctl(&[&https, &cacert, "put", "a/key", "x"])
-            .status
-            .success()
-    );
+    assert!(!etcdctl(&[&https, &cacert, "put", "a/key", "x"]).status.success());
     let http = format!("--endpoints=http://127.0.0.1:{port}");
     assert!(!etcdctl(&[&http, "put", "a/key", "x"]).status.success());
 }
@@ -219,17 +193,9 @@ fn a_member_is_not_reached_from_elsewhere_without_tls() {
     ] {
         let (status, text) = serve(&flags);
         assert_eq!(status, Some(2), "{text}");
-        assert!(
-            text.contains("without TLS") && text.contains("--insecure"),
-            "{text}"
-        );
+        assert!(text.contains("without TLS") && text.contains("--insecure"), "{text}");
     }
-    let (status, text) = serve(&[
-        "--listen-client",
-        "https://127.0.0.1:0",
-        "--listen-peer",
-        here,
-    ]);
+    let (status, text) = serve(&["--listen-client", "https://127.0.0.1:0", "--listen-peer", here]);
     assert_eq!(status, Some(2), "{text}");
     assert!(text.contains("needs a certificate"), "{text}");
 }

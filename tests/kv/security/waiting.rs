@@ -63,10 +63,7 @@ impl Guarded {
     }
 
     async fn is_alive(&self, lease: i64) -> bool {
-        let request = pb::LeaseTimeToLiveRequest {
-            id: lease,
-            keys: false,
-        };
+        let request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
         let mut leases = LeaseClient::new(self.channel.clone());
         let found = leases.lease_time_to_live(self.signed(request)).await;
         found.unwrap().into_inner().ttl > 0

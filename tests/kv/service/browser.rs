@@ -27,21 +27,13 @@ fn ask(address: &str, first: &str, lines: &str) -> (String, Vec<String>, String)
 
 #[test]
 fn pages_get_what_etcds_get() {
-    let flags = [
-        "--cors=http://a.b:80,https://c.d:8443",
-        "--host-whitelist=foo,::1",
-    ];
+    let flags = ["--cors=http://a.b:80,https://c.d:8443", "--host-whitelist=foo,::1"];
     let (ours, theirs) = (
         TestKvServer::start_with_options(Netpipe, flags),
         TestKvServer::start_with_options(Etcd35, flags),
     );
     let mut statuses = std::collections::BTreeSet::new();
-    for first in [
-        "GET /health",
-        "OPTIONS /health",
-        "POST /v3/kv/range",
-        "OPTIONS /v3/kv/put",
-    ] {
+    for first in ["GET /health", "OPTIONS /health", "POST /v3/kv/range", "OPTIONS /v3/kv/put"] {
         for lines in [
             "Host: foo\r\n",
             "Host: foo:99\r\nOrigin: http://a.b:80\r\n",

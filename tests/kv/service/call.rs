@@ -167,11 +167,7 @@ impl GrpcClient {
                 }
             }
         });
-        GrpcStream {
-            messages,
-            answers,
-            kind: method.input(),
-        }
+        GrpcStream { messages, answers, kind: method.input() }
     }
 }
 
@@ -186,9 +182,7 @@ impl GrpcStream {
 
     /// What comes next, if anything does in that time; an error as JSON too.
     pub async fn recv_timeout(&mut self, within: Duration) -> Option<Value> {
-        tokio::time::timeout(within, self.answers.recv())
-            .await
-            .ok()?
+        tokio::time::timeout(within, self.answers.recv()).await.ok()?
     }
 }
 
@@ -197,12 +191,9 @@ fn error(status: &Status) -> Value {
 }
 
 fn to_json(message: &DynamicMessage) -> Value {
-    let options = SerializeOptions::new()
-        .use_proto_field_name(true)
-        .stringify_64_bit_integers(true);
-    message
-        .serialize_with_options(serde_json::value::Serializer, &options)
-        .unwrap()
+    let options =
+        SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(true);
+    message.serialize_with_options(serde_json::value::Serializer, &options).unwrap()
 }
 
 /// The message with what follows `b:` as bytes.

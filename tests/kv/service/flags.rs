@@ -25,25 +25,15 @@ const FLAGS: [&str; 4] = [
 ];
 
 fn put(bytes: usize) -> pb::PutRequest {
-    pb::PutRequest {
-        key: "k".into(),
-        value: vec![b'v'; bytes],
-        ..pb::PutRequest::default()
-    }
+    pb::PutRequest { key: "k".into(), value: vec![b'v'; bytes], ..pb::PutRequest::default() }
 }
 
 fn txn(ops: usize) -> pb::TxnRequest {
-    let put = |number| pb::PutRequest {
-        key: format!("k{number}").into(),
-        ..pb::PutRequest::default()
-    };
-    let op = |number| pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(put(number))),
-    };
-    pb::TxnRequest {
-        success: (0..ops).map(op).collect(),
-        ..pb::TxnRequest::default()
-    }
+    let put =
+        |number| pb::PutRequest { key: format!("k{number}").into(), ..pb::PutRequest::default() };
+    let op =
+        |number| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(number))) };
+    pb::TxnRequest { success: (0..ops).map(op).collect(), ..pb::TxnRequest::default() }
 }
 
 fn told<T>(answer: Result<T, Status>) -> String {
@@ -70,9 +60,7 @@ async fn answers(program: ServerProgram) -> Vec<String> {
         large.key = vec![b'k'; bytes];
         answers.push(told(kv.put(large).await));
     }
-    let role = pb::AuthRoleAddRequest {
-        name: "r".repeat(3_200_000),
-    };
+    let role = pb::AuthRoleAddRequest { name: "r".repeat(3_200_000) };
     answers.push(told(AuthClient::new(channel.clone()).role_add(role).await));
     let lease = pb::LeaseGrantRequest { ttl: 5, id: 0 };
     let lease = LeaseClient::new(channel.clone()).lease_grant(lease).await;
@@ -102,10 +90,7 @@ async fn filled(program: ServerProgram) -> Vec<String> {
         }
     };
     let mut answers = vec![told::<()>(Err(refused)), told(kv.put(put(1)).await)];
-    let delete = pb::DeleteRangeRequest {
-        key: "k".into(),
-        ..pb::DeleteRangeRequest::default()
-    };
+    let delete = pb::DeleteRangeRequest { key: "k".into(), ..pb::DeleteRangeRequest::default() };
     answers.push(told(kv.delete_range(delete).await));
     let mut maintenance = MaintenanceClient::new(channel);
     let alarms = maintenance.alarm(pb::AlarmRequest::default()).await;
@@ -134,9 +119,7 @@ async fn an_idle_watch_hears_how_far_it_is() {
             watch_id: 7,
             ..pb::WatchCreateRequest::default()
         };
-        let create = pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = tokio_stream::once(create).chain(tokio_stream::pending());
         let watch = WatchClient::new(channel).watch(requests).await;
         let mut watch = watch.unwrap().into_inner();

@@ -35,11 +35,7 @@ fn member(
     how: &[&str],
 ) -> TestKvServer {
     let name = format!("m{}", peer.port());
-    let scheme = if how.contains(&"--cert-file") {
-        "https"
-    } else {
-        "http"
-    };
+    let scheme = if how.contains(&"--cert-file") { "https" } else { "http" };
     let advertised = format!("{scheme}://{host}:{}", peer.port());
     let mut member = TestKvServer::new(Netpipe, &format!("{scheme}://{client}"))
         .with_name_and_peer(&name, &format!("{scheme}://{peer}"))
@@ -112,29 +108,15 @@ fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (ChildGuard, Pat
     let resolver = data.join("resolv.conf");
     std::fs::write(&resolver, format!("nameserver {ip}\n")).unwrap();
     let mut dns = Command::new("dnsmasq");
-    dns.args([
-        "--keep-in-foreground",
-        "--conf-file=/dev/null",
-        "--no-resolv",
-        "--no-hosts",
-    ]);
+    dns.args(["--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]);
     dns.args(["--bind-interfaces", "--user=root", "--pid-file="]);
-    dns.arg(format!("--listen-address={ip}"))
-        .arg(format!("--address=/lab.test/{ip}"));
+    dns.arg(format!("--listen-address={ip}")).arg(format!("--address=/lab.test/{ip}"));
     for number in 0..3 {
-        for (service, port) in services
-            .iter()
-            .zip([all[number].port(), all[number + 3].port()])
-        {
-            dns.arg(format!(
-                "--srv-host=_etcd-{service}._tcp.lab.test,h{number}.lab.test,{port}"
-            ));
+        for (service, port) in services.iter().zip([all[number].port(), all[number + 3].port()]) {
+            dns.arg(format!("--srv-host=_etcd-{service}._tcp.lab.test,h{number}.lab.test,{port}"));
         }
     }
-    (
-        ChildGuard(dns.stdin(Stdio::null()).spawn().unwrap()),
-        resolver,
-    )
+    (ChildGuard(dns.stdin(Stdio::null()).spawn().unwrap()), resolver)
 }
 
 #[test]
@@ -143,12 +125,7 @@ fn members_and_clients_find_each_other_in_the_dns() {
     let all = free_loopback_addresses(6);
     let place = |number: usize| (all[number], all[number + 3]);
     let (_dns, resolver) = dns(data.path(), &all, ["client", "server-blue"]);
-    let how = [
-        "--discovery-srv",
-        "lab.test",
-        "--discovery-srv-name",
-        "blue",
-    ];
+    let how = ["--discovery-srv", "lab.test", "--discovery-srv-name", "blue"];
     let _members = [0, 1, 2].map(|number| {
         let host = format!("h{number}.lab.test");
         member(data.path(), Some(&resolver), place(number), &host, &how)
@@ -159,18 +136,12 @@ fn members_and_clients_find_each_other_in_the_dns() {
         list
     };
     while names(&until_done(list)) < 3 {}
-    for program in [
-        netpipe().to_owned(),
-        PathBuf::from(Etcd35.tool_path("etcdctl")),
-    ] {
+    for program in [netpipe().to_owned(), PathBuf::from(Etcd35.tool_path("etcdctl"))] {
         let mut put = with_resolver(&resolver, &program);
         if program == netpipe() {
             put.arg("kv");
         }
-        let put = put
-            .args(["put", "a", "1", "--discovery-srv", "lab.test"])
-            .output()
-            .unwrap();
+        let put = put.args(["put", "a", "1", "--discovery-srv", "lab.test"]).output().unwrap();
         assert!(put.status.success(), "{put:?}");
     }
 }
@@ -211,10 +182,7 @@ fn members_in_the_dns_need_certificates_for_the_domain() {
     // Whoever forges the DNS can name any host that has a certificate for itself.
     let put = format!("put a 1 --discovery-srv lab.test {CLIENT_TLS}");
     let refused = String::from_utf8(kv(&put).output().unwrap().stderr).unwrap();
-    assert!(
-        refused.contains("not valid for name \"lab.test\""),
-        "{refused}"
-    );
+    assert!(refused.contains("not valid for name \"lab.test\""), "{refused}");
     until_done(|| kv(&format!("{certs} --host lab.test --force")));
     assert_eq!(until_done(|| kv(&put)), "OK\n");
     let etcdctl = || {
@@ -235,21 +203,12 @@ fn members_find_each_other_at_a_store_with_tls() {
     kv(format!("certs other --host {ip}"));
     let start = |nth: usize, more: &str| {
         let how = MEMBER_TLS.split(' ').chain(more.split_whitespace());
-        member(
-            data,
-            None,
-            (all[nth], all[nth + 3]),
-            &ip,
-            &how.collect::<Vec<_>>(),
-        )
+        member(data, None, (all[nth], all[nth + 3]), &ip, &how.collect::<Vec<_>>())
     };
     let _known = start(0, "");
     let at = |nth: usize| format!("{CLIENT_TLS} --endpoints https://{}", all[nth]);
     let url = kv(format!("discovery new --size 2 {}", at(0)));
-    let how = format!(
-        "--discovery {url} {}",
-        CLIENT_TLS.replace("--", "--discovery-")
-    );
+    let how = format!("--discovery {url} {}", CLIENT_TLS.replace("--", "--discovery-"));
     let mut wary = start(1, &how.replace("tls/ca", "other/ca"));
     assert_eq!(wary.wait_for_exit().code(), Some(1));
     let _members = [1, 2].map(|nth| start(nth, &how));

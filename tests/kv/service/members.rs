@@ -31,23 +31,21 @@ fn the_smallest_quota_counts_for_all() {
 #[test]
 fn a_stream_that_is_refused_has_the_status_of_that() {
     let body = r#"{"ID":"1"}"#;
-    let told = ServerProgram::NEWEST_ETCD_AND_NETPIPE
-        .iter()
-        .map(|release| {
-            let mut cluster = Cluster::start(*release, 3);
-            cluster.members[1].kill();
-            cluster.members[2].kill();
-            let address = cluster.members[0].address().to_string();
-            // One that led does so for another moment.
-            let end = Instant::now() + Duration::from_secs(60);
-            loop {
-                let answer = send_http_request(&address, "POST", "/v3/lease/keepalive", body);
-                if answer.status != 200 {
-                    break answer;
-                }
-                assert!(Instant::now() < end, "{answer:?}");
+    let told = ServerProgram::NEWEST_ETCD_AND_NETPIPE.iter().map(|release| {
+        let mut cluster = Cluster::start(*release, 3);
+        cluster.members[1].kill();
+        cluster.members[2].kill();
+        let address = cluster.members[0].address().to_string();
+        // One that led does so for another moment.
+        let end = Instant::now() + Duration::from_secs(60);
+        loop {
+            let answer = send_http_request(&address, "POST", "/v3/lease/keepalive", body);
+            if answer.status != 200 {
+                break answer;
             }
-        });
+            assert!(Instant::now() < end, "{answer:?}");
+        }
+    });
     let told: Vec<_> = told.collect();
     assert_eq!(told[0], told[1]);
 }
@@ -61,11 +59,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
     let _server = TestKvServer::start_with_options(Netpipe, [&listen]);
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "it is root's");
-    let put = |command: &mut Command| {
-        command
-            .args(["--endpoints", &url, "put", "a", "1"])
-            .status()
-    };
+    let put = |command: &mut Command| command.args(["--endpoints", &url, "put", "a", "1"]).status();
     let mut ours = Command::new(checkout::netpipe_binary());
     assert!(put(ours.arg("kv")).unwrap().success());
     let mut theirs = Etcd35.etcdctl();
@@ -79,14 +73,9 @@ fn a_key_that_cannot_be_used_is_refused_with_what_can() {
         let path = directory.path().join(name);
         path.to_str().unwrap().to_owned()
     });
-    for kind in [
-        &["rsa:1024"][..],
-        &["ec", "-pkeyopt", "ec_paramgen_curve:P-521"],
-    ] {
+    for kind in [&["rsa:1024"][..], &["ec", "-pkeyopt", "ec_paramgen_curve:P-521"]] {
         let made = Command::new("openssl")
-            .args([
-                "req", "-x509", "-nodes", "-subj", "/CN=x", "-keyout", &key, "-out", &cert,
-            ])
+            .args(["req", "-x509", "-nodes", "-subj", "/CN=x", "-keyout", &key, "-out", &cert])
             .arg("-newkey")
             .args(kind)
             .output()

@@ -32,16 +32,9 @@ pub fn send_http_request(address: &str, method: &str, path: &str, body: &str) ->
         let line = head.lines().find_map(|line| line.strip_prefix(name));
         line.map_or_default(str::trim).to_owned()
     };
-    let body = if field("transfer-encoding:") == "chunked" {
-        unchunked(rest)
-    } else {
-        rest.to_owned()
-    };
-    HttpResponse {
-        status: head[9..12].parse().unwrap(),
-        kind: field("content-type:"),
-        body,
-    }
+    let body =
+        if field("transfer-encoding:") == "chunked" { unchunked(rest) } else { rest.to_owned() };
+    HttpResponse { status: head[9..12].parse().unwrap(), kind: field("content-type:"), body }
 }
 
 fn unchunked(mut rest: &str) -> String {
@@ -62,17 +55,12 @@ fn unchunked(mut rest: &str) -> String {
 fn settled(program: ServerProgram) -> TestKvServer {
     let server = TestKvServer::start(program);
     let end = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    while send_http_request(server.endpoint(), "GET", "/version", "")
-        .body
-        .contains("not_decided")
+    while send_http_request(server.endpoint(), "GET", "/version", "").body.contains("not_decided")
         || !send_http_request(server.endpoint(), "GET", "/metrics", "")
             .body
             .contains("etcd_cluster_version{")
     {
-        assert!(
-            std::time::Instant::now() < end,
-            "{program:?} does not settle"
-        );
+        assert!(std::time::Instant::now() < end, "{program:?} does not settle");
     }
     server
 }
@@ -107,9 +95,7 @@ fn metrics_have_the_names_of_etcds() {
         let text = send_http_request(server.endpoint(), "GET", "/metrics", "").body;
         let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         let kinds = kinds.filter_map(|line| line.split_once(' '));
-        kinds
-            .map(|(name, kind)| (name.to_owned(), kind.to_owned()))
-            .collect()
+        kinds.map(|(name, kind)| (name.to_owned(), kind.to_owned())).collect()
     };
     let (ours, theirs) = (kinds(&ours), kinds(&theirs));
     // What etcd's own alerts and dashboards ask for.
@@ -130,10 +116,7 @@ fn metrics_have_the_names_of_etcds() {
         assert!(ours.contains_key(name), "{name}");
     }
     for (name, kind) in &ours {
-        let own = [
-            "etcd_debugging_lease_total",
-            "netpipe_member_quota_used_bytes",
-        ];
+        let own = ["etcd_debugging_lease_total", "netpipe_member_quota_used_bytes"];
         if !own.contains(&name.as_str()) {
             assert_eq!(theirs.get(name), Some(kind), "{name}");
         }
@@ -144,15 +127,10 @@ fn metrics_have_the_names_of_etcds() {
 fn first_line(address: &str, path: &str, body: &str) -> serde_json::Value {
     let mut stream = TcpStream::connect(address).unwrap();
     let length = body.len();
-    write!(
-        stream,
-        "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}"
-    )
-    .unwrap();
+    write!(stream, "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}")
+        .unwrap();
     let lines = std::io::BufRead::lines(std::io::BufReader::new(stream));
-    let mut json = lines
-        .map(Result::unwrap)
-        .filter(|line| line.starts_with('{'));
+    let mut json = lines.map(Result::unwrap).filter(|line| line.starts_with('{'));
     serde_json::from_str(&json.next().unwrap()).unwrap()
 }
 
@@ -171,9 +149,7 @@ fn streams_of_the_gateway_are_those_of_etcd() {
         let value = observed["result"]["kv"]["value"].take();
         let watched = first_line(address, "/v3/watch", watch);
         let saved = first_line(address, "/v3/maintenance/snapshot", "{}");
-        let blob = saved["result"]["blob"]
-            .as_str()
-            .is_some_and(|blob| !blob.is_empty());
+        let blob = saved["result"]["blob"].as_str().is_some_and(|blob| !blob.is_empty());
         (value, super::call::normalize_response(watched), blob)
     });
     assert_eq!(said[0], said[1]);
@@ -197,10 +173,7 @@ fn a_downgrade_is_noted_until_it_is_cancelled() {
     for (body, said) in [
         (enable, r#""version":"3.5.0""#),
         (enable, "cluster has a downgrade job in progress"),
-        (
-            r#"{"version":"3.4.0"}"#,
-            "cluster has a downgrade job in progress",
-        ),
+        (r#"{"version":"3.4.0"}"#, "cluster has a downgrade job in progress"),
         (cancel, r#""version":"3.5.0""#),
         (cancel, "no inflight downgrade job"),
     ] {

@@ -24,12 +24,7 @@ fn etcdctl(program: ServerProgram, args: &[&str], stdin: &str) -> String {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    child
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(stdin.as_bytes())
-        .unwrap();
+    child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{program:?} {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -38,10 +33,7 @@ fn etcdctl(program: ServerProgram, args: &[&str], stdin: &str) -> String {
 /// Asks a server, as root once there are users.
 fn ask(server: &TestKvServer, line: &str) -> String {
     let endpoint = format!("--endpoints={}", server.endpoint());
-    let args: Vec<_> = [endpoint.as_str()]
-        .into_iter()
-        .chain(line.split(' '))
-        .collect();
+    let args: Vec<_> = [endpoint.as_str()].into_iter().chain(line.split(' ')).collect();
     etcdctl(Etcd35, &args, "")
 }
 
@@ -61,15 +53,7 @@ fn fill(server: &TestKvServer) -> (i64, String) {
         let text = format!("\n{}{large}\n\n", puts.collect::<String>());
         etcdctl(Etcd35, &[&endpoint, "txn"], &text);
     }
-    for line in [
-        "put a 1",
-        "put a 2",
-        "put gone 1",
-        "put b 1",
-        "del gone",
-        "put c 1",
-        "del b",
-    ] {
+    for line in ["put a 1", "put a 2", "put gone 1", "put b 1", "del gone", "put c 1", "del b"] {
         ask(server, line);
     }
     ask(server, &format!("put leased x --lease={lease}"));
@@ -78,14 +62,7 @@ fn fill(server: &TestKvServer) -> (i64, String) {
     let get = ask(server, "get a -w json");
     let get: Value = serde_json::from_str(&get).unwrap();
     let compacted = get["header"]["revision"].as_i64().unwrap();
-    for line in [
-        "put a 4",
-        "put b 2",
-        "del many/7/ --prefix",
-        "put c 2",
-        "put a 5",
-        "del b",
-    ] {
+    for line in ["put a 4", "put b 2", "del many/7/ --prefix", "put c 2", "put a 5", "del b"] {
         ask(server, line);
     }
     ask(server, &format!("compact {compacted} --physical"));
@@ -107,27 +84,17 @@ fn fill(server: &TestKvServer) -> (i64, String) {
 /// What a server says of all that it has.
 fn told(server: &TestKvServer, compacted: i64, lease: &str) -> Vec<String> {
     let mut told = Vec::new();
-    let last = json(server, "get a")["header"]["revision"]
-        .as_i64()
-        .unwrap();
+    let last = json(server, "get a")["header"]["revision"].as_i64().unwrap();
     for revision in compacted..=last {
         let all = json(server, &format!("get a --from-key --rev={revision}"));
         told.push(format!("{revision} {}", all["kvs"]));
     }
     let lease = json(server, &format!("lease timetolive {lease} --keys"));
     told.push(format!("{} {}", lease["granted-ttl"], lease["keys"]));
-    for line in [
-        "role get reader",
-        "user get alice",
-        "user list",
-        "role list",
-    ] {
+    for line in ["role get reader", "user get alice", "user list", "role list"] {
         told.push(ask(server, &format!("{line} --user=root:secret")));
     }
-    told.push(ask(
-        server,
-        "get many/1 --prefix --keys-only --user=alice:wonder",
-    ));
+    told.push(ask(server, "get many/1 --prefix --keys-only --user=alice:wonder"));
     told
 }
 
@@ -144,19 +111,7 @@ fn restore(program: ServerProgram, file: &Path, data: &Path) {
 fn words<'a>(file: &'a Path, data: &'a Path) -> [&'a str; 11] {
     let [file, data] = [file, data].map(|path| path.to_str().unwrap());
     let (cluster, own) = ("--initial-cluster", "--initial-advertise-peer-urls");
-    [
-        "snapshot",
-        "restore",
-        file,
-        "--name",
-        "a",
-        cluster,
-        CLUSTER,
-        own,
-        PEER,
-        "--data-dir",
-        data,
-    ]
+    ["snapshot", "restore", file, "--name", "a", cluster, CLUSTER, own, PEER, "--data-dir", data]
 }
 
 fn netpipe(file: &Path, data: &Path, more: &[&str]) -> Output {
@@ -192,9 +147,7 @@ fn moves(from: ServerProgram, to: ServerProgram) {
     // It can be worked with: this takes most pages of the tree apart.
     let root = "--user=root:secret";
     ask(&new, &format!("del many/ --prefix {root}"));
-    let put = json(&new, "put a 6")["header"]["revision"]
-        .as_i64()
-        .unwrap();
+    let put = json(&new, "put a 6")["header"]["revision"].as_i64().unwrap();
     ask(&new, &format!("compact {put} --physical {root}"));
     ask(&new, &format!("lease revoke {lease} {root}"));
     let left = json(&new, "get a --from-key --keys-only");
@@ -228,17 +181,9 @@ fn a_copied_database_is_taken_if_asked() {
     let into = data.path().join("data");
     let refused = netpipe(&file, &into, &[]);
     let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(
-        said.contains("has no checksum") && said.contains("--skip-hash-check"),
-        "{said}"
-    );
+    assert!(said.contains("has no checksum") && said.contains("--skip-hash-check"), "{said}");
     let taken = netpipe(&file, &into, &["--skip-hash-check"]);
     assert!(taken.status.success(), "{taken:?}");
     std::fs::write(&file, b"npsnap, or anything else").unwrap();
-    assert_eq!(
-        netpipe(&file, &data.path().join("other"), &[])
-            .status
-            .code(),
-        Some(1)
-    );
+    assert_eq!(netpipe(&file, &data.path().join("other"), &[]).status.code(), Some(1));
 }

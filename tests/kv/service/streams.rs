@@ -27,10 +27,7 @@ fn create(fields: Value) -> Step {
 }
 
 fn put(key: &str, value: &str) -> Step {
-    Call(
-        "etcdserverpb.KV/Put",
-        json!({"key": format!("b:{key}"), "value": format!("b:{value}")}),
-    )
+    Call("etcdserverpb.KV/Put", json!({"key": format!("b:{key}"), "value": format!("b:{value}")}))
 }
 
 fn delete(key: &str, end: &str) -> Step {
@@ -41,10 +38,7 @@ fn delete(key: &str, end: &str) -> Step {
 /// All keys that start with `w/`, with more fields.
 fn all(more: Value) -> Step {
     let mut fields = json!({"key": "b:w/", "range_end": "b:w0"});
-    fields
-        .as_object_mut()
-        .unwrap()
-        .extend(more.as_object().unwrap().clone());
+    fields.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     create(fields)
 }
 
@@ -130,9 +124,7 @@ fn scenes() -> Vec<(&'static str, Vec<Step>)> {
 /// those of one revision together.
 fn sent(program: ServerProgram) -> Vec<(&'static str, Vec<Value>)> {
     let server = TestKvServer::start(program);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.unwrap().block_on(async {
         let caller = GrpcClient::connect(server.endpoint()).await;
         let mut told = Vec::new();
@@ -153,14 +145,7 @@ fn sent(program: ServerProgram) -> Vec<(&'static str, Vec<Value>)> {
                 }
             }
             found.extend(rest(&mut stream).await);
-            told.push((
-                name,
-                if name.contains("pieces") {
-                    events(found)
-                } else {
-                    found
-                },
-            ));
+            told.push((name, if name.contains("pieces") { events(found) } else { found }));
         }
         told
     })
@@ -180,10 +165,7 @@ fn events(responses: Vec<Value>) -> Vec<Value> {
         let events = response.get_mut("events").map(Value::take);
         events.and_then(|events| events.as_array().cloned())
     });
-    lists
-        .flatten()
-        .map(|event| event["kv"]["key"].clone())
-        .collect()
+    lists.flatten().map(|event| event["kv"]["key"].clone()).collect()
 }
 
 fn compare(etcd: ServerProgram) {
@@ -207,10 +189,7 @@ fn compare(etcd: ServerProgram) {
         let sorted = |found: &[Value]| {
             let mut found = found.to_vec();
             found.sort_by_key(|value| {
-                (
-                    value["watch_id"].to_string(),
-                    value["header"]["revision"].to_string(),
-                )
+                (value["watch_id"].to_string(), value["header"]["revision"].to_string())
             });
             found
         };

@@ -23,12 +23,7 @@ fn table() -> impl Iterator<Item = Line> {
         let newer = text.starts_with("3.5 ");
         let line = text.trim_start_matches("3.5 ");
         let (path, body) = line.split_once(' ').unwrap();
-        Line {
-            text,
-            newer,
-            path,
-            body,
-        }
+        Line { text, newer, path, body }
     })
 }
 
@@ -91,9 +86,7 @@ fn call_of(path: &str) -> Option<String> {
 
 /// Asks everything by gRPC.
 fn by_grpc(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.unwrap().block_on(async {
         let caller = GrpcClient::connect(server.endpoint()).await;
         let mut answers = Vec::new();
@@ -117,12 +110,8 @@ fn by_gateway(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Valu
         let body =
             serde_json::from_str(line.body).map(|message| encode_byte_fields(&message).to_string());
         let body = body.unwrap_or_else(|_| line.body.to_owned());
-        let answer = send_http_request(
-            server.endpoint(),
-            "POST",
-            &format!("/v3/{}", line.path),
-            &body,
-        );
+        let answer =
+            send_http_request(server.endpoint(), "POST", &format!("/v3/{}", line.path), &body);
         let mut found = Vec::new();
         for text in answer.body.lines() {
             let value: Value =
@@ -130,11 +119,7 @@ fn by_gateway(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Valu
             found.push(normalize_response(worded(value)));
         }
         // Before version 2 of the gateway a failed precondition had a status of its own.
-        let status = if answer.status == 412 {
-            400
-        } else {
-            answer.status
-        };
+        let status = if answer.status == 412 { 400 } else { answer.status };
         found.push(json!(status));
         (line.text, found)
     });
@@ -148,18 +133,8 @@ fn worded(mut answer: Value) -> Value {
         && fields.contains_key("code")
     {
         fields.remove("error");
-        let library = [
-            "proto:",
-            "json:",
-            "line 1 column",
-            "invalid",
-            "illegal",
-            "unknown value",
-        ];
-        let text = fields
-            .get("message")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
+        let library = ["proto:", "json:", "line 1 column", "invalid", "illegal", "unknown value"];
+        let text = fields.get("message").and_then(Value::as_str).unwrap_or_default();
         if library.iter().any(|word| text.contains(word)) && !text.starts_with("etcdserver:") {
             fields.insert("message".into(), "what is wrong with the JSON".into());
         }

@@ -21,10 +21,7 @@ type AttachmentIndex = BTreeMap<String, BTreeSet<AttachmentId>>;
 
 fn add_to_index(index: &mut AttachmentIndex, record: &AttachmentRecord) {
     if let Some(id) = record.short_container_id() {
-        index
-            .entry(id.into())
-            .or_default()
-            .insert(record.owner.clone());
+        index.entry(id.into()).or_default().insert(record.owner.clone());
     }
 }
 
@@ -71,21 +68,12 @@ impl AttachmentsByContainerId {
     }
 
     pub(super) fn container_name(&self, id: &str) -> Option<String> {
-        Some(
-            lock_ignoring_poison(&self.0)
-                .get(id)?
-                .first()?
-                .target
-                .to_string(),
-        )
+        Some(lock_ignoring_poison(&self.0).get(id)?.first()?.target.to_string())
     }
 
     pub(super) fn find_records(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
         let registry = ctx.registry()?;
-        let owners = lock_ignoring_poison(&self.0)
-            .get(id)
-            .cloned()
-            .unwrap_or_default();
+        let owners = lock_ignoring_poison(&self.0).get(id).cloned().unwrap_or_default();
         let read = |owner| {
             registry
                 .attachment(owner)

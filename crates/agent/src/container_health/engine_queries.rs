@@ -64,10 +64,7 @@ impl HealthTracker {
     /// Tracks the sidecars that the attachments of container `main` list, so that a restarted agent
     /// keeps them until their engine has responded.
     fn restore_recorded_sidecars(&self, main: &str, attachments: &[AttachmentRecord]) {
-        for listing in attachments
-            .iter()
-            .flat_map(|attachment| &attachment.listing)
-        {
+        for listing in attachments.iter().flat_map(|attachment| &attachment.listing) {
             for (description, _) in &listing.sidecars {
                 self.add_sidecar(short_container_id(&description.id), main);
             }
@@ -95,14 +92,9 @@ impl HealthTracker {
     ) -> Result<bool> {
         let ctx = self.shared.open_read_context(Some(&socket))?;
         // Note how many events have arrived so far, to detect one that arrives during the query.
-        let event_count_at_query = lock_ignoring_poison(&self.containers)
-            .entry(id.into())
-            .or_default()
-            .event_count;
-        let status = match ctx
-            .connect_engine()?
-            .query_health_and_signals(id, &ctx.interrupt)
-        {
+        let event_count_at_query =
+            lock_ignoring_poison(&self.containers).entry(id.into()).or_default().event_count;
+        let status = match ctx.connect_engine()?.query_health_and_signals(id, &ctx.interrupt) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             status => status?,
         };
@@ -144,11 +136,8 @@ impl HealthTracker {
     /// Schedules the next resync.
     pub(super) fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
         let reader = self.shared.open_read_context(None)?;
-        let next_resync = self
-            .shared
-            .discovery
-            .time_until_listing_expiry()
-            .unwrap_or(RESYNC_INTERVAL);
+        let next_resync =
+            self.shared.discovery.time_until_listing_expiry().unwrap_or(RESYNC_INTERVAL);
         // With discovery in use, any attachment may need a listing, so read them all.
         let records = if self.shared.discovery.is_used() {
             reader.registry()?.attachments()?.records
@@ -188,16 +177,10 @@ impl HealthTracker {
             return;
         }
 
-        let priority = if is_awaited {
-            WorkPriority::Event
-        } else {
-            WorkPriority::Background
-        };
+        let priority = if is_awaited { WorkPriority::Event } else { WorkPriority::Background };
 
         let query = HealthJob::Ask(id.into());
-        let _ = self
-            .queries
-            .send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
+        let _ = self.queries.send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
     }
 
     /// Returns whether the current periodic resync should query the engine about a container.
@@ -234,10 +217,8 @@ impl HealthTracker {
 
         let ctx = self.shared.open_read_context(Some(socket));
         let ids = Vec::from_iter(ids.iter().map(String::as_str));
-        let stopping = ctx.and_then(|ctx| {
-            ctx.connect_engine()?
-                .find_stopping_containers(&ids, &ctx.interrupt)
-        });
+        let stopping = ctx
+            .and_then(|ctx| ctx.connect_engine()?.find_stopping_containers(&ids, &ctx.interrupt));
 
         // A failed poll counts as finding nothing, and the next poll tries again.
         for id in stopping.unwrap_or_default() {
@@ -251,10 +232,7 @@ impl HealthTracker {
     /// in use. An empty `id` matches all containers.
     pub(super) fn queue_sidecar_search(&self, socket: &Path, id: &str) {
         if self.shared.discovery.is_used() {
-            self.enqueue(
-                HealthJob::Sidecars(socket.into(), id.into()),
-                Duration::ZERO,
-            );
+            self.enqueue(HealthJob::Sidecars(socket.into(), id.into()), Duration::ZERO);
         }
     }
 
@@ -263,22 +241,15 @@ impl HealthTracker {
     pub(super) fn discover_and_add_sidecars(&self, socket: &Path, id: &str) -> Result<WorkOutcome> {
         let ctx = self.shared.open_read_context(Some(socket))?;
         let has_own_attachments = !id.is_empty()
-            && !self
-                .attachments
-                .find_records(&ctx, short_container_id(id))?
-                .is_empty();
+            && !self.attachments.find_records(&ctx, short_container_id(id))?.is_empty();
         if has_own_attachments || !engine_status::is_engine_running(socket) {
             return Ok(WorkOutcome::Done);
         }
 
-        for (sidecar_id, main_id) in ctx
-            .connect_engine()?
-            .list_netns_sharing_containers(id, &ctx.interrupt)?
+        for (sidecar_id, main_id) in
+            ctx.connect_engine()?.list_netns_sharing_containers(id, &ctx.interrupt)?
         {
-            self.add_sidecar(
-                short_container_id(&sidecar_id),
-                short_container_id(&main_id),
-            );
+            self.add_sidecar(short_container_id(&sidecar_id), short_container_id(&main_id));
         }
         Ok(WorkOutcome::Done)
     }

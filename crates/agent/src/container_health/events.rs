@@ -49,10 +49,7 @@ impl HealthTracker {
                 self.remove_sidecar(short_container_id(id));
             }
             EngineEvent::Started { id, .. } => {
-                self.shared
-                    .memory
-                    .services
-                    .add_candidate_container(socket, id);
+                self.shared.memory.services.add_candidate_container(socket, id);
                 self.queue_sidecar_search(socket, id);
             }
             _ => {}
@@ -90,10 +87,7 @@ impl HealthTracker {
                     let is_podman = lock_ignoring_poison(&self.polled).contains_key(socket);
                     FollowUp::query_if(is_podman)
                 }),
-            EngineEvent::Health {
-                id,
-                event: health_event,
-            } => {
+            EngineEvent::Health { id, event: health_event } => {
                 self.apply_health_event(id, *health_event);
             }
             EngineEvent::Changed { id } => {
@@ -118,11 +112,8 @@ impl HealthTracker {
             return;
         };
 
-        let follow_up = change(
-            lock_ignoring_poison(&self.containers)
-                .entry(id.into())
-                .or_default(),
-        );
+        let follow_up =
+            change(lock_ignoring_poison(&self.containers).entry(id.into()).or_default());
         self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
         if follow_up == FollowUp::QueryEngine {
             self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
@@ -152,10 +143,6 @@ enum FollowUp {
 
 impl FollowUp {
     fn query_if(needs_query: bool) -> Self {
-        if needs_query {
-            Self::QueryEngine
-        } else {
-            Self::Nothing
-        }
+        if needs_query { Self::QueryEngine } else { Self::Nothing }
     }
 }

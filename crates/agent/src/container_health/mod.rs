@@ -126,11 +126,7 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
             WorkQueueMessage::Add(HealthJob::Review, Duration::ZERO, WorkPriority::Engine);
         let _ = queries.send(message);
     };
-    let _ = tracker
-        .shared
-        .discovery
-        .request_review
-        .set(Box::new(review));
+    let _ = tracker.shared.discovery.request_review.set(Box::new(review));
 
     let host = tracker.shared.open_read_context(None)?.host;
     let weak = Arc::downgrade(&tracker);
@@ -138,9 +134,7 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         let Some(tracker) = weak.upgrade() else {
             return;
         };
-        tracker
-            .attachments
-            .apply_cache_event(event, contents, &host);
+        tracker.attachments.apply_cache_event(event, contents, &host);
         tracker.handle_cache_event(event);
     });
     Ok(tracker)
@@ -184,10 +178,7 @@ impl HealthTracker {
     fn describe_failure(&self, job: &HealthJob, reason: &str) -> Option<UnrepairedProblemReport> {
         let (name, detail) = match job {
             HealthJob::Write(id) | HealthJob::Ask(id) => {
-                let name = self
-                    .attachments
-                    .container_name(id)
-                    .unwrap_or_else(|| id.clone());
+                let name = self.attachments.container_name(id).unwrap_or_else(|| id.clone());
                 let detail = format!("cannot update the health of container `{name}`: {reason}");
                 (name, detail)
             }
@@ -197,12 +188,7 @@ impl HealthTracker {
             ),
             _ => return None,
         };
-        Some(UnrepairedProblemReport::new(
-            "agent",
-            name,
-            detail,
-            REPAIR_HINT,
-        ))
+        Some(UnrepairedProblemReport::new("agent", name, detail, REPAIR_HINT))
     }
 
     fn enqueue(&self, job: HealthJob, delay: Duration) {
@@ -266,9 +252,7 @@ impl HealthTracker {
         id: &str,
     ) -> Result<Vec<AttachmentRecord>> {
         let main = lock_ignoring_poison(&self.main_by_sidecar).get(id).cloned();
-        let mut attachments = self
-            .attachments
-            .find_records(ctx, main.as_deref().unwrap_or(id))?;
+        let mut attachments = self.attachments.find_records(ctx, main.as_deref().unwrap_or(id))?;
         attachments.retain(|record| self.is_tracked(record));
 
         if attachments.is_empty() {

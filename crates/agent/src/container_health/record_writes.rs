@@ -68,9 +68,7 @@ impl HealthTracker {
         let ctx = self.shared.open_write_context(None)?;
         let records = std::mem::take(&mut *lock_ignoring_poison(&self.unrouted));
         let result = converge(&ctx, ConvergeScope::Backends(&Vec::from_iter(&records)));
-        self.shared
-            .flush_context(&ctx, result)
-            .map(|_| WorkOutcome::Done)
+        self.shared.flush_context(&ctx, result).map(|_| WorkOutcome::Done)
     }
 
     pub(super) fn differs_from_tracked_state(&self, record: &AttachmentRecord) -> bool {
@@ -110,25 +108,20 @@ impl HealthTracker {
         // Rebuild the container's entry for the discovery API. Keep the recorded description until
         // the engine has supplied a new one.
         let recorded_description = record.listing.as_ref().map(|listing| &listing.container);
-        let description = if needs_listing {
-            state.description.as_ref().or(recorded_description)
-        } else {
-            None
-        };
+        let description =
+            if needs_listing { state.description.as_ref().or(recorded_description) } else { None };
         let sidecar_ids = self.sidecars_of(record.short_container_id()?);
-        updated.listing = description
-            .cloned()
-            .map(|container| ContainerDiscoveryRecord {
-                container,
-                health,
-                uses_discovery: is_client,
-                sidecars: sidecars::current_descriptions_and_health(
-                    &sidecar_ids,
-                    &containers,
-                    record.listing.as_ref(),
-                    is_in_netns,
-                ),
-            });
+        updated.listing = description.cloned().map(|container| ContainerDiscoveryRecord {
+            container,
+            health,
+            uses_discovery: is_client,
+            sidecars: sidecars::current_descriptions_and_health(
+                &sidecar_ids,
+                &containers,
+                record.listing.as_ref(),
+                is_in_netns,
+            ),
+        });
 
         updated.set_health(health);
         Some(updated)

@@ -26,14 +26,10 @@ pub(super) fn current_descriptions_and_health(
 ) -> Vec<(Arc<ContainerDescription>, BackendHealth)> {
     let sidecars = ids.iter().filter_map(|id| {
         let previous = recorded.and_then(|listing| {
-            listing
-                .sidecars
-                .iter()
-                .find(|(description, _)| description.id.starts_with(id))
+            listing.sidecars.iter().find(|(description, _)| description.id.starts_with(id))
         });
-        let reported = states
-            .get(id)
-            .and_then(|state| describe_from_state(state, previous, &is_in_netns));
+        let reported =
+            states.get(id).and_then(|state| describe_from_state(state, previous, &is_in_netns));
         reported.or_else(|| previous.cloned())
     });
 

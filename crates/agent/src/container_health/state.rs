@@ -202,11 +202,7 @@ mod tests {
             (ContainerHealthEvent::Checked(Healthy), Stopping),
         ] {
             assert!(!state.apply_event(event), "{event:?}");
-            assert_eq!(
-                effective_health(&state, Healthy),
-                Some(expected),
-                "{event:?}"
-            );
+            assert_eq!(effective_health(&state, Healthy), Some(expected), "{event:?}");
         }
 
         state.mark_stopped();

@@ -50,10 +50,8 @@ enum Visibility {
 impl ListingEntry {
     /// Returns whether container `id`, the main container or a sidecar, is shown to clients.
     fn is_container_visible(&self, id: &str, visibility: Visibility) -> bool {
-        let mut matching = self
-            .listing
-            .container_and_sidecars()
-            .filter(|(description, _)| description.id == id);
+        let mut matching =
+            self.listing.container_and_sidecars().filter(|(description, _)| description.id == id);
         matching.any(|(description, health)| match health {
             // `health` is the container's, while `is_ready` is about this one interface. Both must
             // be good.
@@ -128,12 +126,7 @@ fn attachment_tenant_network_key(record: &AttachmentRecord) -> Option<TenantNetw
 
 impl ContainerDiscoveryIndex {
     pub fn new(host: &str, boot_id: &str, in_fabric: bool) -> Self {
-        Self {
-            host: host.into(),
-            boot_id: boot_id.into(),
-            in_fabric,
-            ..Self::default()
-        }
+        Self { host: host.into(), boot_id: boot_id.into(), in_fabric, ..Self::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -206,10 +199,7 @@ impl ContainerDiscoveryIndex {
         stored_pairs: impl Fn() -> I,
         keeps_host: impl Fn(&str) -> bool,
     ) {
-        let replaced = self
-            .by_key
-            .iter()
-            .filter(|(_, (host, _))| !keeps_host(host));
+        let replaced = self.by_key.iter().filter(|(_, (host, _))| !keeps_host(host));
         for key in Vec::from_iter(replaced.map(|(key, _)| key.clone())) {
             self.remove(&key);
         }
@@ -233,17 +223,13 @@ impl ContainerDiscoveryIndex {
         stored_pairs: impl Fn() -> I,
     ) {
         for (client_id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
-            let networks = view
-                .networks
-                .keys()
-                .map(|(_, name)| AttachmentFilter::Network(name));
+            let networks = view.networks.keys().map(|(_, name)| AttachmentFilter::Network(name));
             let filters = Vec::from_iter(networks.chain([AttachmentFilter::ShortId(client_id)]));
 
             let mut awaited = BTreeMap::new();
             for (key, value) in stored_pairs() {
-                let decoded = filters
-                    .iter()
-                    .find_map(|filter| filter.decode_if_matches(key, value.as_ref()));
+                let decoded =
+                    filters.iter().find_map(|filter| filter.decode_if_matches(key, value.as_ref()));
                 let Some(record) = decoded else { continue };
                 let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
                 if needs_listing && !self.by_key.contains_key(key) {
@@ -288,13 +274,9 @@ impl ContainerDiscoveryIndex {
         let no_view = "this container is not in a netpipe network, or has not started yet";
         let view = self.views.get_mut(short_id).ok_or(no_view)?;
         // A hidden host's containers would not be shown anyway, so the view does not wait for them.
-        let awaited_host = view
-            .awaited
-            .values()
-            .find(|host| !self.excluded_hosts.contains(*host));
-        let is_stalled = view
-            .last_progress
-            .is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
+        let awaited_host = view.awaited.values().find(|host| !self.excluded_hosts.contains(*host));
+        let is_stalled =
+            view.last_progress.is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
         // Give up waiting after the timeout, but only if the client would see more than itself.
         let gives_up_waiting = is_stalled && view.has_other_containers(short_id);
         if !view.is_settled
@@ -319,10 +301,7 @@ impl ContainerDiscoveryIndex {
         if entries.is_empty() {
             self.containers.remove(&container_key);
         }
-        Some(TouchedContainer {
-            key: container_key,
-            is_client: entry.listing.uses_discovery,
-        })
+        Some(TouchedContainer { key: container_key, is_client: entry.listing.uses_discovery })
     }
 
     fn insert(&mut self, key: &[u8], record: &AttachmentRecord) -> Option<TouchedContainer> {
@@ -363,10 +342,7 @@ impl ContainerDiscoveryIndex {
         self.by_key.insert(key.to_vec(), container_key.clone());
         let entries = self.containers.entry(container_key.clone()).or_default();
         entries.insert(key.to_vec(), entry);
-        Some(TouchedContainer {
-            key: container_key,
-            is_client,
-        })
+        Some(TouchedContainer { key: container_key, is_client })
     }
 
     /// Recomputes which networks have a client, and builds the view of each client on this host.
@@ -416,14 +392,10 @@ impl ContainerDiscoveryIndex {
                 self.needs_review = true;
             }
         }
-        self.client_networks
-            .retain(|_, presence| presence.counts_at(now));
+        self.client_networks.retain(|_, presence| presence.counts_at(now));
 
         for network in current {
-            let is_new = self
-                .client_networks
-                .insert(network, ClientPresence::Present)
-                .is_none();
+            let is_new = self.client_networks.insert(network, ClientPresence::Present).is_none();
             if is_new {
                 self.needs_review = true;
             }
@@ -453,12 +425,8 @@ impl ContainerDiscoveryIndex {
 
     fn refresh_container_in_views(&mut self, key: &HostContainerKey) {
         let sidecar_ids = self.update_sidecars(key);
-        let entries = Vec::from_iter(
-            self.containers
-                .get(key)
-                .into_iter()
-                .flat_map(BTreeMap::values),
-        );
+        let entries =
+            Vec::from_iter(self.containers.get(key).into_iter().flat_map(BTreeMap::values));
 
         let (host, main_id) = key;
         for (client_id, view) in &mut self.views {
@@ -482,18 +450,9 @@ impl ContainerDiscoveryIndex {
     /// ones, which must be refreshed too, so that removed sidecars disappear.
     fn update_sidecars(&mut self, key: &HostContainerKey) -> BTreeSet<String> {
         let mut current = BTreeSet::new();
-        for entry in self
-            .containers
-            .get(key)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-        {
+        for entry in self.containers.get(key).into_iter().flat_map(BTreeMap::values) {
             current.extend(
-                entry
-                    .listing
-                    .sidecars
-                    .iter()
-                    .map(|(description, _)| description.id.clone()),
+                entry.listing.sidecars.iter().map(|(description, _)| description.id.clone()),
             );
         }
 
@@ -517,10 +476,8 @@ fn build_ready_or_unready_container(
     entries: &[&ListingEntry],
 ) -> Option<DiscoveredContainer> {
     for visibility in [Visibility::ReadyOnly, Visibility::AlsoUnready] {
-        let visible = entries
-            .iter()
-            .copied()
-            .filter(|entry| entry.is_container_visible(id, visibility));
+        let visible =
+            entries.iter().copied().filter(|entry| entry.is_container_visible(id, visibility));
         if let Some(container) = build_visible_container(view, id, visible) {
             return Some(container);
         }
@@ -552,9 +509,7 @@ fn build_visible_container<'e>(
             main: Some(listing.container.id.clone()).filter(|main_id| *main_id != description.id),
             links: BTreeMap::new(),
         });
-        container
-            .links
-            .insert(client_link.name.clone(), Arc::clone(link));
+        container.links.insert(client_link.name.clone(), Arc::clone(link));
     }
     container
 }

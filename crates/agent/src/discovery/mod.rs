@@ -111,11 +111,7 @@ impl DiscoveryState {
         index.is_loaded = true;
 
         let hosts_under = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
-            BTreeSet::from_iter(
-                contents
-                    .iter_prefix(&prefix)
-                    .filter_map(|(key, _)| parse(key)),
-            )
+            BTreeSet::from_iter(contents.iter_prefix(&prefix).filter_map(|(key, _)| parse(key)))
         };
         let mut drained = hosts_under(keys::drained_hosts_prefix(), keys::parse_drained_host);
         // A drained host whose records were kept stays drained, because the store may have lost its
@@ -123,8 +119,7 @@ impl DiscoveryState {
         drained.extend(self.drained.intersection(&kept_hosts).cloned());
         self.drained = drained;
         let running_agents = hosts_under(keys::running_agents_prefix(), keys::parse_agent_key_host);
-        self.liveness
-            .set_present_agents(&running_agents, Instant::now());
+        self.liveness.set_present_agents(&running_agents, Instant::now());
         self.update_excluded_hosts();
     }
 
@@ -135,11 +130,7 @@ impl DiscoveryState {
         let now = Instant::now();
         if !self.index.in_fabric {
             let hosts = self.index.hosts().into_iter();
-            excluded.extend(
-                hosts
-                    .filter(|host| self.liveness.is_dead(host, now))
-                    .cloned(),
-            );
+            excluded.extend(hosts.filter(|host| self.liveness.is_dead(host, now)).cloned());
         }
         self.index.set_excluded_hosts(excluded);
     }
@@ -172,8 +163,7 @@ impl DiscoveryState {
                 self.is_ahead_of_store = true;
             }
         } else {
-            self.index
-                .apply_record_change(key, record.get_if_has_listing(), record.exists());
+            self.index.apply_record_change(key, record.get_if_has_listing(), record.exists());
         }
 
         // The change has added a new client, or a network to one. A full reload finds the listings
@@ -237,9 +227,7 @@ impl DiscoveryServer {
 
         let local_copy = ctx.records.open_local_copy();
         let own_records = local_copy.and_then(|local_copy| {
-            local_copy
-                .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
-                .ok()
+            local_copy.get_prefix(&keys::one_host_attachments_prefix(&ctx.host)).ok()
         });
         self.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
         // The preload does not mean that there is an outage, so let the store's records replace
@@ -297,9 +285,7 @@ impl DiscoveryServer {
             // Outside a fabric, an agent's key is the sign that its host is alive. The queued
             // refresh hides the host later, if the key stays absent.
             RecordChange::Agent(host, agent) if !state.index.in_fabric => {
-                state
-                    .liveness
-                    .set_agent_present(host, agent.now.exists(), Instant::now());
+                state.liveness.set_agent_present(host, agent.now.exists(), Instant::now());
                 state.update_excluded_hosts();
                 if !state.index.is_empty() {
                     self.inbox.add(WorkKey::Discovery, Duration::ZERO);
@@ -363,22 +349,15 @@ impl DiscoveryServer {
     /// also loads the other hosts' records from disk, if they were saved there.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
-        let saved_mesh = if is_loaded {
-            None
-        } else {
-            mesh::read_saved_mesh(&self.state_dir)
-        };
+        let saved_mesh = if is_loaded { None } else { mesh::read_saved_mesh(&self.state_dir) };
         let remote_records = if saved_mesh.is_some() {
             mesh::read_cached_remote_attachments(&self.state_dir)
         } else {
             Default::default()
         };
-        let remote_pairs = remote_records
-            .iter()
-            .map(|(key, value)| (key.as_bytes(), value.as_bytes()));
-        let own_pairs = own_records
-            .iter()
-            .map(|entry| (&entry.key[..], &entry.value[..]));
+        let remote_pairs =
+            remote_records.iter().map(|(key, value)| (key.as_bytes(), value.as_bytes()));
+        let own_pairs = own_records.iter().map(|entry| (&entry.key[..], &entry.value[..]));
         let records = remote_pairs.chain(own_pairs);
 
         self.update_state_and_notify(|state| {
@@ -420,10 +399,7 @@ impl DiscoveryServer {
     pub fn is_client(&self, id: &str) -> bool {
         let id = short_container_id(id);
         lock_ignoring_poison(&self.clients).contains(id)
-            || lock_ignoring_poison(&self.state)
-                .index
-                .client_view_mut(id)
-                .is_some()
+            || lock_ignoring_poison(&self.state).index.client_view_mut(id).is_some()
     }
 
     /// Returns whether an interface on this host belongs to a discovery client.
@@ -432,10 +408,7 @@ impl DiscoveryServer {
     /// because a container's labels never change.
     pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
         let is_known = |id| lock_ignoring_poison(&self.clients).contains(id);
-        record
-            .listing
-            .as_ref()
-            .is_some_and(|listing| listing.uses_discovery)
+        record.listing.as_ref().is_some_and(|listing| listing.uses_discovery)
             || record.short_container_id().is_some_and(is_known)
     }
 
@@ -454,9 +427,7 @@ impl DiscoveryServer {
     /// Returns the time until some containers' discovery entries may have to be removed, because
     /// their network lost its last discovery client.
     pub fn time_until_listing_expiry(&self) -> Option<Duration> {
-        lock_ignoring_poison(&self.state)
-            .index
-            .time_until_network_expiry(Instant::now())
+        lock_ignoring_poison(&self.state).index.time_until_network_expiry(Instant::now())
     }
 
     /// Returns whether discovery is in use: this host has a discovery client, or a container on any
@@ -470,20 +441,18 @@ impl DiscoveryServer {
     /// program starts.
     pub fn register_with_docker_driver(self: &Arc<Self>, driver: &DockerDriver) {
         let discovery = Arc::clone(self);
-        let _ = driver
-            .serve_discovery_client
-            .set(Box::new(move |container, path| {
-                discovery.add_client(&container.id);
-                // Ignore a failure: the health tracker opens the port again once the container
-                // runs, and reports errors.
-                let expected_cookie = None;
-                let _ = discovery.listen_in_client_netns(
-                    &container.id,
-                    path,
-                    container.pid,
-                    expected_cookie,
-                );
-            }));
+        let _ = driver.serve_discovery_client.set(Box::new(move |container, path| {
+            discovery.add_client(&container.id);
+            // Ignore a failure: the health tracker opens the port again once the container
+            // runs, and reports errors.
+            let expected_cookie = None;
+            let _ = discovery.listen_in_client_netns(
+                &container.id,
+                path,
+                container.pid,
+                expected_cookie,
+            );
+        }));
     }
 
     /// Opens the API port in a client that a hook or plugin has announced, but that its engine has
@@ -531,8 +500,7 @@ impl DiscoveryServer {
             server: Arc::clone(self),
             client_id: short_container_id(id).into(),
         };
-        self.listeners
-            .listen_in_netns(path, process, cookie, handler)
+        self.listeners.listen_in_netns(path, process, cookie, handler)
     }
 }
 

@@ -32,19 +32,12 @@ fn parse_test_attachment(line: &str) -> AttachmentRecord {
 }
 
 pub(super) fn build_index(lines: &[&str]) -> ContainerDiscoveryIndex {
-    let pair = |record: AttachmentRecord| {
-        (
-            keys::attachment_key(&record.owner),
-            json!(record).to_string(),
-        )
-    };
+    let pair =
+        |record: AttachmentRecord| (keys::attachment_key(&record.owner), json!(record).to_string());
     let pairs = Vec::from_iter(lines.iter().map(|line| pair(parse_test_attachment(line))));
 
     let mut index = ContainerDiscoveryIndex::new("h1", "now", true);
-    index.reload_records(
-        || pairs.iter().map(|(key, value)| (&key[..], value)),
-        |_| false,
-    );
+    index.reload_records(|| pairs.iter().map(|(key, value)| (&key[..], value)), |_| false);
     index.is_loaded = true;
     index
 }
@@ -60,10 +53,8 @@ fn try_list_containers_after(
     index: &mut ContainerDiscoveryIndex,
     later: Duration,
 ) -> Result<String, String> {
-    let containers = index
-        .try_mark_view_complete(CLIENT_ID, Instant::now() + later)?
-        .listed
-        .values();
+    let containers =
+        index.try_mark_view_complete(CLIENT_ID, Instant::now() + later)?.listed.values();
     let descriptions = containers.map(|container| {
         let networks = Vec::from_iter(container.links.keys().map(String::as_str));
         format!("{}:{}", container.description.name, networks.join(","))
@@ -74,12 +65,7 @@ fn try_list_containers_after(
 #[track_caller]
 fn assert_view_incomplete(index: &mut ContainerDiscoveryIndex, later: Duration, expected: &str) {
     let result = try_list_containers_after(index, later);
-    assert!(
-        result
-            .as_ref()
-            .is_err_and(|reason| reason.contains(expected)),
-        "{result:?}"
-    );
+    assert!(result.as_ref().is_err_and(|reason| reason.contains(expected)), "{result:?}");
 }
 
 fn list_containers_now(index: &mut ContainerDiscoveryIndex) -> String {
@@ -117,16 +103,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
     let failed = ContainerChangeKind::Failed;
     let joined = ContainerChangeKind::Joined;
     let changed = ("a", ContainerChangeKind::Changed);
-    assert_eq!(
-        steps,
-        [
-            ("e", left),
-            ("b", joined),
-            ("c", failed),
-            changed,
-            ("c", joined)
-        ]
-    );
+    assert_eq!(steps, [("e", left), ("b", joined), ("c", failed), changed, ("c", joined)]);
 
     // The client still sees itself when its own host is excluded.
     index.set_excluded_hosts(BTreeSet::from(["h1".into()]));
@@ -167,11 +144,8 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
 
 #[test]
 fn a_restarted_agent_does_not_wait_for_a_container_that_is_starting() {
-    let mut index = build_index(&[
-        "h1 a shop healthy",
-        "h1 b shop undescribed",
-        "h2 c shop healthy",
-    ]);
+    let mut index =
+        build_index(&["h1 a shop healthy", "h1 b shop undescribed", "h2 c shop healthy"]);
     assert_eq!(list_containers_now(&mut index), "a:shop c:shop");
 }
 
@@ -187,16 +161,10 @@ fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
         })
     };
 
-    assert_eq!(
-        has_client(&index, 9 * REMOVED_CONTAINER_GRACE),
-        [true, false]
-    );
+    assert_eq!(has_client(&index, 9 * REMOVED_CONTAINER_GRACE), [true, false]);
     assert_view_incomplete(&mut index, MISSING_LISTING_TIMEOUT, "this container");
     apply_record_change(&mut index, "h2 a shop healthy", false);
-    assert_eq!(
-        has_client(&index, REMOVED_CONTAINER_GRACE / 2),
-        [true, false]
-    );
+    assert_eq!(has_client(&index, REMOVED_CONTAINER_GRACE / 2), [true, false]);
     assert_eq!(has_client(&index, REMOVED_CONTAINER_GRACE), [false, false]);
     assert!(index.needs_review && index.time_until_network_expiry(Instant::now()).is_some());
 }
@@ -205,18 +173,12 @@ fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
 fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
     let mut index = build_index(&["h1 a shop healthy"]);
     list_containers_now(&mut index);
-    index
-        .client_view_mut(CLIENT_ID)
-        .unwrap()
-        .list_and_save_cursor(false);
+    index.client_view_mut(CLIENT_ID).unwrap().list_and_save_cursor(false);
     apply_record_change(&mut index, "h2 b shop healthy", true);
 
     let view = index.client_view_mut(CLIENT_ID).unwrap();
     assert_eq!(
-        (
-            view.subscription_start_index(None),
-            view.subscription_start_index(Some(Duration::MAX))
-        ),
+        (view.subscription_start_index(None), view.subscription_start_index(Some(Duration::MAX))),
         (0, 1)
     );
 

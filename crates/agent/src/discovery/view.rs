@@ -199,9 +199,7 @@ impl DiscoveryClientView {
     /// Returns whether the view lists any container besides the client `client_id` and its
     /// sidecars.
     pub fn has_other_containers(&self, client_id: &str) -> bool {
-        self.listed
-            .values()
-            .any(|container| !container.main_id().starts_with(client_id))
+        self.listed.values().any(|container| !container.main_id().starts_with(client_id))
     }
 
     pub fn all_containers(&self) -> impl Iterator<Item = &Arc<DiscoveredContainer>> + Clone {
@@ -211,10 +209,8 @@ impl DiscoveryClientView {
     /// Returns the healthy containers, or with `with_unready` all containers, newest first.
     /// Remembers the position in the history for a following subscription.
     pub fn list_and_save_cursor(&mut self, with_unready: bool) -> Vec<Arc<DiscoveredContainer>> {
-        self.last_list = Some(ListCursor {
-            time: Instant::now(),
-            next_change: self.next_change_number(),
-        });
+        self.last_list =
+            Some(ListCursor { time: Instant::now(), next_change: self.next_change_number() });
 
         let mut containers = Vec::from_iter(self.all_containers().cloned());
         containers.retain(|container| with_unready || container.health == BackendHealth::Healthy);

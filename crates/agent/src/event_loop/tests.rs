@@ -86,9 +86,7 @@ impl QueueSimulation {
         let source = async {
             for (at, key, priority) in events {
                 tokio::time::sleep_until(simulation.started + ms(*at)).await;
-                let _ = simulation
-                    .sender
-                    .send(WorkQueueMessage::Add(*key, ms(50), *priority));
+                let _ = simulation.sender.send(WorkQueueMessage::Add(*key, ms(50), *priority));
             }
             tokio::time::sleep_until(simulation.started + ms(end)).await;
             let _ = simulation.sender.send(WorkQueueMessage::Stop(Ok(())));
@@ -132,18 +130,11 @@ async fn a_bridge_comes_before_its_ports_unless_it_hangs() {
     let events = [event_at(0, WEB_KEY), event_at(30, BRIDGE_KEY)];
     let quick =
         QueueSimulation::play_events(|_, _| (200, WorkOutcome::Done), None, &events, 5000).await;
-    assert_eq!(
-        (quick.start_times(BRIDGE_KEY), quick.start_times(WEB_KEY)),
-        (vec![80], vec![280])
-    );
+    assert_eq!((quick.start_times(BRIDGE_KEY), quick.start_times(WEB_KEY)), (vec![80], vec![280]));
 
     let hung =
         QueueSimulation::play_events(|_, _| (30_000, WorkOutcome::Done), None, &events, 5000).await;
-    assert!(
-        hung.start_times(WEB_KEY)[0] <= 1100,
-        "{:?}",
-        hung.start_times(WEB_KEY)
-    );
+    assert!(hung.start_times(WEB_KEY)[0] <= 1100, "{:?}", hung.start_times(WEB_KEY));
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,11 +146,7 @@ async fn slow_keys_and_a_full_pass_delay_no_event() {
 
     let simulation = QueueSimulation::play_events(work, None, &events, 6000).await;
 
-    assert!(
-        simulation.start_times(DB_KEY)[0] <= 5200,
-        "{:?}",
-        simulation.start_times(DB_KEY)
-    );
+    assert!(simulation.start_times(DB_KEY)[0] <= 5200, "{:?}", simulation.start_times(DB_KEY));
     assert!(simulation.start_times((1, 29))[0] < 1000);
     // Background keys may take only half of the 128 slots. The event's key runs in addition.
     assert_eq!(simulation.starts.borrow().len(), 64 + 1);
@@ -189,14 +176,8 @@ async fn a_failure_backs_off_despite_its_own_events_and_is_told_once() {
 
     // The delay doubles from a second up to a minute.
     let seconds = [0, 1, 3, 7, 15, 31, 63, 123, 183];
-    assert_eq!(
-        simulation.start_times(WEB_KEY),
-        seconds.map(|at| at * 1000 + 50)
-    );
-    let expected = [
-        WorkHealthChange::Failed("no answer".into()),
-        WorkHealthChange::Healthy,
-    ];
+    assert_eq!(simulation.start_times(WEB_KEY), seconds.map(|at| at * 1000 + 50));
+    let expected = [WorkHealthChange::Failed("no answer".into()), WorkHealthChange::Healthy];
     assert_eq!(*simulation.health_changes.borrow(), expected);
 }
 
@@ -208,18 +189,11 @@ async fn an_event_ends_a_long_backoff() {
     };
     // The event at 100.5 s falls into the window for self-caused events after the failed run at
     // 100.45 s.
-    let events = [
-        event_at(0, WEB_KEY),
-        event_at(100_400, WEB_KEY),
-        event_at(100_500, WEB_KEY),
-    ];
+    let events = [event_at(0, WEB_KEY), event_at(100_400, WEB_KEY), event_at(100_500, WEB_KEY)];
 
     let simulation = QueueSimulation::play_events(work, None, &events, 600_000).await;
     assert_eq!(simulation.start_times(WEB_KEY)[7..], [100_450, 101_450]);
-    assert_eq!(
-        simulation.health_changes.borrow().last(),
-        Some(&WorkHealthChange::Healthy)
-    );
+    assert_eq!(simulation.health_changes.borrow().last(), Some(&WorkHealthChange::Healthy));
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,21 +211,14 @@ async fn a_fight_slows_down_and_ends_with_a_calm() {
 
     let starts = simulation.start_times(WEB_KEY);
     assert!(starts[9] < 1000 && starts.len() < 30, "{starts:?}");
-    let expected = [
-        WorkHealthChange::Contested("it is down".into()),
-        WorkHealthChange::Healthy,
-    ];
+    let expected = [WorkHealthChange::Contested("it is down".into()), WorkHealthChange::Healthy];
     assert_eq!(*simulation.health_changes.borrow(), expected);
 }
 
 #[tokio::test(start_paused = true)]
 async fn repairs_that_are_rare_or_differ_are_no_fight() {
-    let rare: Vec<_> = (0..30)
-        .map(|index| event_at(index * 180_000, WEB_KEY))
-        .collect();
-    let varied: Vec<_> = (0..30)
-        .map(|index| event_at(index * 1000, DB_KEY))
-        .collect();
+    let rare: Vec<_> = (0..30).map(|index| event_at(index * 180_000, WEB_KEY)).collect();
+    let varied: Vec<_> = (0..30).map(|index| event_at(index * 1000, DB_KEY)).collect();
     // Only the run 50 ms after an event repairs something. The run that confirms it finds nothing.
     let work = |key, now| match (now % 1000 == 50, key) {
         (true, WEB_KEY) => (0, WorkOutcome::Repaired("the same".into())),
@@ -278,10 +245,7 @@ async fn a_timer_repeats_and_a_stop_waits_for_what_runs() {
 #[tokio::test(start_paused = true)]
 async fn the_start_of_a_container_during_a_failing_run_is_no_echo() {
     // The runs end at 19, 39, 60 and 83 s; the next one would begin 8 s later.
-    let events = [
-        event_at(0, WEB_KEY),
-        (70_000, WEB_KEY, WorkPriority::Engine),
-    ];
+    let events = [event_at(0, WEB_KEY), (70_000, WEB_KEY, WorkPriority::Engine)];
     let simulation =
         QueueSimulation::play_events(|_, _| (19_000, failed_outcome()), Some(10), &events, 90_000)
             .await;
@@ -292,18 +256,14 @@ async fn the_start_of_a_container_during_a_failing_run_is_no_echo() {
 async fn a_new_reason_updates_a_problem() {
     let work = |_, now| (0, WorkOutcome::Failed(format!("{}", now / 5000)));
     let simulation = QueueSimulation::play_events(work, None, &[event_at(0, WEB_KEY)], 8000).await;
-    let expected = [
-        WorkHealthChange::Failed("0".into()),
-        WorkHealthChange::StillFailing("1".into()),
-    ];
+    let expected =
+        [WorkHealthChange::Failed("0".into()), WorkHealthChange::StillFailing("1".into())];
     assert_eq!(*simulation.health_changes.borrow(), expected);
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_without_end_cost_one_run_a_second() {
-    let events: Vec<_> = (0..6000)
-        .map(|index| event_at(index * 10, WEB_KEY))
-        .collect();
+    let events: Vec<_> = (0..6000).map(|index| event_at(index * 10, WEB_KEY)).collect();
     let simulation =
         QueueSimulation::play_events(|_, _| (5, WorkOutcome::Done), None, &events, 70_000).await;
     let starts = simulation.start_times(WEB_KEY);
@@ -329,9 +289,7 @@ async fn the_start_of_a_container_overtakes_keys_that_are_slowed_down() {
 
 #[tokio::test(start_paused = true)]
 async fn repairs_after_failures_are_no_fight() {
-    let events: Vec<_> = (0..30)
-        .map(|index| event_at(index * 5000, WEB_KEY))
-        .collect();
+    let events: Vec<_> = (0..30).map(|index| event_at(index * 5000, WEB_KEY)).collect();
     // After each event, the key fails, is repaired a second later, and is then confirmed.
     let work = |_, now| match now % 5000 {
         50 => (0, failed_outcome()),
@@ -343,9 +301,5 @@ async fn repairs_after_failures_are_no_fight() {
 
     assert_eq!(simulation.start_times(WEB_KEY).len(), 90);
     let changes = simulation.health_changes.borrow();
-    assert!(
-        !changes
-            .iter()
-            .any(|change| matches!(change, WorkHealthChange::Contested(_)))
-    );
+    assert!(!changes.iter().any(|change| matches!(change, WorkHealthChange::Contested(_))));
 }

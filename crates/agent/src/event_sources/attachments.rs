@@ -40,10 +40,7 @@ struct LinkLocation {
 
 impl LinkLocation {
     fn of(record: &AttachmentRecord) -> Self {
-        Self {
-            boot_id: record.boot_id.clone(),
-            netns_cookie: record.netns_cookie,
-        }
+        Self { boot_id: record.boot_id.clone(), netns_cookie: record.netns_cookie }
     }
 }
 
@@ -72,10 +69,7 @@ impl AttachEventTracker {
             if let Some(created) = after
                 && !created.is_unfinished()
             {
-                self.last_created = Some(CreatedRecord {
-                    key: key.to_vec(),
-                    mac: created.mac,
-                });
+                self.last_created = Some(CreatedRecord { key: key.to_vec(), mac: created.mac });
             }
             return None;
         };
@@ -149,10 +143,7 @@ mod tests {
             tracker
                 .track_record_change(key, &RecordBeforeAndAfter::for_attachment(key, before, now))
         });
-        events
-            .map(|event| event.event)
-            .collect::<Vec<_>>()
-            .join(" ")
+        events.map(|event| event.event).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -183,9 +174,6 @@ mod tests {
         let tracker = &mut AttachEventTracker::default();
         assert_eq!(feed_states_to_tracker(tracker, "new", &[none, active]), "");
         assert_eq!(feed_states_to_tracker(tracker, "old", &[active, none]), "");
-        assert_eq!(
-            feed_states_to_tracker(tracker, "new", &[active, none]),
-            "detached"
-        );
+        assert_eq!(feed_states_to_tracker(tracker, "new", &[active, none]), "detached");
     }
 }

@@ -56,10 +56,9 @@ pub fn spawn_watcher(
             true
         };
 
-        if let Err(error) = events::watch_events(
-            &engine_status::resolve_socket_symlink(&socket),
-            &mut handle_event,
-        ) {
+        if let Err(error) =
+            events::watch_events(&engine_status::resolve_socket_symlink(&socket), &mut handle_event)
+        {
             inbox.request_shutdown(Err(error));
         }
     });
@@ -160,10 +159,7 @@ fn queue_work_for_event(
             inbox.enqueue_subscribers(&topics);
             inbox.add(WorkKey::Removed(socket.into(), id), REMOVED_CONTAINER_GRACE);
         }
-        EngineEvent::Created {
-            wants_discovery: true,
-            ..
-        } => {
+        EngineEvent::Created { wants_discovery: true, .. } => {
             inbox.add(WorkKey::DiscoveryClients(socket.into()), Duration::ZERO);
         }
         EngineEvent::NetworkCreated => inbox.add(WorkKey::DeclaredNetworks, Duration::ZERO),

@@ -41,9 +41,7 @@ pub struct WatchedNamespacesAndFiles {
 
 impl WatchedNamespacesAndFiles {
     pub fn has_namespace(&self, cookie: u64) -> bool {
-        lock_ignoring_poison(&self.namespaces)
-            .values()
-            .any(|watched| watched.cookie == cookie)
+        lock_ignoring_poison(&self.namespaces).values().any(|watched| watched.cookie == cookie)
     }
 
     /// Starts watching a namespace's events. The agent keeps no descriptor open that would keep the
@@ -74,8 +72,7 @@ impl WatchedNamespacesAndFiles {
     /// inotify cannot watch a directory that does not exist. If the file's directory is missing,
     /// the topic reports the creation of the topmost missing ancestor instead.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
-        path.ancestors()
-            .find_map(|ancestor| self.watch_entry_of_directory(ancestor))
+        path.ancestors().find_map(|ancestor| self.watch_entry_of_directory(ancestor))
     }
 
     /// Watches the directory that contains `path`, and returns the topic of `path`. Returns `None`
@@ -85,10 +82,7 @@ impl WatchedNamespacesAndFiles {
         let topic = WatchKey::File(directory.join(path.file_name()?));
 
         let mut directories = lock_ignoring_poison(&self.directories);
-        let watch = self
-            .inotify
-            .add_watch(&directory, watch::DIRECTORY_CHANGE_MASK)
-            .ok()?;
+        let watch = self.inotify.add_watch(&directory, watch::DIRECTORY_CHANGE_MASK).ok()?;
         directories.insert(watch, directory);
         Some(topic)
     }
@@ -97,10 +91,7 @@ impl WatchedNamespacesAndFiles {
     /// `None` if the directory cannot be watched.
     pub fn add_directory(&self, path: &Path) -> Option<WatchKey> {
         let directory = path.canonicalize().ok()?;
-        let watch = self
-            .inotify
-            .add_watch(&directory, watch::DIRECTORY_CHANGE_MASK)
-            .ok()?;
+        let watch = self.inotify.add_watch(&directory, watch::DIRECTORY_CHANGE_MASK).ok()?;
         lock_ignoring_poison(&self.directories).insert(watch, directory.clone());
         Some(WatchKey::Directory(directory))
     }
@@ -183,9 +174,7 @@ fn without_volatile_bridge_fields(mut link: Link) -> Link {
 /// endpoints, so any notification about a tunnel may be a change.
 fn is_tunnel_link(link: &Link) -> bool {
     let kind = link.kind.as_deref().unwrap_or_default();
-    ["gre", "vxlan", "geneve"]
-        .iter()
-        .any(|tunnel_kind| kind.contains(tunnel_kind))
+    ["gre", "vxlan", "geneve"].iter().any(|tunnel_kind| kind.contains(tunnel_kind))
 }
 
 impl KernelEventSource {
@@ -195,8 +184,7 @@ impl KernelEventSource {
                 return error;
             }
             if !self.changed.is_empty() {
-                self.inbox
-                    .enqueue_subscribers(&std::mem::take(&mut self.changed));
+                self.inbox.enqueue_subscribers(&std::mem::take(&mut self.changed));
             }
 
             // After lost events, a full pass checks everything. The links are read again, because the
@@ -291,8 +279,7 @@ impl KernelEventSource {
                 // subscribe to their own uplinks, not to all routing changes.
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
                 if let Some(link) = self.links.get(&index).cloned() {
-                    self.changed
-                        .insert(WatchKey::LinkSettings(link.name.clone()));
+                    self.changed.insert(WatchKey::LinkSettings(link.name.clone()));
                     if link.name.starts_with(prefix) {
                         self.mark_link_changed(link);
                     }

@@ -20,10 +20,7 @@ pub fn host_drain_change_to_event(
         (true, false) => AgentEventKind::HostUndrained,
         _ => return None,
     };
-    Some(AgentEvent {
-        host: Some(host.to_owned()),
-        ..AgentEvent::new(kind, "")
-    })
+    Some(AgentEvent { host: Some(host.to_owned()), ..AgentEvent::new(kind, "") })
 }
 
 /// Returns the backend events for a change of an attachment record. `local_host` is this host's
@@ -41,10 +38,7 @@ pub fn backend_change_to_events(
         return Vec::new();
     };
 
-    let services = before
-        .into_iter()
-        .chain(now)
-        .flat_map(AttachmentRecord::services);
+    let services = before.into_iter().chain(now).flat_map(AttachmentRecord::services);
     let names = BTreeSet::from_iter(services.map(|service| &service.name));
 
     let mut events = Vec::new();
@@ -107,28 +101,16 @@ mod tests {
                 now,
             ),
         );
-        events
-            .into_iter()
-            .filter_map(|event| event.detail)
-            .collect()
+        events.into_iter().filter_map(|event| event.detail).collect()
     }
 
     #[test]
     fn only_a_change_of_state_is_an_event() {
         let healthy = Some("healthy");
         let paused = Some("paused");
-        assert_eq!(
-            event_details_for_transition([None, healthy]),
-            ["is healthy in service api"]
-        );
-        assert_eq!(
-            event_details_for_transition([healthy, paused]),
-            ["is paused in service api"]
-        );
-        assert_eq!(
-            event_details_for_transition([paused, None]),
-            ["has left service api"]
-        );
+        assert_eq!(event_details_for_transition([None, healthy]), ["is healthy in service api"]);
+        assert_eq!(event_details_for_transition([healthy, paused]), ["is paused in service api"]);
+        assert_eq!(event_details_for_transition([paused, None]), ["has left service api"]);
         assert!(event_details_for_transition([healthy, healthy]).is_empty());
     }
 

@@ -112,8 +112,7 @@ impl StoreEventSource {
                 // This host may have a container that is a backend of the changed service, so check
                 // the records themselves, with `ObjectKind::Records`.
                 if record.before.exists() {
-                    self.inbox
-                        .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+                    self.inbox.add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
                 }
             }
             RecordChange::Drain(host, drain) => {
@@ -134,13 +133,9 @@ impl StoreEventSource {
 
         // A router leaves a VLAN that a tunnel carries too, and returns when the tunnel has let go.
         if key.starts_with(&keys::one_host_tunnels_prefix(&self.host))
-            && contents
-                .iter_prefix(&keys::fabric_settings_key())
-                .next()
-                .is_some()
+            && contents.iter_prefix(&keys::fabric_settings_key()).next().is_some()
         {
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Router), COMMAND_SETTLE_DELAY);
+            self.inbox.add(WorkKey::Kind(ObjectKind::Router), COMMAND_SETTLE_DELAY);
         }
         if matches!(change, RecordChange::Fabric)
             || key.starts_with(&keys::every_host_tunnels_prefix())
@@ -164,10 +159,8 @@ impl StoreEventSource {
 
     /// Queues the checks for a change of the fabric's own records, such as a host joining.
     fn handle_fabric_change(&self, key: &[u8]) {
-        self.inbox
-            .add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
-        self.inbox
-            .add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
+        self.inbox.add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
+        self.inbox.add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
         // The store was restored from a backup, so it may lack this host's latest records.
         if key == keys::last_restore_key() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
@@ -175,10 +168,8 @@ impl StoreEventSource {
     }
 
     fn handle_fabric_ports_change(&self) {
-        self.inbox
-            .add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
-        self.inbox
-            .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
+        self.inbox.add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
+        self.inbox.add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
     }
 
@@ -186,8 +177,7 @@ impl StoreEventSource {
         // Recheck the project, because a container may have started after the hook listed the
         // project's containers.
         if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
-            self.inbox
-                .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
+            self.inbox.add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
         }
         if let Some(value) = value
             && let Some(query) =
@@ -211,20 +201,17 @@ impl StoreEventSource {
         self.inbox.add(WorkKey::Store, Duration::ZERO);
         self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
 
-        let [old_spec, new_spec] = record
-            .before_and_after()
-            .map(|network| network.map(|network| &network.spec));
+        let [old_spec, new_spec] =
+            record.before_and_after().map(|network| network.map(|network| &network.spec));
         if needs_attachment_check(old_spec, new_spec) {
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
+            self.inbox.add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
         }
         for spec in [old_spec, new_spec].into_iter().flatten() {
             if spec.is_managed() {
                 self.queue_checks_of_managed_network(spec, contents);
             }
         }
-        self.inbox
-            .add(WorkKey::MirroredNetwork(name.clone()), COMMAND_SETTLE_DELAY);
+        self.inbox.add(WorkKey::MirroredNetwork(name.clone()), COMMAND_SETTLE_DELAY);
     }
 
     fn queue_checks_of_managed_network(&self, spec: &NetworkSpec, contents: &CacheContents) {
@@ -236,41 +223,30 @@ impl StoreEventSource {
         let host_prefix = self.host_attachment_key_prefix();
         let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
         if is_host_attached {
-            self.inbox.add(
-                WorkKey::Object(ObjectId::for_host_member()),
-                COMMAND_SETTLE_DELAY,
-            );
+            self.inbox.add(WorkKey::Object(ObjectId::for_host_member()), COMMAND_SETTLE_DELAY);
         }
         // The *devices* are the files through which container engines select a network. Podman has
         // one for each managed network, which must be watched.
-        self.inbox
-            .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
+        self.inbox.add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
     }
 
     fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
         let matches_key = |kind: &ObjectKind| {
-            kind.store_key_prefix(&self.host)
-                .is_some_and(|prefix| key.starts_with(&prefix))
+            kind.store_key_prefix(&self.host).is_some_and(|prefix| key.starts_with(&prefix))
         };
         let kind = ObjectKind::ALL.into_iter().find(matches_key);
         match kind {
             Some(kind @ ObjectKind::Attachment) => {
                 if key.starts_with(&self.host_attachment_key_prefix()) {
-                    self.inbox.add(
-                        WorkKey::Object(ObjectId::for_host_member()),
-                        COMMAND_SETTLE_DELAY,
-                    );
+                    self.inbox
+                        .add(WorkKey::Object(ObjectId::for_host_member()), COMMAND_SETTLE_DELAY);
                 }
                 let key = key.to_vec();
-                self.inbox.add(
-                    WorkKey::Object(ObjectId { kind, key }),
-                    COMMAND_SETTLE_DELAY,
-                );
+                self.inbox.add(WorkKey::Object(ObjectId { kind, key }), COMMAND_SETTLE_DELAY);
                 // Also sync the service addresses that the containers of each engine announce by
                 // label.
                 for engine in &self.engines {
-                    self.inbox
-                        .add(WorkKey::Services(engine.clone()), SERVICE_LIST_DELAY);
+                    self.inbox.add(WorkKey::Services(engine.clone()), SERVICE_LIST_DELAY);
                 }
             }
             // Machines behind a port or a tunnel need their tenant's router on this host.
@@ -308,8 +284,7 @@ impl StoreEventSource {
         // Recheck the bridges and networks that Compose services have claimed. The deleted record
         // may have been the last user of one whose project is down.
         if is_address || kind.is_some() {
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Claim), COMMAND_SETTLE_DELAY);
+            self.inbox.add(WorkKey::Kind(ObjectKind::Claim), COMMAND_SETTLE_DELAY);
         }
     }
 
@@ -319,14 +294,8 @@ impl StoreEventSource {
         let is_disputed = |address: &AddressRecord| {
             address.rival.is_some() && address.has_owner_on_host(&self.host)
         };
-        if record
-            .before_and_after()
-            .into_iter()
-            .flatten()
-            .any(is_disputed)
-        {
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+        if record.before_and_after().into_iter().flatten().any(is_disputed) {
+            self.inbox.add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
         }
 
         // Refresh the local copy of the store if one of this host's address reservations was freed,
@@ -343,12 +312,10 @@ impl StoreEventSource {
     fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         // Keep a fabric-wide port for a grace period after its last backend has left, because that
         // backend may be about to be replaced.
-        let [old_claims, new_claims] = record
-            .backend_before_and_after()
-            .map(FabricPortClaims::from_backends);
+        let [old_claims, new_claims] =
+            record.backend_before_and_after().map(FabricPortClaims::from_backends);
         if !old_claims.difference(&new_claims).is_empty() {
-            self.inbox
-                .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
+            self.inbox.add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
         }
 
         for event in services::backend_change_to_events(&self.host, record) {
@@ -388,8 +355,7 @@ impl StoreEventSource {
         if let Some(after) = after
             && may_need_router_update(before, after)
         {
-            self.inbox
-                .add(WorkKey::Lists(after.owner.clone()), BATCH_DELAY);
+            self.inbox.add(WorkKey::Lists(after.owner.clone()), BATCH_DELAY);
         }
     }
 
@@ -399,21 +365,16 @@ impl StoreEventSource {
         if record.topology.is_some()
             && let Some(identity) = &record.compose
         {
-            self.inbox.add(
-                WorkKey::Hooks(identity.project.clone()),
-                COMMAND_SETTLE_DELAY,
-            );
+            self.inbox.add(WorkKey::Hooks(identity.project.clone()), COMMAND_SETTLE_DELAY);
         }
         // Search all namespaces for the record's link only if something other than a detach or a
         // rename deleted the record.
         if !record.is_unfinished() && was_connected {
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+            self.inbox.add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
         }
         // The container may have been the last one that used its tenant's router on this host.
         if let Some(tenant) = &record.tenant {
-            self.inbox
-                .add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
+            self.inbox.add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
         }
     }
 
@@ -510,9 +471,6 @@ mod tests {
         source.handle_record_change(&key, &change, &CacheContents::default());
 
         let first = queued.try_recv();
-        assert!(matches!(
-            first,
-            Ok(WorkQueueMessage::Add(WorkKey::Store, ..))
-        ));
+        assert!(matches!(first, Ok(WorkQueueMessage::Add(WorkKey::Store, ..))));
     }
 }

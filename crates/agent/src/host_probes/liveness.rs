@@ -32,10 +32,7 @@ pub struct ProbedHostLiveness {
 
 impl ProbedHostLiveness {
     pub fn new(is_down: bool) -> Self {
-        Self {
-            is_down,
-            contrary_rounds: 0,
-        }
+        Self { is_down, contrary_rounds: 0 }
     }
 
     /// Records the reply of one round. Returns whether the host went down or came back up.

@@ -79,10 +79,7 @@ impl RemoteBackendsByHost {
         };
 
         if record.now.get_if_backend().is_some() || record.now.get_if_has_listing().is_some() {
-            self.keys_by_host
-                .entry(owner.host)
-                .or_default()
-                .insert(key.to_vec());
+            self.keys_by_host.entry(owner.host).or_default().insert(key.to_vec());
         } else if let Some(host_keys) = self.keys_by_host.get_mut(&owner.host) {
             host_keys.remove(key);
             if host_keys.is_empty() {
@@ -164,12 +161,8 @@ fn load_saved_probe_targets(
     unreachable: &BTreeSet<String>,
 ) -> BTreeMap<String, ProbedHost> {
     let mesh = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default();
-    let mut hosts_to_probe = BTreeSet::from_iter(
-        mesh.services
-            .backends
-            .iter()
-            .map(|backend| &backend.owner.host),
-    );
+    let mut hosts_to_probe =
+        BTreeSet::from_iter(mesh.services.backends.iter().map(|backend| &backend.owner.host));
     hosts_to_probe.extend(unreachable);
     let hosts_with_listings: BTreeSet<_> =
         mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir)
@@ -244,9 +237,7 @@ impl HostProber {
             // liveness. A host's number is in the record of its enrolment in the fabric.
             for host in hosts_with_backends {
                 let key = keys::node_enrolment_key(&host);
-                let node = contents
-                    .get(&key)
-                    .and_then(|value| decode(&key, &value).ok());
+                let node = contents.get(&key).and_then(|value| decode(&key, &value).ok());
                 if let Some(NodeRecord { number, .. }) = node {
                     let liveness = self.probed.get(&host).map(|probed| probed.liveness);
                     let liveness = liveness.unwrap_or_default();
@@ -290,8 +281,7 @@ impl HostProber {
                 let is_drained = self.cache.read_contents(|contents| {
                     contents.get(&keys::drained_host_key(host)).is_some()
                 });
-                self.reporter
-                    .emit_event(&probe_reply_to_host_event(host, reply, is_drained));
+                self.reporter.emit_event(&probe_reply_to_host_event(host, reply, is_drained));
             }
         }
     }
@@ -316,14 +306,12 @@ impl HostProber {
 
 fn probe_reply_to_host_event(host: &str, reply: HostProbeReply, is_drained: bool) -> AgentEvent {
     let (kind, detail) = match reply {
-        HostProbeReply::Ready => (
-            AgentEventKind::HostReachable,
-            "its backends get new connections again",
-        ),
-        HostProbeReply::NotReady => (
-            AgentEventKind::HostUnreachable,
-            "it has booted, and its backends are not back yet",
-        ),
+        HostProbeReply::Ready => {
+            (AgentEventKind::HostReachable, "its backends get new connections again")
+        }
+        HostProbeReply::NotReady => {
+            (AgentEventKind::HostUnreachable, "it has booted, and its backends are not back yet")
+        }
         HostProbeReply::None => (
             AgentEventKind::HostUnreachable,
             "it does not respond, so its backends get no new connections",

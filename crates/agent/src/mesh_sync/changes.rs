@@ -86,11 +86,7 @@ impl MeshChangePlanner {
         let host = ctx.host.clone();
         let overlay = ctx.fabric_overlay();
         let shared = Arc::default();
-        Self {
-            host,
-            overlay,
-            shared,
-        }
+        Self { host, overlay, shared }
     }
 
     /// Returns the actions that one event of the record cache calls for, and updates the shared
@@ -167,18 +163,11 @@ impl MeshChangePlanner {
             // For a new service, it is enough to add its addresses to the router's service table.
             // Any other change of a service leads to a comparison of all services, below.
             RecordChange::Service((tenant, _), record) if !record.before.exists() => {
-                let addresses = record
-                    .now
-                    .get()
-                    .into_iter()
-                    .flat_map(|service| &service.addresses);
+                let addresses = record.now.get().into_iter().flat_map(|service| &service.addresses);
                 let opened = addresses.map(|ip| {
                     RouterWorkerMessage::Apply(tenant.clone(), MeshChange::ServiceOpened(*ip))
                 });
-                opened
-                    .map(MeshSyncAction::Backend)
-                    .chain([MeshSyncAction::Save])
-                    .collect()
+                opened.map(MeshSyncAction::Backend).chain([MeshSyncAction::Save]).collect()
             }
             RecordChange::Service(..) | RecordChange::Drain(..) | RecordChange::FabricPorts => {
                 vec![
@@ -204,9 +193,8 @@ impl MeshChangePlanner {
         contents: &CacheContents,
     ) -> Option<RouterWorkerMessage> {
         let overlay = self.overlay?;
-        let [old_host, new_host] = record
-            .before_and_after()
-            .map(|record| remote_host_of_address(record?, &self.host));
+        let [old_host, new_host] =
+            record.before_and_after().map(|record| remote_host_of_address(record?, &self.host));
         if old_host == new_host {
             return None;
         }
@@ -222,10 +210,7 @@ impl MeshChangePlanner {
         // Without a known remote host, the route is removed.
         let route = node_and_vtep_records
             .map(|node_and_vtep| overlay.remote_container_route(ip, &node_and_vtep));
-        Some(RouterWorkerMessage::Apply(
-            tenant,
-            MeshChange::Route(ip, route),
-        ))
+        Some(RouterWorkerMessage::Apply(tenant, MeshChange::Route(ip, route)))
     }
 
     fn actions_for_remote_attachment(

@@ -47,10 +47,7 @@ const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 
 #[derive(Debug)]
-#[allow(
-    clippy::large_enum_variant,
-    reason = "nearly every task is the large one"
-)]
+#[allow(clippy::large_enum_variant, reason = "nearly every task is the large one")]
 pub(crate) enum RouterWorkerMessage {
     /// Applies one change to this tenant's router.
     Apply(TenantName, MeshChange),
@@ -77,12 +74,7 @@ pub(crate) fn start_router_sync_threads(
 
     // Routes, names and backends each get their own thread, because updates of names and backends
     // may each wait for a different lock.
-    let spawner = WorkerSpawner {
-        settings,
-        cache,
-        inbox,
-        shared: &planner.shared,
-    };
+    let spawner = WorkerSpawner { settings, cache, inbox, shared: &planner.shared };
     let backend_tx = spawner.spawn(Worker::Backends);
     let is_in_fabric = ctx.fabric_overlay().is_some();
     let fabric_channels = is_in_fabric.then(|| spawner.spawn_fabric_threads(&backend_tx, &saver));
@@ -182,11 +174,7 @@ impl WorkerSpawner<'_> {
         // The channel holds one wake-up, so that many changes in a row wake the publisher once.
         let (publisher_wake, wake_rx) = mpsc::sync_channel(1);
         std::thread::spawn(move || publisher.run(&wake_rx));
-        FabricWorkerChannels {
-            routes,
-            names,
-            publisher_wake,
-        }
+        FabricWorkerChannels { routes, names, publisher_wake }
     }
 }
 

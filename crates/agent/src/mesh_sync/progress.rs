@@ -63,11 +63,7 @@ impl AppliedRevisionPublisher {
                 // Nothing is left to publish, so the thread sleeps until it is woken, unless the
                 // mesh still has changes that have to be saved to disk.
                 let is_unsaved = self.shared.is_unsaved.load(SeqCst);
-                wake_timeout = if is_unsaved {
-                    MIN_SAVE_INTERVAL
-                } else {
-                    Duration::MAX
-                };
+                wake_timeout = if is_unsaved { MIN_SAVE_INTERVAL } else { Duration::MAX };
                 retry_delay = MIN_RETRY_DELAY;
             } else {
                 wake_timeout = retry_delay;
@@ -99,9 +95,7 @@ impl AppliedRevisionPublisher {
     fn unblock_reused_addresses(&self) -> Result<()> {
         if self.cache.is_current() {
             address_reuse::unblock_caught_up_hosts(
-                &self
-                    .settings
-                    .build_context(StoreAccessMode::RESTORE, Interrupt::default())?,
+                &self.settings.build_context(StoreAccessMode::RESTORE, Interrupt::default())?,
             )?;
         }
         Ok(())
@@ -127,9 +121,7 @@ impl AppliedRevisionPublisher {
         // last report.
         let is_first_report = published.members == 0;
         let members_are_due = is_first_report
-            || freed_addresses
-                .iter()
-                .any(|pair| pair.mod_revision > published.members);
+            || freed_addresses.iter().any(|pair| pair.mod_revision > published.members);
         let networks_are_due = !changed_networks.is_empty();
 
         let mut applied = published;
@@ -164,9 +156,7 @@ impl AppliedRevisionPublisher {
             encode(&AppliedRevisions::new(members, networks))?,
         );
         // Progress is not one of this host's records, so it bypasses the journal of changes.
-        ctx.records
-            .open_unjournaled_store()?
-            .txn(&Txn::unconditional([put]))?;
+        ctx.records.open_unjournaled_store()?.txn(&Txn::unconditional([put]))?;
         self.cache.wait_until_current()?;
         Ok(())
     }
@@ -200,19 +190,16 @@ impl AppliedRevisionPublisher {
     fn delete_freed_address_records(&self, ctx: &Context, mut freed: Vec<KeyValue>) -> Result<()> {
         let progress = AppliedRevisionsByHost::read(&*self.cache)?;
         let hosts = Vec::from_iter(FabricHosts::read(&*self.cache)?.0.into_keys());
-        let first_reporter = hosts
-            .iter()
-            .find(|host| progress.revisions_reported_by(host).members > 0);
+        let first_reporter =
+            hosts.iter().find(|host| progress.revisions_reported_by(host).members > 0);
         if first_reporter != Some(&ctx.host) {
             return Ok(());
         }
 
         // The slowest host sets the limit: a record may go once even that host is past the revision
         // that wrote it.
-        let applied_by_all = hosts
-            .iter()
-            .map(|host| progress.revisions_reported_by(host).members)
-            .min();
+        let applied_by_all =
+            hosts.iter().map(|host| progress.revisions_reported_by(host).members).min();
         freed.retain(|pair| applied_by_all.is_some_and(|applied| pair.mod_revision <= applied));
         // Delete a record only if it has not been rewritten meanwhile. Each deletion thus takes a
         // comparison and an operation, so half as many fit in a transaction.

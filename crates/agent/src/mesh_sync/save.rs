@@ -53,9 +53,7 @@ impl MeshSaver {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        lock_ignoring_poison(&self.last)
-            .at
-            .is_none_or(|at| at.elapsed() >= MIN_SAVE_INTERVAL)
+        lock_ignoring_poison(&self.last).at.is_none_or(|at| at.elapsed() >= MIN_SAVE_INTERVAL)
     }
 
     /// Saves the other hosts' records to disk if they have changed, unless the store has no record
@@ -109,10 +107,7 @@ impl MeshSaver {
                 &self.host,
                 with_attachments,
             );
-            let awaits_hosts = snapshot
-                .awaited
-                .as_ref()
-                .is_some_and(|hosts| !hosts.is_empty());
+            let awaits_hosts = snapshot.awaited.as_ref().is_some_and(|hosts| !hosts.is_empty());
             self.shared.awaits_hosts.store(awaits_hosts, SeqCst);
             snapshot
         })

@@ -73,32 +73,22 @@ impl AnnouncedEndpointsByEngine {
             listed.inspect_err(|_| lock_ignoring_poison(&self.candidates).clear())?;
         let has_port = |label: &String| label.contains(':');
         containers.retain(|container| {
-            container
-                .labels
-                .get(ParsedServiceLabel::LABEL_KEY)
-                .is_some_and(has_port)
+            container.labels.get(ParsedServiceLabel::LABEL_KEY).is_some_and(has_port)
         });
         for container in &containers {
             self.add_candidate_container(socket, &container.id);
         }
 
-        let ids_and_names = containers
-            .iter()
-            .flat_map(|container| [&*container.id, &*container.name]);
+        let ids_and_names =
+            containers.iter().flat_map(|container| [&*container.id, &*container.name]);
         let filters = Vec::from_iter(ids_and_names.map(AttachmentFilter::AnyId));
         let mut records = ctx.registry()?.find_attachments(&filters)?;
         // A container of another engine may have the same name, so drop that engine's records.
         records.retain(|record| {
-            record
-                .engine
-                .as_ref()
-                .is_none_or(|record_engine| engine.is_at_socket(record_engine))
+            record.engine.as_ref().is_none_or(|record_engine| engine.is_at_socket(record_engine))
         });
 
-        for container in containers
-            .iter_mut()
-            .filter(|container| container.state == "running")
-        {
+        for container in containers.iter_mut().filter(|container| container.state == "running") {
             engine.remove_image_labels(&mut container.labels, &ctx.interrupt)?;
             services.extend(endpoints_announced_by_label(container, &records));
         }
@@ -143,9 +133,7 @@ pub(super) fn rescan_engine_and_queue_publish(
     }
 
     let memory = &shared.memory.services;
-    let previous_services = lock_ignoring_poison(&memory.services_by_engine)
-        .get(socket)
-        .cloned();
+    let previous_services = lock_ignoring_poison(&memory.services_by_engine).get(socket).cloned();
     let previous_services = previous_services.unwrap_or_default();
     let mut outcome = WorkOutcome::Done;
     let current_services = match rescan_if_engine_is_up(shared, &ctx, socket)? {
@@ -172,14 +160,10 @@ fn services_with_live_netns(
 ) -> Result<AnnouncedServiceAddresses> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| ctx.find_netns_path(record.netns_cookie).is_some());
-    let addresses = records
-        .iter()
-        .flat_map(AttachmentRecord::static_and_leased_addresses);
+    let addresses = records.iter().flat_map(AttachmentRecord::static_and_leased_addresses);
     let addresses: BTreeSet<_> = addresses.map(|address| address.ip()).collect();
 
-    let remaining = previous
-        .iter()
-        .filter(|(_, endpoint)| addresses.contains(&endpoint.ip()));
+    let remaining = previous.iter().filter(|(_, endpoint)| addresses.contains(&endpoint.ip()));
     Ok(remaining.cloned().collect())
 }
 
@@ -208,9 +192,7 @@ fn endpoints_announced_by_label(
         return AnnouncedServiceAddresses::new();
     };
 
-    let services = label
-        .parse::<ParsedServiceLabel>()
-        .map(|label| label.announced);
+    let services = label.parse::<ParsedServiceLabel>().map(|label| label.announced);
     // An invalid label announces nothing. `find_ineffective_label_warnings` reports it to the user.
     let services = services.unwrap_or_default();
     let at_address = |AnnouncedPort { name, port }| (name, SocketAddr::new(address, port));

@@ -80,11 +80,7 @@ mod tests {
             let remaining = remaining_grace_for_phase(phase, is_from_earlier_boot, || {
                 Duration::from_secs(since_boot_finished)
             });
-            assert_eq!(
-                remaining.map(|remaining| remaining.as_secs()),
-                expected,
-                "{phase:?}"
-            );
+            assert_eq!(remaining.map(|remaining| remaining.as_secs()), expected, "{phase:?}");
         }
     }
 }

@@ -13,9 +13,7 @@ use netpipe_topology::hooks;
 /// Queues a check for each Compose project that has hooks. An unreadable record fails the run, but
 /// does not keep the other projects from being queued.
 pub(super) fn queue_projects_with_hooks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    let records = match shared
-        .open_read_context(None)
-        .and_then(|ctx| ctx.registry()?.list_hooks())
+    let records = match shared.open_read_context(None).and_then(|ctx| ctx.registry()?.list_hooks())
     {
         // The outage is reported under `WorkKey::Store`, and a full pass follows when the store
         // returns.
@@ -26,9 +24,7 @@ pub(super) fn queue_projects_with_hooks(shared: &AgentSharedResources) -> Result
     let mut outcome = Ok(WorkOutcome::Done);
     for record in records {
         match record {
-            Ok(record) => shared
-                .inbox
-                .add(WorkKey::Hooks(record.project), Duration::ZERO),
+            Ok(record) => shared.inbox.add(WorkKey::Hooks(record.project), Duration::ZERO),
             Err(error) => outcome = Err(error),
         }
     }

@@ -74,9 +74,7 @@ pub(super) fn queue_if_using_dhcp(
 ) {
     let uses_dhcp = record.is_some_and(|record| !record.leasing.requested_kinds.is_empty());
     if uses_dhcp || lock_ignoring_poison(&shared.memory.leases.by_attachment).contains_key(id) {
-        shared
-            .inbox
-            .add(WorkKey::Leases(id.clone()), Duration::ZERO);
+        shared.inbox.add(WorkKey::Leases(id.clone()), Duration::ZERO);
     }
 }
 
@@ -92,9 +90,7 @@ pub(super) fn start_or_stop_renewer(
     let threads = || lock_ignoring_poison(&shared.memory.leases.by_attachment);
     let previous = threads().remove(id).flatten();
 
-    let record = object
-        .as_ref()
-        .and_then(|object| object.attachment_record());
+    let record = object.as_ref().and_then(|object| object.attachment_record());
     // The attachment is gone, or has no lease to renew. Returning drops `previous`, which stops its
     // thread.
     let Some(record) = record.filter(|record| record.leasing.needs_renewal()) else {
@@ -194,9 +190,7 @@ fn spawn_renewer_thread(
     procfile::raise_fd_limit();
     let context = || "cannot start a thread for the leases".to_owned();
     let (stop_socket, thread_stop_socket) = UnixStream::pair().or_fail_with(context)?;
-    thread_stop_socket
-        .set_nonblocking(true)
-        .or_fail_with(context)?;
+    thread_stop_socket.set_nonblocking(true).or_fail_with(context)?;
     let (startup_tx, startup_rx) = mpsc::channel();
 
     let settings = shared.settings.clone();
@@ -207,17 +201,15 @@ fn spawn_renewer_thread(
     let thread_record = record.clone();
     let renew = move || {
         let owner = thread_record.owner.clone();
-        let opened = settings
-            .build_context(StoreAccessMode::RESTORE, interrupt)
-            .and_then(|ctx| {
-                let renewer = LeaseRenewer::start(
-                    &ctx,
-                    RenewerMode::Agent(thread_stop_socket),
-                    resolved_target,
-                    thread_record,
-                )?;
-                Ok((ctx, renewer))
-            });
+        let opened = settings.build_context(StoreAccessMode::RESTORE, interrupt).and_then(|ctx| {
+            let renewer = LeaseRenewer::start(
+                &ctx,
+                RenewerMode::Agent(thread_stop_socket),
+                resolved_target,
+                thread_record,
+            )?;
+            Ok((ctx, renewer))
+        });
         let (ctx, renewer) = match opened {
             Ok(opened) => opened,
             Err(error) => return drop(startup_tx.send(Err(error))),
@@ -231,14 +223,8 @@ fn spawn_renewer_thread(
         inbox.add(key, delay);
     };
 
-    std::thread::Builder::new()
-        .spawn(renew)
-        .or_fail_with(context)?;
+    std::thread::Builder::new().spawn(renew).or_fail_with(context)?;
     let startup_result = startup_rx.recv().map_err(|_| Error::failed(context()))?;
     startup_result?;
-    Ok(RenewerThread {
-        record: record.clone(),
-        _stop: stop_socket,
-        alive: startup_rx,
-    })
+    Ok(RenewerThread { record: record.clone(), _stop: stop_socket, alive: startup_rx })
 }

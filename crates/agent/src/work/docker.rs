@@ -65,23 +65,16 @@ pub(super) fn retry_failed_cleanup(
     // Do not query a stopped Docker, because socket activation would start it. When Docker runs
     // again, `requeue_and_free_ips_on_connect` frees the addresses.
     if *cleanup == DockerCleanupTask::Addresses
-        && mirrored_network::running_docker_sockets(&shared.engines)
-            .next()
-            .is_none()
+        && mirrored_network::running_docker_sockets(&shared.engines).next().is_none()
     {
         return Ok(WorkOutcome::Done);
     }
 
-    shared
-        .docker
-        .run_cleanup_task(cleanup, shared.interrupt.clone())?;
+    shared.docker.run_cleanup_task(cleanup, shared.interrupt.clone())?;
     // Free the endpoint's addresses too: Docker's `ReleaseAddress` had no effect, because the
     // endpoint still had them.
     if let DockerCleanupTask::Endpoint(_) = cleanup {
-        shared.inbox.add(
-            WorkKey::Cleanup(DockerCleanupTask::Addresses),
-            REMOVED_CONTAINER_GRACE,
-        );
+        shared.inbox.add(WorkKey::Cleanup(DockerCleanupTask::Addresses), REMOVED_CONTAINER_GRACE);
     }
     Ok(WorkOutcome::Done)
 }
@@ -96,10 +89,7 @@ pub(super) fn probe_and_mark_hung_engine(
     // Ask about a container that does not exist. Any answer, even an error, shows that the engine
     // responds.
     let unused_id = "0".repeat(CONTAINER_ID_LEN);
-    match ctx
-        .connect_engine()?
-        .is_container_running(&unused_id, &ctx.interrupt)
-    {
+    match ctx.connect_engine()?.is_container_running(&unused_id, &ctx.interrupt) {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             lock_ignoring_poison(&shared.memory.silent_engines).insert(socket.into());
             Err(error)
@@ -151,9 +141,7 @@ fn resync_and_free_unclaimed(
     // Soon after a reboot, links may be freed but addresses are kept.
     let keeps_addresses = || remaining_boot_address_grace(shared).is_some();
     let next_check =
-        shared
-            .docker
-            .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
+        shared.docker.free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
     Ok(next_check.map_or(WorkOutcome::Done, WorkOutcome::Again))
 }
 
@@ -236,9 +224,7 @@ pub(super) fn sync_container_endpoints(
 ) -> Result<()> {
     // Skip a container that is not running yet: its start causes another event.
     if hint == ContainerStateHint::Changed
-        && !ctx
-            .connect_engine()?
-            .is_container_running(container, &ctx.interrupt)?
+        && !ctx.connect_engine()?.is_container_running(container, &ctx.interrupt)?
     {
         return Ok(());
     }
@@ -308,10 +294,7 @@ pub(super) fn free_removed_container_ips(
         {
             return Ok(WorkOutcome::Again(remaining));
         }
-        shared.flush_context(
-            &ctx,
-            address_owner::free_or_pass_to_successor(&ctx, reservations),
-        )?;
+        shared.flush_context(&ctx, address_owner::free_or_pass_to_successor(&ctx, reservations))?;
     }
     Ok(WorkOutcome::Done)
 }
@@ -349,9 +332,7 @@ pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Re
 /// Removes the tenant networks that no Docker network on any host declares any more. A quick read
 /// first finds out whether there are any.
 pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    match shared
-        .open_read_context(None)
-        .and_then(|ctx| docker_declared::find_unused_networks(&ctx))
+    match shared.open_read_context(None).and_then(|ctx| docker_declared::find_unused_networks(&ctx))
     {
         Ok(unused) if !unused.is_empty() => {
             run_store_write_unless_paused(shared, docker_declared::remove_unused_networks)
@@ -372,10 +353,7 @@ fn run_store_write_unless_paused(
         return Ok(paused);
     }
 
-    match shared
-        .open_write_context(None)
-        .and_then(|ctx| shared.flush_context(&ctx, change(&ctx)))
-    {
+    match shared.open_write_context(None).and_then(|ctx| shared.flush_context(&ctx, change(&ctx))) {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY))
         }
@@ -398,9 +376,7 @@ pub(super) fn queue_drifted_mirrored_networks(
             names => names?,
         };
         for name in names {
-            shared
-                .inbox
-                .add_in_background(WorkKey::MirroredNetwork(name));
+            shared.inbox.add_in_background(WorkKey::MirroredNetwork(name));
         }
     }
     Ok(WorkOutcome::Done)
@@ -419,10 +395,9 @@ pub(super) fn sync_mirrored_network(
         }
 
         let ctx = shared.open_write_context(None)?;
-        match shared.flush_context(
-            &ctx,
-            mirrored_network::sync_mirrored_network(&ctx, socket, name),
-        ) {
+        match shared
+            .flush_context(&ctx, mirrored_network::sync_mirrored_network(&ctx, socket, name))
+        {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
             }

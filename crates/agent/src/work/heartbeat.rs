@@ -85,10 +85,8 @@ impl AgentLivenessLease {
             return None;
         }
 
-        let store_config = ctx
-            .records
-            .shared_store_config()
-            .filter(|_| !ctx.records.is_host_removed());
+        let store_config =
+            ctx.records.shared_store_config().filter(|_| !ctx.records.is_host_removed());
         // If the store is local, or this host was removed from its fabric, there is nobody to show
         // the agent's key to.
         let Some(store_config) = store_config.cloned() else {
@@ -171,10 +169,9 @@ impl LeaseSession {
         };
         let (agent_key, agent_value) = match &mut self.agent {
             Some(agent) => agent,
-            slot => slot.insert(host::build_running_agent_key_value(
-                &renewal.host,
-                &renewal.boot_id,
-            )?),
+            slot => {
+                slot.insert(host::build_running_agent_key_value(&renewal.host, &renewal.boot_id)?)
+            }
         };
 
         // A new lease is needed at first, and after the old one has expired with all its keys.
@@ -218,9 +215,7 @@ impl Renewal {
             return false;
         };
         cache.read_contents(|contents: &CacheContents| {
-            contents
-                .get(key)
-                .is_none_or(|current| decode_agent(key, &current).is_probed)
+            contents.get(key).is_none_or(|current| decode_agent(key, &current).is_probed)
         })
     }
 

@@ -53,15 +53,9 @@ pub(super) fn queue_unsettled_objects(
     let mut gone = BTreeSet::from_iter(shared.inbox.subscribed_keys_of_kind(kind));
     let mut settled = Vec::new();
     for object in objects {
-        let key = WorkKey::Object(ObjectId {
-            kind,
-            key: object.unique_key(),
-        });
+        let key = WorkKey::Object(ObjectId { kind, key: object.unique_key() });
         gone.remove(&key);
-        if shared
-            .inbox
-            .has_subscription(&key, &topics_when_in_sync(ctx, &**object))
-        {
+        if shared.inbox.has_subscription(&key, &topics_when_in_sync(ctx, &**object)) {
             settled.push((key, object));
         } else {
             shared.inbox.add(key, Duration::ZERO);

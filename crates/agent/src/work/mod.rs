@@ -190,9 +190,9 @@ impl AgentSharedResources {
             WorkKey::Lists(owner) => {
                 Ok(object_repair::queue_routers_if_rules_outdated(self, owner))
             }
-            WorkKey::RouterPort(tenant, netns, link) => Ok(
-                object_repair::queue_router_if_port_differs(self, tenant, *netns, *link),
-            ),
+            WorkKey::RouterPort(tenant, netns, link) => {
+                Ok(object_repair::queue_router_if_port_differs(self, tenant, *netns, *link))
+            }
             WorkKey::BridgeMtus => bridge_mtus::queue_owners_of_narrow_ports(self),
             WorkKey::Settings => settings::restart_agent_if_changed(self),
             WorkKey::Leases(id) => dhcp_renewal::start_or_stop_renewer(self, id, &mut subject),
@@ -200,11 +200,9 @@ impl AgentSharedResources {
             WorkKey::Engine(socket) => docker::probe_and_resync_engine(self, socket),
             WorkKey::Connected(socket) => docker::requeue_and_free_ips_on_connect(self, socket),
             WorkKey::Endpoints(socket, id) => docker::sync_or_postpone_endpoints(self, socket, id),
-            WorkKey::Labels(socket, id) => Ok(docker::warn_of_ineffective_labels(
-                self,
-                socket,
-                id.as_deref(),
-            )),
+            WorkKey::Labels(socket, id) => {
+                Ok(docker::warn_of_ineffective_labels(self, socket, id.as_deref()))
+            }
             WorkKey::Removed(socket, id) => docker::free_removed_container_ips(self, socket, id),
             WorkKey::Cleanup(cleanup) => docker::retry_failed_cleanup(self, cleanup),
             WorkKey::NameClaims => name_claims::claim_names_of_attached(self),
@@ -281,8 +279,7 @@ impl AgentSharedResources {
 
         // A port without containers behind it is checked later: they may be about to be replaced.
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
-        self.inbox
-            .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
+        self.inbox.add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
 
         // The checks of the objects report a store that cannot be read.
         if let Ok(ctx) = self.open_read_context(None) {
@@ -299,19 +296,14 @@ impl AgentSharedResources {
             let reader = self.open_read_context(None)?;
             let registry = reader.registry()?;
             let (_, networks) = registry.networks_with_revision()?;
-            networks
-                .iter()
-                .any(|(_, record)| registry.awaits_bridge_report(record))
+            networks.iter().any(|(_, record)| registry.awaits_bridge_report(record))
         };
         if !is_awaited {
             return Ok(());
         }
 
         let ctx = self.open_write_context(None)?;
-        self.flush_context(
-            &ctx,
-            netpipe_host::bridge::of_network::store_awaited_reports(&ctx),
-        )
+        self.flush_context(&ctx, netpipe_host::bridge::of_network::store_awaited_reports(&ctx))
     }
 
     fn subscribe_full_pass_topics(&self) {
@@ -321,11 +313,7 @@ impl AgentSharedResources {
         let member_socket = local_member::host_store_socket_path(state_dir);
         let member_list = member_socket.with_extension("members");
         // The pause file changes when the user pauses or resumes the agent.
-        let files = [
-            pause::pause_file_path(state_dir),
-            member_socket,
-            member_list,
-        ];
+        let files = [pause::pause_file_path(state_dir), member_socket, member_list];
         self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
 
         // The CDI (Container Device Interface) spec is the file through which engines offer
@@ -426,12 +414,9 @@ impl AgentSharedResources {
             return self.flush_context(&ctx, Ok(WorkOutcome::Done));
         }
 
-        let keys = objects.into_iter().map(|object| {
-            WorkKey::Object(ObjectId {
-                kind,
-                key: object.unique_key(),
-            })
-        });
+        let keys = objects
+            .into_iter()
+            .map(|object| WorkKey::Object(ObjectId { kind, key: object.unique_key() }));
         // The keys that were checked before include objects whose record is gone.
         for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
@@ -451,8 +436,7 @@ impl AgentSharedResources {
             WatchKey::File(path) => self.watches.add_file(&path),
             WatchKey::Directory(path) => self.watches.add_directory(&path),
             WatchKey::Switch(database) => {
-                self.ovsdb_watchers
-                    .ensure_watching(database.clone(), &self.inbox);
+                self.ovsdb_watchers.ensure_watching(database.clone(), &self.inbox);
                 Some(WatchKey::Switch(database))
             }
             topic => Some(topic),
@@ -465,10 +449,8 @@ impl AgentSharedResources {
         let ctx = self.open_context(StoreAccessMode::RESTORE, engine)?;
         // Do not wait for a store that is known to be down, unless it may be back in a moment.
         if self.cache.is_store_unavailable() && !ctx.records.store_may_be_restarting() {
-            return self.open_context(
-                StoreAccessMode::restore_with_timeout(Duration::ZERO),
-                engine,
-            );
+            return self
+                .open_context(StoreAccessMode::restore_with_timeout(Duration::ZERO), engine);
         }
         Ok(ctx)
     }
@@ -512,10 +494,7 @@ impl AgentSharedResources {
         if is_silent {
             // Probe the engine again: its event stream survives a hang, so only a query shows that
             // it has recovered.
-            self.inbox.add(
-                WorkKey::Engine(canonical_socket_path(socket)),
-                Duration::ZERO,
-            );
+            self.inbox.add(WorkKey::Engine(canonical_socket_path(socket)), Duration::ZERO);
         }
         !is_silent && engine_status::is_engine_running(socket)
     }

@@ -89,9 +89,8 @@ fn compare_to_depth_and_repair_one(
     if let Some(record) = object.attachment_record() {
         subject.owner = Some(record.owner.clone());
         engine_sockets = attachment_engine_sockets(&read_ctx, record);
-        let may_query_engines = engine_sockets
-            .iter()
-            .all(|socket| shared.probe_engine_or_queue_recheck(socket));
+        let may_query_engines =
+            engine_sockets.iter().all(|socket| shared.probe_engine_or_queue_recheck(socket));
         // An engine is unavailable, so the comparison has to wait. A dead container must still stop
         // getting its service's traffic.
         if !may_query_engines {
@@ -101,10 +100,8 @@ fn compare_to_depth_and_repair_one(
         watch_and_detect_dead_namespace(shared, &read_ctx, record, has_new_subscription)?;
     }
 
-    let Some((action, diff)) = shared.flush_context(
-        &read_ctx,
-        diff_and_choose_action(&read_ctx, &*object, depth),
-    )?
+    let Some((action, diff)) =
+        shared.flush_context(&read_ctx, diff_and_choose_action(&read_ctx, &*object, depth))?
     else {
         link_survey::leave_routing_to_survey(shared, &read_ctx, id, &*object);
         let delay = object.recheck_delay(&read_ctx);
@@ -196,9 +193,7 @@ fn act_when_undisturbed(
 }
 
 fn docker_endpoint_record(object: &dyn ReconciledObject) -> Option<&AttachmentRecord> {
-    object
-        .attachment_record()
-        .filter(|record| record.is_docker_endpoint())
+    object.attachment_record().filter(|record| record.is_docker_endpoint())
 }
 
 /// Syncs the endpoint's container with Docker, which may be removing the link. Docker responds only
@@ -275,24 +270,17 @@ fn action_for_gone_target(record: &AttachmentRecord, boot_id: &str) -> Option<Re
 }
 
 fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
-    let mut ends: Vec<_> = record
-        .peer_view()
-        .into_iter()
-        .chain([record.clone()])
-        .collect();
+    let mut ends: Vec<_> = record.peer_view().into_iter().chain([record.clone()]).collect();
     // Keep the ends whose engine netpipe asks. A container that an engine other than Docker
     // connected through a plugin call is found by its namespace's path, `sandbox`, instead.
     ends.retain(|end| {
         is_container_attachment(end) && (end.sandbox.is_none() || end.is_docker_endpoint())
     });
 
-    let default_socket = || {
-        ctx.connect_engine()
-            .map_or_default(|engine| engine.canonical_socket_path())
-    };
+    let default_socket =
+        || ctx.connect_engine().map_or_default(|engine| engine.canonical_socket_path());
     let sockets = ends.into_iter().map(|end| {
-        end.engine
-            .map_or_else(default_socket, |socket| ctx.resolve_engine_socket(&socket))
+        end.engine.map_or_else(default_socket, |socket| ctx.resolve_engine_socket(&socket))
     });
     sockets.map(PathBuf::from).collect()
 }
@@ -312,9 +300,7 @@ fn watch_attachment_namespaces(
                 target_state::query_for_record(ctx, end).map(|state| state.into_resolved())
         {
             let mut netlink = ctx.open_host_netlink()?;
-            shared
-                .watches
-                .add_namespace(&mut netlink, &resolved_target.netns, None)?;
+            shared.watches.add_namespace(&mut netlink, &resolved_target.netns, None)?;
         }
     }
     Ok(())
@@ -328,9 +314,7 @@ fn mark_dead_backend_stopped(
     reader: &Context,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    let is_running = record
-        .tracked_health()
-        .is_some_and(|health| health != BackendHealth::Stopped);
+    let is_running = record.tracked_health().is_some_and(|health| health != BackendHealth::Stopped);
     // Leave a link alone that is not in its container yet, or that a command is working on.
     if !is_running || record.awaits_engine_move() || record.is_unfinished() {
         return Ok(());
@@ -372,10 +356,7 @@ fn diff_and_choose_action(
 
 /// Returns whether the usual comparison finds nothing to do. An error counts as a difference.
 pub(super) fn is_in_sync(ctx: &Context, object: &dyn ReconciledObject) -> bool {
-    matches!(
-        diff_and_choose_action(ctx, object, ComparisonDepth::Skeleton),
-        Ok(None)
-    )
+    matches!(diff_and_choose_action(ctx, object, ComparisonDepth::Skeleton), Ok(None))
 }
 
 /// Reloads the object, and compares it again. Returns `None` if it no longer exists or needs no
@@ -402,9 +383,7 @@ fn watch_netns_and_queue_related_checks(
         _ => None,
     };
     if let Some(netns) = object.open_netns(reader) {
-        shared
-            .watches
-            .add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
+        shared.watches.add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
     }
 
     dhcp_renewal::queue_if_using_dhcp(shared, id, object.attachment_record());
@@ -438,9 +417,8 @@ fn remaining_prune_grace(
     since: Instant,
 ) -> Result<Option<Duration>> {
     let boot_id = reader.boot_id()?;
-    let is_from_earlier_boot = object
-        .attachment_record()
-        .is_some_and(|record| record.boot_id != boot_id);
+    let is_from_earlier_boot =
+        object.attachment_record().is_some_and(|record| record.boot_id != boot_id);
     let remaining = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
     // After the usual grace period, a longer one may apply because the host has just booted.
     Ok(remaining.or_else(|| shared.memory.boot.remaining_grace(is_from_earlier_boot)))
@@ -605,10 +583,7 @@ pub(super) fn queue_routers_if_rules_outdated(
     owner: &AttachmentId,
 ) -> WorkOutcome {
     if has_rule_drift(shared, owner).unwrap_or(true) {
-        shared.inbox.add(
-            WorkKey::Kind(netpipe_reconcile::ObjectKind::Router),
-            Duration::ZERO,
-        );
+        shared.inbox.add(WorkKey::Kind(netpipe_reconcile::ObjectKind::Router), Duration::ZERO);
     }
     WorkOutcome::Done
 }
@@ -636,14 +611,8 @@ pub(super) fn queue_router_if_port_differs(
     let is_in_sync = |ctx| router::compare::is_container_veth_or_lo_in_sync(&ctx, tenant, index);
     // A check that fails counts as a difference. The router subscribes to its namespace, so
     // reporting that namespace as changed queues the router.
-    if !shared
-        .open_read_context(None)
-        .and_then(is_in_sync)
-        .unwrap_or(false)
-    {
-        shared
-            .inbox
-            .enqueue_subscribers(&[WatchKey::Namespace(cookie)].into());
+    if !shared.open_read_context(None).and_then(is_in_sync).unwrap_or(false) {
+        shared.inbox.enqueue_subscribers(&[WatchKey::Namespace(cookie)].into());
     }
     WorkOutcome::Done
 }

@@ -32,9 +32,7 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
     let host_is_connected = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
     subscribe_to_firewall_if_needed(shared, &local_ports, host_is_connected);
     if local_ports.needs_nat_update {
-        shared
-            .inbox
-            .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
+        shared.inbox.add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
     sync_reservation_sockets(shared, &ctx)?;
 
@@ -46,21 +44,11 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
         {
             return Ok(paused);
         }
-        converge(
-            &shared.open_write_context(None)?,
-            ConvergeScope::HostGateway,
-        )?;
+        converge(&shared.open_write_context(None)?, ConvergeScope::HostGateway)?;
     }
 
-    let are_all_open = local_ports
-        .conflicts
-        .iter()
-        .all(|conflict| conflict.is_open);
-    Ok(if are_all_open {
-        WorkOutcome::Done
-    } else {
-        WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
-    })
+    let are_all_open = local_ports.conflicts.iter().all(|conflict| conflict.is_open);
+    Ok(if are_all_open { WorkOutcome::Done } else { WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL) })
 }
 
 /// Makes firewall changes queue this check, if the host has any rules that depend on its ports.
@@ -70,11 +58,8 @@ fn subscribe_to_firewall_if_needed(
     host_is_connected: bool,
 ) {
     let has_fabric_ports = !local_ports.forwards.is_empty() || !local_ports.conflicts.is_empty();
-    let topics = if host_is_connected || has_fabric_ports {
-        vec![WatchKey::Firewall]
-    } else {
-        Vec::new()
-    };
+    let topics =
+        if host_is_connected || has_fabric_ports { vec![WatchKey::Firewall] } else { Vec::new() };
     shared.subscribe_key_to_topics(WorkKey::Ports, topics);
 }
 

@@ -102,10 +102,7 @@ fn is_shutdown_drain_over(
     phase: impl FnOnce() -> Option<BootPhase>,
 ) -> bool {
     let is_up = || matches!(phase(), Some(BootPhase::Starting | BootPhase::Running));
-    drain
-        .boot
-        .as_ref()
-        .is_some_and(|drain_boot_id| drain_boot_id != boot_id || is_up())
+    drain.boot.as_ref().is_some_and(|drain_boot_id| drain_boot_id != boot_id || is_up())
 }
 
 #[cfg(test)]
@@ -121,16 +118,8 @@ mod tests {
             (Some("now"), Some(BootPhase::Stopping), false),
             (Some("now"), Some(BootPhase::Starting), true),
         ] {
-            let drain = HostDrainRecord {
-                version: 1,
-                since: 0,
-                boot: boot.map(Into::into),
-            };
-            assert_eq!(
-                is_shutdown_drain_over(&drain, "now", || phase),
-                expected,
-                "{drain:?}"
-            );
+            let drain = HostDrainRecord { version: 1, since: 0, boot: boot.map(Into::into) };
+            assert_eq!(is_shutdown_drain_over(&drain, "now", || phase), expected, "{drain:?}");
         }
     }
 }

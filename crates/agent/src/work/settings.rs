@@ -47,16 +47,10 @@ fn tls_file_paths(settings: &ResolvedHostOptions) -> impl Iterator<Item = &PathB
 /// Computes a digest that changes when the settings, the store's password or the contents of a TLS
 /// file change. An unreadable file counts as empty.
 fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
-    let settings = ResolvedHostOptions {
-        cache: None,
-        ..settings.clone()
-    };
+    let settings = ResolvedHostOptions { cache: None, ..settings.clone() };
     // The `Debug` output of the credentials omits the password, so the password is hashed
     // separately.
-    let password = settings
-        .remote
-        .as_ref()
-        .and_then(|remote| remote.password());
+    let password = settings.remote.as_ref().and_then(|remote| remote.password());
 
     let mut digest = Sha256::new_with_prefix(format!("{settings:?} {password:?}"));
     for path in tls_file_paths(&settings) {
@@ -86,21 +80,14 @@ fn watch_settings_files(shared: &AgentSharedResources, path: PathBuf) {
     files.extend(fabric_files.map(|file| file.path(&shared.settings.state_dir)));
     let options = &shared.initial_fingerprint.options;
     if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {
-        let credential_files = [
-            remote.kv_cacert,
-            remote.kv_cert,
-            remote.kv_key,
-            remote.kv_password_file,
-        ];
+        let credential_files =
+            [remote.kv_cacert, remote.kv_cert, remote.kv_key, remote.kv_password_file];
         files.extend(credential_files.into_iter().flatten());
     }
 
     // A watched file may be a symbolic link whose target is rewritten while the link stays the
     // same, so the targets are watched too.
-    let targets: Vec<_> = files
-        .iter()
-        .filter_map(|file| file.canonicalize().ok())
-        .collect();
+    let targets: Vec<_> = files.iter().filter_map(|file| file.canonicalize().ok()).collect();
     let topics = files.into_iter().chain(targets).map(WatchKey::File);
     shared.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
 }
@@ -136,10 +123,8 @@ pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<
         return Err(error);
     }
 
-    let mut event = AgentEvent::new(
-        AgentEventKind::Warning,
-        "the settings have changed: restarting",
-    );
+    let mut event =
+        AgentEvent::new(AgentEventKind::Warning, "the settings have changed: restarting");
     event.state = Some("restarting".into());
     shared.reporter.emit_event(&event);
     shared.inbox.request_shutdown(Ok(()));

@@ -131,8 +131,7 @@ impl AgentSharedResources {
         let may_update = matches!(self.retry_outcome_if_paused(&["devices".into()]), Ok(None));
         let is_updated = may_update && cdi_devices::sync_cdi_and_podman_networks(ctx).is_ok();
         if !is_updated {
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Devices), Duration::ZERO);
+            self.inbox.add(WorkKey::Kind(ObjectKind::Devices), Duration::ZERO);
         }
     }
 

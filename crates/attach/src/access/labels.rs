@@ -40,10 +40,8 @@ pub fn read_access_lists(ctx: &Context, resolved_target: &ResolvedTarget) -> Res
 
     let mut labels = resolved_target.labels.clone();
     if labels.image_needing_label_check().is_some() {
-        let socket = resolved_target
-            .engine
-            .as_ref()
-            .map(|engine| ctx.resolve_engine_socket(engine));
+        let socket =
+            resolved_target.engine.as_ref().map(|engine| ctx.resolve_engine_socket(engine));
         EngineClient::from_url(socket.as_deref())?
             .remove_image_labels(&mut labels, &ctx.interrupt)?;
     }
@@ -114,11 +112,7 @@ pub fn find_ineffective_label_warnings(
     let mut engine = ctx.connect_engine()?;
     let mut warnings = Vec::new();
     let requested_ids = id.as_slice();
-    let filters: &[_] = if requested_ids.is_empty() {
-        &[]
-    } else {
-        &[("id", requested_ids)]
-    };
+    let filters: &[_] = if requested_ids.is_empty() { &[] } else { &[("id", requested_ids)] };
     let mut containers = engine.list_containers(filters, &ctx.interrupt)?;
     containers.retain(|container| container.state == "running");
 
@@ -193,15 +187,10 @@ fn check_container(
 ) -> Result<LabelFindings> {
     let mut findings = LabelFindings::default();
     let mut own_labels = container.labels.clone();
-    if own_labels
-        .keys()
-        .any(|name| is_netpipe_label_any_case(name))
-    {
+    if own_labels.keys().any(|name| is_netpipe_label_any_case(name)) {
         engine.remove_image_labels(&mut own_labels, &ctx.interrupt)?;
         add_label_problems(&mut findings, container, &own_labels, links);
-        findings
-            .mistakes
-            .extend(describe_invalid_announced_ports(&own_labels));
+        findings.mistakes.extend(describe_invalid_announced_ports(&own_labels));
         findings.mistakes.extend(compare_labels_with_links(
             networks,
             container,
@@ -210,9 +199,7 @@ fn check_container(
         ));
     }
 
-    findings
-        .notices
-        .extend(docker_mac_option_ignored_warning(container, links));
+    findings.notices.extend(docker_mac_option_ignored_warning(container, links));
     Ok(findings)
 }
 
@@ -244,9 +231,7 @@ fn add_label_problems(
         }
 
         let Some(problem) = describe_invalid_or_image_label(name, value, own_labels) else {
-            findings
-                .notices
-                .extend(describe_label_ignored_by_links(name, own_labels, links));
+            findings.notices.extend(describe_label_ignored_by_links(name, own_labels, links));
             continue;
         };
         if is_problem_a_mistake(name, container) {
@@ -266,10 +251,7 @@ fn is_problem_a_mistake(name: &str, container: &ListedContainer) -> bool {
 }
 
 fn sets_services_or_ports(definition: &LabelDefinition) -> bool {
-    matches!(
-        definition.value_kind,
-        LabelValueKind::Services | LabelValueKind::Ports
-    )
+    matches!(definition.value_kind, LabelValueKind::Services | LabelValueKind::Ports)
 }
 
 fn describe_invalid_or_image_label(
@@ -293,11 +275,7 @@ fn describe_invalid_or_image_label(
     }
     // Suggest a character that makes the value differ from the image's, without changing its
     // meaning.
-    let suffix = if is_access_list_label(name) {
-        "comma"
-    } else {
-        "space"
-    };
+    let suffix = if is_access_list_label(name) { "comma" } else { "space" };
     Some(format!(
         "its label `{}` has no effect, because its image has the same label; to \
          keep it, write it differently, such as with a {suffix} at its end",
@@ -405,11 +383,7 @@ fn compare_labels_with_links(
 
 /// CNI networks count as Podman, the only engine with an API that calls CNI plugins.
 fn classify_how_attached(link: &AttachmentRecord) -> AttachEntryPointKind {
-    match link
-        .engine_network
-        .as_ref()
-        .map(|membership| &membership.name)
-    {
+    match link.engine_network.as_ref().map(|membership| &membership.name) {
         Some(EngineNetworkName::Docker(_)) => AttachEntryPointKind::DockerNetwork,
         Some(_) => AttachEntryPointKind::Podman,
         None if link.at_start.is_some() => AttachEntryPointKind::Device,
@@ -449,18 +423,14 @@ fn unenforced_list_warnings(
     // A sidecar has no links of its own. Its labels are harmless if the links that it shares
     // already have the very same lists.
     if container.network_mode.starts_with("container:") {
-        let lists_differ = links.is_empty()
-            || !links
-                .iter()
-                .all(|link| link_matches_access_lists(link, lists));
+        let lists_differ =
+            links.is_empty() || !links.iter().all(|link| link_matches_access_lists(link, lists));
         return Vec::from_iter(lists_differ.then(|| SHARED_NETNS_MESSAGE.to_owned()));
     }
 
     // An engine does not call netpipe for its own networks, so that start cannot be refused.
     if links.is_empty() && container.network_mode != "none" && !container.endpoints.is_empty() {
-        return vec![format!(
-            "{NO_NETPIPE_NETWORK_MESSAGE}; {NO_NETPIPE_NETWORK_HINT}"
-        )];
+        return vec![format!("{NO_NETPIPE_NETWORK_MESSAGE}; {NO_NETPIPE_NETWORK_HINT}")];
     }
 
     let mut warnings = Vec::new();
@@ -494,9 +464,8 @@ fn label_only_narrows_default_warning(
         if let Some(warning) = network.narrowed_list_warning(lists) {
             return Some(warning);
         }
-        let (key, effective_list) = lists
-            .narrowed_by_defaults(network.default_access_lists())
-            .pop()?;
+        let (key, effective_list) =
+            lists.narrowed_by_defaults(network.default_access_lists()).pop()?;
         Some(format!(
             "its image has the same label netpipe.{key}, which therefore only narrows the \
              default of network `{name}`, to `{effective_list}`; to replace the default, write \
@@ -520,9 +489,7 @@ fn unapplied_service_or_port_warning(
         return Some(explain_unapplied_service_label(networks, container, links));
     }
     let port = requested.ports.iter().find(|port| !is_published(port))?;
-    Some(format!(
-        "port {port} of its label {PUBLISH_LABEL} is not published"
-    ))
+    Some(format!("port {port} of its label {PUBLISH_LABEL} is not published"))
 }
 
 fn explain_unapplied_service_label(
@@ -533,9 +500,7 @@ fn explain_unapplied_service_label(
     // Services need a network whose traffic passes through a tenant's router.
     let mut names = links.iter().filter_map(|link| link.network.as_ref());
     let has_routed_network = names.any(|name| {
-        networks
-            .get(name)
-            .is_some_and(|network| network.router_bypass_reason().is_none())
+        networks.get(name).is_some_and(|network| network.router_bypass_reason().is_none())
     });
     let reason = if container.network_mode.starts_with("container:") {
         "it uses the network of another container or of a pod; give the label to that container \

@@ -99,10 +99,9 @@ pub fn save_compose_identity(
             after.compose = identity;
         }) {
             Ok(after) => *record = after,
-            Err(error) => ctx.warn(format!(
-                "cannot record the Compose project of {}: {error}",
-                record.owner
-            )),
+            Err(error) => {
+                ctx.warn(format!("cannot record the Compose project of {}: {error}", record.owner))
+            }
         }
     }
 }
@@ -214,11 +213,7 @@ pub fn unknown_client_warnings(
                 // `api`.
                 is_mistake: client.is_likely_mistake
                     && !is_stopped_container(&registry, &client.name),
-                subject: format!(
-                    "{}.{}",
-                    client.name,
-                    netpipe_spec::join_with_commas(&tenants)
-                ),
+                subject: format!("{}.{}", client.name, netpipe_spec::join_with_commas(&tenants)),
                 text: format!("the list `in` of {subject} names {}", client.description),
             });
         }
@@ -254,20 +249,14 @@ fn group_tenants_by_list<'a>(
         for (name, spec) in networks {
             if let (Some(tenant), Some(list)) = (&spec.tenant, &spec.inbound) {
                 let subject = format!("network `{name}`");
-                tenants_by_list
-                    .entry(OwnedList { subject, list })
-                    .or_default()
-                    .insert(tenant);
+                tenants_by_list.entry(OwnedList { subject, list }).or_default().insert(tenant);
             }
         }
     }
     for record in records {
         if let (Some(tenant), Some(list)) = (&record.tenant, &record.inbound) {
             let subject = format!("`{}`", record.owner.target);
-            tenants_by_list
-                .entry(OwnedList { subject, list })
-                .or_default()
-                .insert(tenant);
+            tenants_by_list.entry(OwnedList { subject, list }).or_default().insert(tenant);
         }
     }
     tenants_by_list
@@ -301,16 +290,15 @@ fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
     // An address's note says for what it is reserved. Look for a Docker reservation that is not in
     // use and has a matching name.
     let service_infix = format!("-{name}-");
-    addresses
-        .iter()
-        .filter_map(|(_, _, address)| address.note.as_deref())
-        .any(|note| match ReservationNote::from(note) {
+    addresses.iter().filter_map(|(_, _, address)| address.note.as_deref()).any(|note| {
+        match ReservationNote::from(note) {
             ReservationNote::Docker(_, reservation) => {
                 !reservation.in_use
                     && (reservation.name == name || reservation.name.contains(&service_infix))
             }
             _ => false,
-        })
+        }
+    })
 }
 
 /// The clients that exist in some tenants, written as in an access list.
@@ -340,10 +328,7 @@ impl KnownClients {
                 sorted_networks.insert(format!("net:{name}"));
             }
         }
-        Self {
-            containers,
-            networks: sorted_networks.into_iter().collect(),
-        }
+        Self { containers, networks: sorted_networks.into_iter().collect() }
     }
 }
 

@@ -117,11 +117,7 @@ fn check_unused_on_segment(
     ips: &[IpAddr],
 ) -> Result<()> {
     let netlink = &mut open_target.host_netlink;
-    let mut query = AddressConflictQuery {
-        ips,
-        segment_link: None,
-        ..*base_query
-    };
+    let mut query = AddressConflictQuery { ips, segment_link: None, ..*base_query };
 
     if !request.no_probe {
         query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
@@ -140,9 +136,7 @@ fn check_no_overlap_with_other_links(
     let name_of_no_link = || IfName::eth_numbered(u32::MAX);
     let ifname = request.ifname.clone().unwrap_or_else(name_of_no_link);
     for address in addresses {
-        open_target
-            .netns_state
-            .check_address_free(*address, &ifname, request.same_subnet)?;
+        open_target.netns_state.check_address_free(*address, &ifname, request.same_subnet)?;
     }
     Ok(())
 }
@@ -154,11 +148,7 @@ fn list_ips_new_to_attachment(record: &AttachmentRecord, addresses: &[IpNetwork]
         .flat_map(|previous| previous.all_addresses())
         .map(|address| address.ip())
         .collect();
-    addresses
-        .iter()
-        .map(|address| address.ip())
-        .filter(|ip| !previous_ips.contains(ip))
-        .collect()
+    addresses.iter().map(|address| address.ip()).filter(|ip| !previous_ips.contains(ip)).collect()
 }
 
 /// Chooses the addresses for `auto` from the network `name`, in the order of its subnets.
@@ -171,26 +161,18 @@ fn choose_auto_ips(
     record: &AttachmentRecord,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let registered_network = query
-        .networks
-        .iter()
-        .find(|(network_name, _)| network_name == name)
-        .map(|(_, spec)| spec);
+    let registered_network =
+        query.networks.iter().find(|(network_name, _)| network_name == name).map(|(_, spec)| spec);
     let whole_network = pool_spec_for_request(registered_network, request)?;
 
-    let KeptAddresses {
-        kept,
-        remaining_subnets,
-    } = keep_previous_auto_ips(request, record, &whole_network);
+    let KeptAddresses { kept, remaining_subnets } =
+        keep_previous_auto_ips(request, record, &whole_network);
     // If every subnet has kept its address, there is nothing to allocate. A network without any
     // subnets goes on to the allocation below, which reports the error.
     if remaining_subnets.is_empty() && !kept.is_empty() {
         return Ok(kept);
     }
-    let remaining_network = NetworkSpec {
-        subnets: remaining_subnets,
-        ..whole_network
-    };
+    let remaining_network = NetworkSpec { subnets: remaining_subnets, ..whole_network };
 
     // The replaced attachment's addresses may be reused.
     let replaced_owner = record.replaces.as_ref().map(|_| &record.owner);
@@ -204,11 +186,7 @@ fn choose_auto_ips(
     match probe_segment {
         Some(segment) => {
             let answers = ctx.probes.answers_on_segment(segment.id());
-            used_ips.extend(
-                answers
-                    .into_iter()
-                    .filter_map(|(ip, owner)| owner.and(Some(ip))),
-            );
+            used_ips.extend(answers.into_iter().filter_map(|(ip, owner)| owner.and(Some(ip))));
         }
         None => used_ips.extend(ctx.probes.addresses_in_use()),
     }
@@ -306,17 +284,11 @@ pub(super) fn find_previous_auto_ip(
         return None;
     }
 
-    let requested_ips = Vec::from_iter(
-        request
-            .static_ips_of_both_ends()
-            .chain(request.all_gateways()),
-    );
+    let requested_ips =
+        Vec::from_iter(request.static_ips_of_both_ends().chain(request.all_gateways()));
     // `own_addresses` are the static addresses that were requested in addition to `auto`.
     let is_static = |ip: &IpAddr| {
-        record
-            .inherited
-            .as_ref()
-            .is_some_and(|inherited| inherited.own_addresses.contains(ip))
+        record.inherited.as_ref().is_some_and(|inherited| inherited.own_addresses.contains(ip))
     };
 
     let record_ips = record.addresses.iter().map(IpNetwork::ip);
@@ -336,10 +308,7 @@ pub(super) fn pool_spec_for_request(
 ) -> Result<NetworkSpec> {
     let mut network = registered.cloned().unwrap_or_default();
     if !request.subnets.is_empty() {
-        let requested = NetworkSpec {
-            subnets: request.subnets.clone(),
-            ..NetworkSpec::default()
-        };
+        let requested = NetworkSpec { subnets: request.subnets.clone(), ..NetworkSpec::default() };
         network.subnets = requested.validated()?.subnets;
         // The network's ranges were meant for its own subnets, so those outside the requested
         // subnets are dropped.
@@ -422,9 +391,7 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
 fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Result<()> {
     // With DHCP for the gateway's address family, the subnet is not known until the lease arrives.
     let lease_kinds = &record.leasing.requested_kinds;
-    let is_leased = lease_kinds
-        .iter()
-        .any(|kind| kind.is_v4() == gateway.is_ipv4());
+    let is_leased = lease_kinds.iter().any(|kind| kind.is_v4() == gateway.is_ipv4());
     if is_leased || has_onlink_route_to(&record.routes, gateway) {
         return Ok(());
     }
@@ -443,10 +410,8 @@ fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Res
     }
 
     Err(first_error.unwrap_or_else(|| {
-        Error::usage(format!(
-            "gateway `{gateway}` is outside the subnets of this link"
-        ))
-        .with_hint("specify an address of its subnet as well")
+        Error::usage(format!("gateway `{gateway}` is outside the subnets of this link"))
+            .with_hint("specify an address of its subnet as well")
     }))
 }
 

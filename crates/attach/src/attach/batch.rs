@@ -94,10 +94,7 @@ fn finish_batched_job(
 }
 
 fn attach_one_by_one(ctx: &Context, job: &TargetAttachJob<'_>) -> Vec<Result<AttachOutcome>> {
-    job.requests
-        .iter()
-        .map(|request| attach::attach_target(ctx, request, None))
-        .collect()
+    job.requests.iter().map(|request| attach::attach_target(ctx, request, None)).collect()
 }
 
 fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
@@ -194,10 +191,7 @@ fn dequeue_batch<'r>(
 fn resolve_request_target(ctx: &Context, request: &AttachRequest) -> Result<ResolvedTarget> {
     let target = &request.target;
     ctx.resolve_target(target, None).map_err(|error| {
-        let prefix = format!(
-            "cannot attach `{target}` to `{}`",
-            request.format_link_arg()
-        );
+        let prefix = format!("cannot attach `{target}` to `{}`", request.format_link_arg());
         error.with_prefix(&prefix)
     })
 }

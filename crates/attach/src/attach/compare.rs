@@ -55,20 +55,14 @@ impl AttachRequestDiff {
     }
 
     fn add_address_diff(&mut self, ip: IpNetwork, record: &AttachmentRecord) {
-        match record
-            .addresses
-            .iter()
-            .find(|existing| existing.ip() == ip.ip())
-        {
+        match record.addresses.iter().find(|existing| existing.ip() == ip.ip()) {
             None => self.addresses.push(ip),
             Some(existing) if *existing == ip => {}
             Some(existing) => {
                 let existing_prefix = existing.prefix();
                 let requested_prefix = ip.prefix();
-                let conflict = format!(
-                    "it has {} as /{existing_prefix}, not /{requested_prefix}",
-                    ip.ip()
-                );
+                let conflict =
+                    format!("it has {} as /{existing_prefix}, not /{requested_prefix}", ip.ip());
                 self.conflicts.push(conflict);
                 self.prefix_conflict_count += 1;
             }
@@ -81,27 +75,18 @@ pub fn diff_request_against_record(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
-    let static_ips: Vec<_> = request
-        .static_addresses()
-        .map(|address| address.ip)
-        .collect();
-    let requested_leases: Vec<_> = request
-        .addresses
-        .iter()
-        .filter_map(LeaseKind::from_address_spec)
-        .collect();
-    let AttachmentDiff {
-        conflicts, extras, ..
-    } = find_conflicts_and_extras(request, record, &static_ips, &requested_leases);
+    let static_ips: Vec<_> = request.static_addresses().map(|address| address.ip).collect();
+    let requested_leases: Vec<_> =
+        request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
+    let AttachmentDiff { conflicts, extras, .. } =
+        find_conflicts_and_extras(request, record, &static_ips, &requested_leases);
 
     let missing_leases = requested_leases
         .into_iter()
         .filter(|kind| !record.leasing.requested_kinds.contains(kind))
         .collect();
     // An access list that the request omits stays as it is in the record.
-    let lists = request
-        .access_lists()
-        .with_defaults(record.own_access_lists());
+    let lists = request.access_lists().with_defaults(record.own_access_lists());
     let services = compute_desired_services(request, record);
     let mut diff = AttachRequestDiff {
         conflicts,
@@ -185,10 +170,7 @@ fn build_config_for_comparison(
 
     // Compare with the originally requested MTU: a tunnel on the bridge may have lowered the actual
     // MTU since.
-    if request
-        .mtu
-        .is_some_and(|mtu| record.asked_mtu == Some(mtu.0))
-    {
+    if request.mtu.is_some_and(|mtu| record.asked_mtu == Some(mtu.0)) {
         config.mtu = request.mtu;
     }
 
@@ -230,11 +212,8 @@ fn format_old_and_new_link(request: &AttachRequest, record: &AttachmentRecord) -
     // A veth pair or a routed link is compared as the whole argument was written. For other links
     // the name is enough.
     let is_veth_or_routed = request.peer.is_some() || request.link.kind == Some(LinkKind::Routed);
-    let requested_link = if is_veth_or_routed {
-        request.format_link_arg()
-    } else {
-        request.link.name.to_string()
-    };
+    let requested_link =
+        if is_veth_or_routed { request.format_link_arg() } else { request.link.name.to_string() };
     (recorded_link, requested_link)
 }
 
@@ -270,9 +249,7 @@ pub fn find_matching_attachment<'r>(
     records: &'r [AttachmentRecord],
 ) -> Option<(&'r AttachmentRecord, AttachRequestDiff)> {
     let record = match &request.ifname {
-        Some(ifname) => records
-            .iter()
-            .find(|record| record.owner.ifname == *ifname)?,
+        Some(ifname) => records.iter().find(|record| record.owner.ifname == *ifname)?,
         None => find_record_by_rules(request, records)?,
     };
     Some((record, diff_request_against_record(request, record)))
@@ -297,12 +274,9 @@ fn find_record_by_rules<'r>(
         }
     }
 
-    let mut overlapping = records
-        .iter()
-        .filter(|record| subnet_overlaps_attachment(request, record));
-    let record = overlapping
-        .next()
-        .filter(|_| overlapping.next().is_none())?;
+    let mut overlapping =
+        records.iter().filter(|record| subnet_overlaps_attachment(request, record));
+    let record = overlapping.next().filter(|_| overlapping.next().is_none())?;
     let difference = diff_request_against_record(request, record);
     let adds_nothing = !difference.adds_addresses() && difference.missing_leases.is_empty();
     (keeps_link(request, record) && adds_nothing).then_some(record)
@@ -344,9 +318,7 @@ fn only_adds_ports_or_names(request: &AttachRequest, record: &AttachmentRecord) 
     exposes_ports_or_names
         && is_same_network
         && !request.same_subnet
-        && diff_request_against_record(request, record)
-            .addresses
-            .is_empty()
+        && diff_request_against_record(request, record).addresses.is_empty()
 }
 
 /// Returns whether the requested addresses overlap this attachment's, which rules out adding a
@@ -373,10 +345,7 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
 
     let static_ips = request.static_addresses().map(|address| address.ip);
     for subnet in static_ips.chain(request.subnets.iter().copied()) {
-        if recorded_ips
-            .iter()
-            .any(|recorded| subnets_overlap(*recorded, subnet))
-        {
+        if recorded_ips.iter().any(|recorded| subnets_overlap(*recorded, subnet)) {
             return true;
         }
     }

@@ -155,12 +155,8 @@ fn compare_all_options(
     difference.needs_auto_address = desired.wants_auto_address() && !record.auto;
 
     let conflicts = &mut difference.conflicts;
-    conflicts.extend(omitted_options::describe_unrequested_settings(
-        desired, record, facts,
-    ));
-    conflicts.extend(omitted_options::describe_unmet_minor_options(
-        desired, record,
-    ));
+    conflicts.extend(omitted_options::describe_unrequested_settings(desired, record, facts));
+    conflicts.extend(omitted_options::describe_unmet_minor_options(desired, record));
     let mut inherited = record.inherited.iter();
     if conflicts.is_empty()
         && inherited.any(|inherited| inherited.own_port_security && !desired.port_security)
@@ -192,9 +188,7 @@ fn lacks_default_route_of_later_network(
         && record.gateways.is_empty()
         && !record.addresses.is_empty()
         && record.owner.target != Target::Host
-        && facts
-            .find_network(record)
-            .is_some_and(NetworkSpec::gives_default_route)
+        && facts.find_network(record).is_some_and(NetworkSpec::gives_default_route)
 }
 
 fn choose_action(
@@ -205,11 +199,7 @@ fn choose_action(
     mode: ChangeMode,
 ) -> AttachAction {
     if difference.is_satisfied() {
-        return if facts.drift.is_empty() {
-            AttachAction::Keep
-        } else {
-            AttachAction::Repair
-        };
+        return if facts.drift.is_empty() { AttachAction::Keep } else { AttachAction::Repair };
     }
 
     // Unlike an extension, a change in place also updates the routes of addresses and services, so
@@ -256,13 +246,9 @@ pub(super) fn describe_list_and_service_changes(
     desired: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<String> {
-    let mut changes = record
-        .own_access_lists()
-        .describe_differences(&desired.access_lists());
-    changes.extend(ServiceName::describe_list_difference(
-        &record.service_names(),
-        &desired.services,
-    ));
+    let mut changes = record.own_access_lists().describe_differences(&desired.access_lists());
+    changes
+        .extend(ServiceName::describe_list_difference(&record.service_names(), &desired.services));
     changes
 }
 

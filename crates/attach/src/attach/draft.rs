@@ -73,11 +73,8 @@ impl AttachmentDraft {
         attach_point_and_rules: AttachPointAndMissingRules,
         host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
-        let AttachPointAndMissingRules {
-            mut attach_point,
-            rules,
-            mtu_limits,
-        } = attach_point_and_rules;
+        let AttachPointAndMissingRules { mut attach_point, rules, mtu_limits } =
+            attach_point_and_rules;
         let owner =
             choose_free_container_ifname_as_id(ctx, open_target, request, existing_records)?;
         let subinterface = validate_link_options(request, &attach_point)?;
@@ -86,12 +83,7 @@ impl AttachmentDraft {
         let original_nic =
             snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
         let peer = match request.peer {
-            Some(_) => Some(veth::build_peer_end_record(
-                ctx,
-                open_target,
-                &owner,
-                request,
-            )?),
+            Some(_) => Some(veth::build_peer_end_record(ctx, open_target, &owner, request)?),
             None => None,
         };
         let netns_cookie = open_target.netns_state.cookie;
@@ -153,9 +145,7 @@ impl AttachmentDraft {
             record.mtu = facts::find_default_mtu(ctx, previous)?;
         }
         // A new MTU ends any lowering by a tunnel, and must suit the bridge or the parent NIC.
-        let has_new_request = request
-            .mtu
-            .is_some_and(|mtu| previous.asked_mtu != Some(mtu.0));
+        let has_new_request = request.mtu.is_some_and(|mtu| previous.asked_mtu != Some(mtu.0));
         if has_new_request || record.mtu != previous.mtu {
             record.asked_mtu = None;
         }
@@ -251,11 +241,7 @@ impl AttachmentDraft {
 
         Ok(Self {
             needs_backup_metric: needs_backup_route_metric(ctx, request, records, network.as_ref()),
-            other_attachments: if record.backend.is_some() {
-                records.to_vec()
-            } else {
-                Vec::new()
-            },
+            other_attachments: if record.backend.is_some() { records.to_vec() } else { Vec::new() },
             network_spec: network,
             registered_networks: Rc::clone(&host_snapshot.networks),
             record,
@@ -275,10 +261,7 @@ impl AttachmentDraft {
         let mut warnings = self.link_warnings();
         self.choose_addresses(ctx, open_target, request)?;
         if self.record.is_host_target() {
-            warnings.extend(host_target::check_subnets_against_host_routes(
-                ctx,
-                &self.record,
-            )?);
+            warnings.extend(host_target::check_subnets_against_host_routes(ctx, &self.record)?);
         }
         let network = self.network_name_and_spec();
         warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
@@ -287,11 +270,7 @@ impl AttachmentDraft {
         host_vlans::insert_before_filtering(ctx, &mut steps)?;
         warnings.extend(host_vlans::describe_ports_losing_tags(ctx, &steps)?);
         warnings.extend(replaced_default_route_warning(&self.record, &steps));
-        Ok(PlannedAttachment {
-            record: self.record,
-            steps,
-            warnings,
-        })
+        Ok(PlannedAttachment { record: self.record, steps, warnings })
     }
 
     fn network_name_and_spec(&self) -> Option<(&NetworkName, &NetworkSpec)> {
@@ -308,10 +287,7 @@ impl AttachmentDraft {
         match &self.attach_point {
             // A bridge that does not exist yet is created together with the first veth pair.
             AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
-                vec![
-                    (name.as_str(), "bridge"),
-                    network_manager::VETH_LINK_PATTERN,
-                ]
+                vec![(name.as_str(), "bridge"), network_manager::VETH_LINK_PATTERN]
             }
             AttachPoint::OnNic(nic) => {
                 let mut new_links = Vec::new();
@@ -438,9 +414,7 @@ impl AttachmentDraft {
         )?;
         self.record.gateways.extend(gateways);
         if self.needs_backup_metric && !self.record.gateways.is_empty() {
-            self.record
-                .metric
-                .get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
+            self.record.metric.get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
         }
         Ok(())
     }
@@ -455,10 +429,7 @@ impl AttachmentDraft {
         )?;
 
         let defaults = default_routes::list_in_attachment_record(&self.record);
-        let peer_end = open_target
-            .peer
-            .as_ref()
-            .map(OpenVethPeerTarget::as_peer_end);
+        let peer_end = open_target.peer.as_ref().map(OpenVethPeerTarget::as_peer_end);
         let steps = steps::plan_attachment(
             &self.record,
             &defaults,
@@ -488,9 +459,7 @@ fn apply_required_port_security(
         record.port_security.get_or_insert(true);
     }
     if record.has_port_security() {
-        record
-            .to_link_config()
-            .check_port_security(Some(record.kind))?;
+        record.to_link_config().check_port_security(Some(record.kind))?;
     }
     Ok(())
 }

@@ -51,11 +51,7 @@ impl DryRunHost<'_> {
     }
 
     pub fn from_snapshot(snapshot: HostLinksAndNetworks) -> Self {
-        Self {
-            snapshot,
-            will_be_freed: &|_| false,
-            describe_drift: &|_| Ok(Vec::new()),
-        }
+        Self { snapshot, will_be_freed: &|_| false, describe_drift: &|_| Ok(Vec::new()) }
     }
 }
 
@@ -77,16 +73,10 @@ pub fn dry_run_change(
     wait: Option<Duration>,
     host: DryRunHost<'_>,
 ) -> Result<AttachDryRun> {
-    let DryRunHost {
-        snapshot: mut host_snapshot,
-        will_be_freed,
-        describe_drift,
-    } = host;
+    let DryRunHost { snapshot: mut host_snapshot, will_be_freed, describe_drift } = host;
     let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, wait)?;
     let request = &veth::with_canonical_peer_name(request, peer.as_ref());
-    let records = &ctx
-        .registry()?
-        .attachments_of_target(&resolved_target.target)?;
+    let records = &ctx.registry()?.attachments_of_target(&resolved_target.target)?;
     let record = select_attachment(request, records, mode)?;
     let targets = (&resolved_target, peer);
     let mut open_target = open_target_for_change(ctx, targets, request, record, records)?;
@@ -95,10 +85,7 @@ pub fn dry_run_change(
     let Some(record) = record else {
         let steps =
             plan_new_attachment(ctx, &mut open_target, &mut host_snapshot, request, records)?;
-        return Ok(AttachDryRun {
-            commands: format(&steps),
-            ..AttachDryRun::default()
-        });
+        return Ok(AttachDryRun { commands: format(&steps), ..AttachDryRun::default() });
     };
 
     let mut facts = read_facts(ctx, &open_target, request, record, &host_snapshot, mode)?;
@@ -145,20 +132,10 @@ pub fn dry_run_change(
             let peer = open_target.peer.map(|peer| peer.resolved_target);
             let targets = (&resolved_target, peer);
             let open_target = &mut open_target_for_change(ctx, targets, &desired, None, records)?;
-            plan_replacement(
-                ctx,
-                open_target,
-                &mut host_snapshot,
-                &desired,
-                record,
-                records,
-            )?
+            plan_replacement(ctx, open_target, &mut host_snapshot, &desired, record, records)?
         }
     };
-    Ok(AttachDryRun {
-        commands: format(&steps),
-        differences,
-    })
+    Ok(AttachDryRun { commands: format(&steps), differences })
 }
 
 fn check_list_and_service_changes(
@@ -214,10 +191,7 @@ fn plan_new_attachment(
     // Also show the user's routes that depend on a DHCP lease, which are not among the planned
     // steps.
     let mut steps = planned.steps;
-    steps.extend(lease::dry_run_user_route_steps(
-        &planned.record,
-        &open_target.netns_state,
-    )?);
+    steps.extend(lease::dry_run_user_route_steps(&planned.record, &open_target.netns_state)?);
     Ok(steps)
 }
 
@@ -258,17 +232,10 @@ fn plan_replacement(
     // that name. If the request reuses it, plan without the name, which skips the check that it is
     // free.
     let mut request = request.clone();
-    let reused_host_ifname = request
-        .host_ifname
-        .take_if(|name| replaced.host_ifname.as_ref() == Some(&*name));
-    let mut draft = draft_after_teardown(
-        ctx,
-        open_target,
-        host_snapshot,
-        &request,
-        replaced,
-        &other_records,
-    )?;
+    let reused_host_ifname =
+        request.host_ifname.take_if(|name| replaced.host_ifname.as_ref() == Some(&*name));
+    let mut draft =
+        draft_after_teardown(ctx, open_target, host_snapshot, &request, replaced, &other_records)?;
     // Put the name back, so that the printed commands use it.
     if reused_host_ifname.is_some() {
         draft.record.host_ifname = reused_host_ifname;
@@ -282,10 +249,7 @@ fn plan_replacement(
     )?;
 
     steps.extend(planned.steps);
-    steps.extend(lease::dry_run_user_route_steps(
-        &planned.record,
-        &open_target.netns_state,
-    )?);
+    steps.extend(lease::dry_run_user_route_steps(&planned.record, &open_target.netns_state)?);
     Ok(steps)
 }
 
@@ -315,11 +279,7 @@ fn draft_after_teardown(
     // host.
     let is_same_nic =
         request.link.kind == Some(LinkKind::Phys) && request.link.name == replaced.link;
-    let returned_nic = if is_same_nic {
-        replaced.original_nic_state.as_ref()
-    } else {
-        None
-    };
+    let returned_nic = if is_same_nic { replaced.original_nic_state.as_ref() } else { None };
     // The host cannot see a NIC that is still in the container, so describe the NIC from the state
     // that was recorded when it was moved.
     let attach_point_and_rules = match returned_nic {

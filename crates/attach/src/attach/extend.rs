@@ -108,9 +108,7 @@ fn plan_static_address_steps(
     let mut steps = Vec::new();
     if let AttachPoint::Router(router) = attach_point {
         reject_addresses_in_new_subnets(record, added)?;
-        steps.extend(link_kind::routed::router_to_container_config_steps(
-            pending, router, added,
-        )?);
+        steps.extend(link_kind::routed::router_to_container_config_steps(pending, router, added)?);
     }
     steps.extend(host_steps);
     steps.extend(target_steps);
@@ -128,9 +126,7 @@ fn copy_record_with_added_addresses(
     pending.state = RecordState::Pending;
     add_addresses_to_record(&mut pending, request, difference, added);
 
-    pending
-        .reserved
-        .retain(|ip| record.has_address(record.network.as_ref(), *ip));
+    pending.reserved.retain(|ip| record.has_address(record.network.as_ref(), *ip));
     pending.reserved.extend(request.requested_reserved_ips());
 
     add_leases_to_record(&mut pending, request, difference);
@@ -151,9 +147,7 @@ fn add_addresses_to_record(
         // If the attachment already has an `auto` address, mark the added addresses as explicitly
         // requested, so that they are not mistaken for allocated ones.
         if record.auto {
-            inherited
-                .own_addresses
-                .extend(added.iter().map(IpNetwork::ip));
+            inherited.own_addresses.extend(added.iter().map(IpNetwork::ip));
         }
         if difference.needs_auto_address {
             inherited.own_subnets = !request.subnets.is_empty();
@@ -180,10 +174,7 @@ fn add_leases_to_record(
 /// has routes only for those subnets.
 fn reject_addresses_in_new_subnets(record: &AttachmentRecord, added: &[IpNetwork]) -> Result<()> {
     for ip in added {
-        let is_in_known_subnet = record
-            .addresses
-            .iter()
-            .any(|existing| existing.contains(ip.ip()));
+        let is_in_known_subnet = record.addresses.iter().any(|existing| existing.contains(ip.ip()));
         if !is_in_known_subnet {
             return Err(Error::conflict(format!(
                 "`{}` has no routes for the subnet of {ip}",

@@ -67,11 +67,7 @@ impl<'n> AttachmentFacts<'n> {
         record: &AttachmentRecord,
         networks: &'n NamedNetworkSpecs,
     ) -> Self {
-        let mut facts = Self {
-            networks,
-            requester: ctx.origin.guard_setter(),
-            ..Self::default()
-        };
+        let mut facts = Self { networks, requester: ctx.origin.guard_setter(), ..Self::default() };
         facts.network_requires_port_security = managed_network::requires_port_security(
             ctx,
             record,
@@ -106,10 +102,7 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     if !may_have_user_chosen_mtu(record) {
         return Ok(record.mtu);
     }
-    let without_own_mtu = AttachmentRecord {
-        own_mtu: Some(false),
-        ..record.clone()
-    };
+    let without_own_mtu = AttachmentRecord { own_mtu: Some(false), ..record.clone() };
     if let Some(mtu) = record.network_mtu()
         && without_own_mtu.follows_network_mtu()
     {
@@ -130,9 +123,7 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     // Any other link gets what a new one would get from its attach point, such as the parent NIC.
     let attach_point =
         nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record)?;
-    Ok(MtuLimits::from_attach_point(&attach_point)
-        .default_mtus()
-        .link)
+    Ok(MtuLimits::from_attach_point(&attach_point).default_mtus().link)
 }
 
 fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {

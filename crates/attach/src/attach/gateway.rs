@@ -40,9 +40,7 @@ pub fn find_for_default_route(
 
     let mut gateways: Vec<IpAddr> = Vec::new();
     for bridge_ip in list_bridge_addresses(host, attach_point, record.vlan.as_ref())? {
-        let is_new_family = !gateways
-            .iter()
-            .any(|other| other.is_ipv4() == bridge_ip.is_ipv4());
+        let is_new_family = !gateways.iter().any(|other| other.is_ipv4() == bridge_ip.is_ipv4());
         if is_new_family && ips_without_gateway.iter().any(|ip| ip.contains(bridge_ip)) {
             gateways.push(bridge_ip);
         }
@@ -52,28 +50,16 @@ pub fn find_for_default_route(
     // nowhere.
     if gateways.is_empty() && record.gateways.is_empty() {
         let host_gateway = find_host_gateway_in_subnet(host, attach_point, *first_ip)?;
-        return Err(no_gateway_error(
-            record,
-            attach_point,
-            *first_ip,
-            host_gateway,
-        ));
+        return Err(no_gateway_error(record, attach_point, *first_ip, host_gateway));
     }
     Ok(gateways)
 }
 
 /// Returns whether the record has a gateway for the family of `ip`, or will get one from a lease.
 fn has_gateway_for_family(record: &AttachmentRecord, ip: IpNetwork) -> bool {
-    let is_leased = if ip.is_ipv4() {
-        record.leasing.requests_ipv4()
-    } else {
-        record.leasing.requests_ipv6()
-    };
-    is_leased
-        || record
-            .gateways
-            .iter()
-            .any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
+    let is_leased =
+        if ip.is_ipv4() { record.leasing.requests_ipv4() } else { record.leasing.requests_ipv6() };
+    is_leased || record.gateways.iter().any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
 }
 
 /// Returns whether the link is on a shared segment, and so needs a gateway. A point-to-point, dummy
@@ -81,9 +67,7 @@ fn has_gateway_for_family(record: &AttachmentRecord, ip: IpNetwork) -> bool {
 fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -> bool {
     match attach_point {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
-        AttachPoint::OnNic(_) => !record
-            .nic_mode()
-            .is_some_and(NicSubinterfaceMode::is_routed),
+        AttachPoint::OnNic(_) => !record.nic_mode().is_some_and(NicSubinterfaceMode::is_routed),
         // A virtual link that is moved into the target is assumed to be point-to-point, like a veth
         // pair or a tunnel. So a moved VLAN link or bond does not count as being on a shared
         // segment, although it is.
@@ -119,10 +103,7 @@ fn list_bridge_addresses(
 
     let mut addresses = links::list_addresses(host)?;
     addresses.retain(|address| address.link == *index && !address.link_scope);
-    Ok(addresses
-        .into_iter()
-        .map(|address| address.ip.ip())
-        .collect())
+    Ok(addresses.into_iter().map(|address| address.ip.ip()).collect())
 }
 
 /// Returns a gateway that the host itself uses on the attach point's link, in the subnet of `ip`.
@@ -134,10 +115,8 @@ fn find_host_gateway_in_subnet(
     let routes =
         route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
     let link = attach_point.host_link().map(|link| link.index);
-    let mut gateways = routes
-        .iter()
-        .filter(|route| Some(route.link) == link)
-        .filter_map(|route| route.gateway);
+    let mut gateways =
+        routes.iter().filter(|route| Some(route.link) == link).filter_map(|route| route.gateway);
     Ok(gateways.find(|gateway| ip.contains(*gateway)))
 }
 

@@ -81,11 +81,7 @@ pub fn try_attach_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Option
     // The first attempt may have failed only because it needs the results of address probes. Send
     // the queued probes, and retry if there were any.
     let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx).ok()?;
-    if probes_were_sent {
-        lock_targets_and_attach_batch(ctx, jobs)
-    } else {
-        None
-    }
+    if probes_were_sent { lock_targets_and_attach_batch(ctx, jobs) } else { None }
 }
 
 /// Makes one attempt at the batch. An error before the steps run is dropped: running the requests
@@ -98,10 +94,7 @@ fn lock_targets_and_attach_batch(
     let _target_locks = ctx.lock_targets(target_ids).ok()?;
     // The targets were looked up before they were locked, and a container may have restarted in
     // between.
-    if !jobs
-        .iter()
-        .all(|job| job.resolved_target.still_has_same_netns())
-    {
+    if !jobs.iter().all(|job| job.resolved_target.still_has_same_netns()) {
         return None;
     }
 
@@ -285,13 +278,9 @@ fn combine_records_and_warnings(
 
     let mut targets = Vec::new();
     for (result, plan) in committed.targets.into_iter().zip(plans) {
-        targets.push(result.map(|records| {
-            records
-                .into_iter()
-                .zip(plan.warnings)
-                .map(to_outcome)
-                .collect()
-        }));
+        targets.push(
+            result.map(|records| records.into_iter().zip(plan.warnings).map(to_outcome).collect()),
+        );
     }
     PerTargetResults { targets }
 }
@@ -330,12 +319,7 @@ fn lock_and_snapshot_host_links(
         .collect();
     // Locking needs a netlink socket in the host's namespace. Every target has one, so use the
     // first target's.
-    let Some(OpenTargetWithRequests {
-        open_target,
-        requests,
-        ..
-    }) = targets.first_mut()
-    else {
+    let Some(OpenTargetWithRequests { open_target, requests, .. }) = targets.first_mut() else {
         return Ok(Default::default());
     };
     let (mut link_locks, mut links) = ctx.lock_links(&mut open_target.host_netlink, &link_names)?;
@@ -405,10 +389,7 @@ impl OpenTargetWithRequests<'_, '_> {
 
             planned
                 .warnings
-                .extend(multihomed::ports_lose_default_route_warning(
-                    &planned.steps,
-                    self.records,
-                ));
+                .extend(multihomed::ports_lose_default_route_warning(&planned.steps, self.records));
             planned.warnings.extend(other_network_bypasses_vlan_warning(
                 self.open_target,
                 request,
@@ -519,15 +500,10 @@ fn other_network_bypasses_vlan_warning(
     request.port_vlan()?;
 
     let netns_state = &open_target.netns_state;
-    let is_attachment = |link: &Link| {
-        records
-            .iter()
-            .any(|record| record.owner.ifname.as_str() == link.name)
-    };
-    let mut foreign_links = netns_state
-        .links
-        .iter()
-        .filter(|link| link.name != "lo" && !is_attachment(link));
+    let is_attachment =
+        |link: &Link| records.iter().any(|record| record.owner.ifname.as_str() == link.name);
+    let mut foreign_links =
+        netns_state.links.iter().filter(|link| link.name != "lo" && !is_attachment(link));
     let foreign_link =
         foreign_links.find(|link| netns_state.addresses_on_link(link.index).next().is_some())?;
 
@@ -592,9 +568,7 @@ fn add_extend_existing_link_hint(
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Error {
-    let overlapping = records
-        .iter()
-        .find(|record| subnet_overlaps_attachment(request, record));
+    let overlapping = records.iter().find(|record| subnet_overlaps_attachment(request, record));
     match overlapping {
         Some(record) if error.kind() == ErrorKind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;
@@ -605,10 +579,8 @@ fn add_extend_existing_link_hint(
             // `--ifname` alone is refused if a setting differs, such as the MTU.
             let diff = diff_request_against_record(request, record);
             if diff.conflicts.is_empty() {
-                let add_hint = format!(
-                    "to add it to `{ifname}`, pass {}",
-                    command!("--ifname", ifname)
-                );
+                let add_hint =
+                    format!("to add it to `{ifname}`, pass {}", command!("--ifname", ifname));
                 prepend_hint(prepend_hint(error, add_hint), exact_hint)
             } else if diff.adds_addresses() {
                 prepend_hint(error, exact_hint)
@@ -622,9 +594,7 @@ fn add_extend_existing_link_hint(
 
 fn prepend_hint(error: Error, hint: String) -> Error {
     let other_hints = error.hints().to_vec();
-    other_hints
-        .into_iter()
-        .fold(error.replace_hints(hint), Error::with_hint)
+    other_hints.into_iter().fold(error.replace_hints(hint), Error::with_hint)
 }
 
 /// Returns whether a step still applies when the new link is left on the host for the engine to

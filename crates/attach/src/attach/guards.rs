@@ -160,9 +160,7 @@ impl GuardSettlement<'_> {
             fallback.outbound.clone_from(&labels.outbound);
         }
 
-        let lists = named
-            .with_defaults(fallback)
-            .with_host_default_deny(&self.record.owner.target);
+        let lists = named.with_defaults(fallback).with_host_default_deny(&self.record.owner.target);
         (desired.config.inbound, desired.config.outbound) = (lists.inbound, lists.outbound);
     }
 
@@ -185,26 +183,20 @@ impl GuardSettlement<'_> {
         }
 
         let option = if guard == Guard::In { "--in" } else { "--out" };
-        self.settle(guard, request, current, |list| {
-            command!(option).quoted(&list).to_string()
-        })
+        self.settle(guard, request, current, |list| command!(option).quoted(&list).to_string())
     }
 
     fn settle_port_security(&mut self, desired: &mut AttachRequest) {
         let (record, facts) = (self.record, self.facts);
-        let request = GuardRequest::new(
-            desired.port_security.then_some(()),
-            desired.no_port_security,
-        );
+        let request =
+            GuardRequest::new(desired.port_security.then_some(()), desired.no_port_security);
         let current =
             has_own_port_security(record, facts.network_requires_port_security).then_some(());
 
         if !self.resets && desired.wants_port_security().is_none() {
             desired.no_port_security = record.port_security == Some(false);
         }
-        if self.settle(Guard::PortSecurity, request, current, |()| {
-            "--port-security".into()
-        }) {
+        if self.settle(Guard::PortSecurity, request, current, |()| "--port-security".into()) {
             desired.port_security = true;
         }
     }

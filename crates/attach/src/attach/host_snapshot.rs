@@ -31,18 +31,12 @@ pub struct HostLinksAndNetworks {
 
 impl HostLinksAndNetworks {
     pub fn from_networks(networks: Rc<NamedNetworkSpecs>) -> Self {
-        Self {
-            networks,
-            ..Self::default()
-        }
+        Self { networks, ..Self::default() }
     }
 
     /// `links` are the host links that the caller has already looked up.
     pub fn read(ctx: &Context, links: HostLinksByName) -> Result<Self> {
-        let mut snapshot = Self {
-            links,
-            ..Self::default()
-        };
+        let mut snapshot = Self { links, ..Self::default() };
 
         let mut networks = Vec::new();
         for (name, record) in ctx.registry()?.network_record_results()? {
@@ -62,8 +56,7 @@ impl HostLinksAndNetworks {
         request: &AttachRequest,
         point_and_rules: AttachPointAndMissingRules,
     ) {
-        self.attach_points
-            .push((AttachPointKey::new(request), point_and_rules));
+        self.attach_points.push((AttachPointKey::new(request), point_and_rules));
     }
 
     /// On a cache miss, also warns if a firewall blocks the bridge.
@@ -85,8 +78,7 @@ impl HostLinksAndNetworks {
         self.warn_if_firewall_blocks(ctx, request, &point_and_rules);
         // An attach point on a NIC includes the request's VLAN links, and the key has no VLAN IDs.
         if !point_and_rules.is_on_nic() {
-            self.attach_points
-                .push((cache_key, point_and_rules.clone()));
+            self.attach_points.push((cache_key, point_and_rules.clone()));
         }
         Ok(point_and_rules)
     }
@@ -112,19 +104,12 @@ impl HostLinksAndNetworks {
         let subnets = self.list_subnets_on_bridge(request);
         netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_bridge(name, &subnets)?;
-            if wants_dhcp {
-                survey.check_dhcp(name)
-            } else {
-                Ok(())
-            }
+            if wants_dhcp { survey.check_dhcp(name) } else { Ok(()) }
         });
     }
 
     fn list_subnets_on_bridge(&self, request: &AttachRequest) -> Vec<IpNetwork> {
-        let mut subnets: Vec<_> = request
-            .static_addresses()
-            .map(|address| address.ip)
-            .collect();
+        let mut subnets: Vec<_> = request.static_addresses().map(|address| address.ip).collect();
         for (_, spec) in self.networks.iter() {
             if spec.bridge.as_ref() == Some(&request.link.name) {
                 subnets.extend(&spec.subnets);
@@ -142,10 +127,7 @@ impl HostLinksAndNetworks {
             .with_hint("a newer netpipe may have written it: upgrade netpipe on this host"));
         }
 
-        let network = self
-            .networks
-            .iter()
-            .find(|(candidate, _)| Some(candidate) == name);
+        let network = self.networks.iter().find(|(candidate, _)| Some(candidate) == name);
         Ok(network.map(|(_, spec)| spec.clone()))
     }
 }

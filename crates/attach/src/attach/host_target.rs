@@ -97,10 +97,8 @@ fn reject_gateway_or_dhcp(request: &AttachRequest) -> Result<()> {
     if request.addresses.iter().all(is_allowed) {
         return Ok(());
     }
-    Err(
-        Error::usage("the host needs an address of the network, without a gateway or DHCP")
-            .with_hint("omit the address, or specify one such as 10.0.0.5/24"),
-    )
+    Err(Error::usage("the host needs an address of the network, without a gateway or DHCP")
+        .with_hint("omit the address, or specify one such as 10.0.0.5/24"))
 }
 
 fn unsupported_option_error(option: &str) -> Error {
@@ -111,10 +109,7 @@ fn unsupported_option_error(option: &str) -> Error {
         "ifname" => "omit it: the firewall's rules depend on the interface's name",
         _ => "omit it: the host gets only an address and the routes to the tenant",
     };
-    Error::usage(format!(
-        "--{option} cannot be used when the target is the host"
-    ))
-    .with_hint(hint)
+    Error::usage(format!("--{option} cannot be used when the target is the host")).with_hint(hint)
 }
 
 /// Returns the first option that is set and is not in [`ALLOWED_OPTIONS`].
@@ -186,9 +181,8 @@ pub(crate) fn check_subnets_against_host_routes(
 ) -> Result<Vec<String>> {
     let host_destinations = host_member::compare::list_destinations_used_by_host(ctx, record)?;
     let find_overlap = |subnet| {
-        let overlapping = host_destinations
-            .iter()
-            .find(|(destination, _)| subnets_overlap(*destination, subnet));
+        let overlapping =
+            host_destinations.iter().find(|(destination, _)| subnets_overlap(*destination, subnet));
         overlapping.map(|(_, description)| description)
     };
 

@@ -57,10 +57,7 @@ pub(super) fn try_change_in_place(
         }
     }
     let stored = ctx.registry()?.attachment(&input.before.owner)?;
-    let input = InPlaceChange {
-        before: stored.as_ref().unwrap_or(input.before),
-        ..input
-    };
+    let input = InPlaceChange { before: stored.as_ref().unwrap_or(input.before), ..input };
     apply_to_existing_link(ctx, open_target, &mut host_snapshot, input, change_kind)
 }
 
@@ -73,9 +70,7 @@ fn apply_to_existing_link(
     input: InPlaceChange<'_>,
     change_kind: AttachChangeKind,
 ) -> Result<Option<AttachOutcome>> {
-    let InPlaceChange {
-        request, before, ..
-    } = input;
+    let InPlaceChange { request, before, .. } = input;
     // If a chosen address turns out to be taken, the closure may run again.
     let timing = ProbeTiming::UnderTargetLock;
     retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
@@ -94,12 +89,7 @@ fn apply_to_existing_link(
             planned.record,
         )?;
         Ok(updated.map(|record| {
-            Some(build_in_place_outcome(
-                change_kind,
-                before,
-                record,
-                planned.warnings,
-            ))
+            Some(build_in_place_outcome(change_kind, before, record, planned.warnings))
         }))
     })
 }
@@ -111,11 +101,7 @@ fn build_in_place_outcome(
     warnings: Vec<String>,
 ) -> AttachOutcome {
     AttachOutcome {
-        change: if record == *before {
-            AttachChangeKind::Unchanged
-        } else {
-            change
-        },
+        change: if record == *before { AttachChangeKind::Unchanged } else { change },
         freed: find_freed_addresses(before, &record),
         warnings,
         differences: Vec::new(),
@@ -135,14 +121,8 @@ pub(super) fn plan_in_place_change(
     let Some(draft) = draft_in_place_change(ctx, open_target, host_snapshot, input)? else {
         return Ok(None);
     };
-    plan_steps_to_draft(
-        ctx,
-        open_target,
-        input.before,
-        draft,
-        &input.list_other_records(),
-    )
-    .map(Some)
+    plan_steps_to_draft(ctx, open_target, input.before, draft, &input.list_other_records())
+        .map(Some)
 }
 
 impl InPlaceChange<'_> {
@@ -160,9 +140,7 @@ fn draft_in_place_change(
     host_snapshot: &mut HostLinksAndNetworks,
     input: InPlaceChange<'_>,
 ) -> Result<Option<AttachmentDraft>> {
-    let InPlaceChange {
-        request, before, ..
-    } = input;
+    let InPlaceChange { request, before, .. } = input;
     // A NIC that was moved into the target is known only from the record.
     let attach_point = match &before.original_nic_state {
         Some(original_nic) => AttachPoint::Nic(before.kind, original_nic.to_link(&before.link)),
@@ -242,11 +220,7 @@ fn plan_steps_to_draft(
     // `before_tables` has the steps that run before the access lists and published ports change.
     let steps = [plan.before_tables, plan.steps].concat();
     warnings.extend(multihomed::ports_lose_default_route_warning(&steps, others));
-    Ok(PlannedAttachment {
-        record,
-        steps,
-        warnings,
-    })
+    Ok(PlannedAttachment { record, steps, warnings })
 }
 
 /// Returns whether the two records alone show that the change needs a new link.
@@ -278,11 +252,8 @@ fn must_reclaim_default_route(
 ) -> bool {
     // A link with published ports needs the default route for its replies, unless it has a routing
     // table of its own for them.
-    let needs_default_route = |record| {
-        multihomed::port_publishers_without_reply_table(from_ref(record))
-            .next()
-            .is_some()
-    };
+    let needs_default_route =
+        |record| multihomed::port_publishers_without_reply_table(from_ref(record)).next().is_some();
     let is_newly_needed = needs_default_route(after) && !needs_default_route(before);
     is_newly_needed
         // Compare the default routes that the link still has with those in its record. A difference

@@ -59,14 +59,14 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
 fn reject_options_unsupported_by_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
     let has_vlan = request.port_vlan().is_some();
     match kind {
-        LinkKind::Ipoib if request.mac.is_some() => Err(Error::usage(
-            "--mac cannot be used with an InfiniBand interface",
-        )
-        .with_hint("its address has 20 bytes and cannot be chosen")),
-        LinkKind::Ipoib if has_vlan => Err(Error::usage(
-            "--vlan and --trunk cannot be used with an InfiniBand interface",
-        )
-        .with_hint("InfiniBand has partitions instead: pass --pkey")),
+        LinkKind::Ipoib if request.mac.is_some() => {
+            Err(Error::usage("--mac cannot be used with an InfiniBand interface")
+                .with_hint("its address has 20 bytes and cannot be chosen"))
+        }
+        LinkKind::Ipoib if has_vlan => {
+            Err(Error::usage("--vlan and --trunk cannot be used with an InfiniBand interface")
+                .with_hint("InfiniBand has partitions instead: pass --pkey"))
+        }
         LinkKind::Phys if has_vlan => Err(Error::usage(
             "--vlan cannot be used with a network interface that moves into the target",
         )

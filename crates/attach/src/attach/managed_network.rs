@@ -37,18 +37,11 @@ pub fn fill_tenant_and_router_port(
 ) -> Result<()> {
     let link = HostSideLink::from_record(record);
     let network = record.network.as_ref().zip(spec);
-    reject_link_or_lease_mismatch(
-        &link,
-        record.leasing.requested_kinds.first().copied(),
-        network,
-    )?;
+    reject_link_or_lease_mismatch(&link, record.leasing.requested_kinds.first().copied(), network)?;
 
     // The router's end of a routed link is named like the host's end of a veth pair on a bridge.
     if record.kind == LinkKind::Routed {
-        record.router_port = Some(names::derive_host_ifname(
-            &record.owner,
-            record.netns_cookie,
-        )?);
+        record.router_port = Some(names::derive_host_ifname(&record.owner, record.netns_cookie)?);
     }
     record.tenant = network.and_then(|(_, spec)| spec.tenant.clone());
     Ok(())
@@ -113,10 +106,7 @@ fn add_network_routes(
 
     // Put the routes to the IPv6 subnets in which the link has an address before the user's routes.
     let has_address_in = |destination: IpNetwork| {
-        record
-            .addresses
-            .iter()
-            .any(|address| address.contains(destination.ip()))
+        record.addresses.iter().any(|address| address.contains(destination.ip()))
     };
     let mut routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
     routes.retain(|route| has_address_in(route.destination) && !record.routes.contains(route));
@@ -177,9 +167,7 @@ fn reject_link_or_lease_mismatch(
         return Err(Error::conflict(format!(
             "the addresses belong to network `{name}`, whose gateway is not on this link"
         ))
-        .with_hint(format!(
-            "attach to `net:{name}`, or specify another network with --network"
-        )));
+        .with_hint(format!("attach to `net:{name}`, or specify another network with --network")));
     }
 
     if let Some(kind) = lease
@@ -201,18 +189,12 @@ pub fn check_request_fits_network(
 ) -> Result<()> {
     // The link may not exist yet, so one of unstated kind is assumed to be a bridge.
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
-    let lease = request
-        .addresses
-        .iter()
-        .find_map(LeaseKind::from_address_spec);
+    let lease = request.addresses.iter().find_map(LeaseKind::from_address_spec);
     let name = &request.link.name;
     let vlan = request.vlan;
     reject_link_or_lease_mismatch(&HostSideLink { kind, name, vlan }, lease, network)?;
 
-    let mut addresses: Vec<_> = request
-        .static_addresses()
-        .map(|address| address.ip)
-        .collect();
+    let mut addresses: Vec<_> = request.static_addresses().map(|address| address.ip).collect();
     // For `auto`, check each subnet in place of the address that will be allocated from it.
     if request.wants_auto_address()
         && let Some((_, spec)) = network
@@ -262,12 +244,8 @@ fn check_routed_network_ips_and_gateway(
             .any(|subnet| subnet.contains(address.ip()) && subnet.prefix() == address.prefix())
     };
     let outside_address = addresses.iter().find(|address| !is_in_network(address));
-    let gateway_as_address = addresses
-        .iter()
-        .find(|address| spec.gateways.contains(&address.ip()));
-    let foreign_gateway = gateways
-        .iter()
-        .find(|gateway| !spec.gateways.contains(gateway));
+    let gateway_as_address = addresses.iter().find(|address| spec.gateways.contains(&address.ip()));
+    let foreign_gateway = gateways.iter().find(|gateway| !spec.gateways.contains(gateway));
 
     let subnets = netpipe_spec::join_with_commas(&spec.subnets);
     let message = if let Some(address) = outside_address {
@@ -308,11 +286,7 @@ pub(super) fn requires_port_security<'n>(
     mut all_networks: impl Iterator<Item = &'n NetworkSpec>,
 ) -> bool {
     network.is_some_and(|spec| spec.port_security)
-        || all_networks.any(|spec| {
-            ctx.records
-                .link_names
-                .is_on_port_security_network(record, spec)
-        })
+        || all_networks.any(|spec| ctx.records.link_names.is_on_port_security_network(record, spec))
 }
 
 /// Returns whether the attachment has port security that is not merely its network's default.
@@ -371,23 +345,16 @@ fn has_gateway_from_network(record: &AttachmentRecord, spec: &NetworkSpec) -> bo
     }
 
     // A metric needs a gateway, so a user who chose a metric has chosen the gateway too.
-    let has_user_metric = record
-        .metric
-        .is_some_and(|metric| metric != BACKUP_DEFAULT_ROUTE_METRIC);
+    let has_user_metric = record.metric.is_some_and(|metric| metric != BACKUP_DEFAULT_ROUTE_METRIC);
     spec.default_route && !has_user_metric
 }
 
 fn remove_network_default_route(record: &mut AttachmentRecord, spec: &NetworkSpec) {
-    record
-        .gateways
-        .retain(|ip| !spec.gives_gateway(*ip, &record.addresses));
+    record.gateways.retain(|ip| !spec.gives_gateway(*ip, &record.addresses));
     // Remove the metric only if it is the one that netpipe itself gives on this kind of network.
     // Any other metric is the user's, and stays.
-    let implied_metric = if spec.internal {
-        INTERNAL_DEFAULT_ROUTE_METRIC
-    } else {
-        BACKUP_DEFAULT_ROUTE_METRIC
-    };
+    let implied_metric =
+        if spec.internal { INTERNAL_DEFAULT_ROUTE_METRIC } else { BACKUP_DEFAULT_ROUTE_METRIC };
     if record.metric == Some(implied_metric) {
         record.metric = None;
     }

@@ -183,10 +183,9 @@ fn update_dns_and_restart_renewer(ctx: &Context, mut outcome: AttachOutcome) -> 
         });
     }
 
-    let link_was_recreated = matches!(
-        outcome.change,
-        AttachChangeKind::Repaired | AttachChangeKind::Replaced
-    ) && outcome.changed_in_place.is_none();
+    let link_was_recreated =
+        matches!(outcome.change, AttachChangeKind::Repaired | AttachChangeKind::Replaced)
+            && outcome.changed_in_place.is_none();
     if outcome.record.leasing.keep_renewed
         && let Err(error) =
             dhcp::renewer_process::restart_if_needed(ctx, &outcome.record.owner, link_was_recreated)
@@ -223,10 +222,7 @@ fn lock_target_and_attach(
         };
         let facts = read_facts(ctx, &open_target, request, record, &host_snapshot, mode)?;
         let decision = decide_unless_engine_manages(ctx, request, record, &facts, mode)?;
-        if matches!(
-            decision.action,
-            AttachAction::ChangeInPlace | AttachAction::Recreate
-        ) {
+        if matches!(decision.action, AttachAction::ChangeInPlace | AttachAction::Recreate) {
             replacement = Some(decision.desired.clone());
         }
 
@@ -318,12 +314,7 @@ fn carry_out(
     };
     // A file, or a hook that replaces another, takes the attachment over with its settings.
     let takes_over = change == AttachChangeKind::Replaced && mode != ChangeMode::Set;
-    let AttachDecision {
-        action,
-        mut desired,
-        difference,
-        ..
-    } = decision;
+    let AttachDecision { action, mut desired, difference, .. } = decision;
 
     if !matches!(action, AttachAction::ChangeInPlace | AttachAction::Recreate) {
         let mut request = request.clone();
@@ -336,10 +327,7 @@ fn carry_out(
             records,
             difference,
         )?;
-        return Ok(AttachOutcome {
-            differences,
-            ..outcome
-        });
+        return Ok(AttachOutcome { differences, ..outcome });
     }
 
     let topology = if takes_over {
@@ -377,10 +365,7 @@ fn carry_out(
                 .to_owned(),
         );
     }
-    Ok(AttachOutcome {
-        differences,
-        ..outcome
-    })
+    Ok(AttachOutcome { differences, ..outcome })
 }
 
 /// Locks the request's target, gets it and the host into a known state, and then runs `work` with
@@ -438,9 +423,7 @@ fn with_locked_recovered_target<T>(
 /// A repair is not rolled back after a failure, because `check --repair` would make it too.
 fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Error {
     if was_repaired {
-        error.with_hint(format!(
-            "{object} differed from its record, and has been repaired"
-        ))
+        error.with_hint(format!("{object} differed from its record, and has been repaired"))
     } else {
         error
     }
@@ -515,12 +498,8 @@ fn create_attachment(
         ProbeTiming::AfterUnlocking
     };
     retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
-        let target = OpenTargetWithRequests {
-            open_target,
-            requests: &[request],
-            records,
-            replaced,
-        };
+        let target =
+            OpenTargetWithRequests { open_target, requests: &[request], records, replaced };
         let outcome = group::create_attachments(ctx, vec![target], AttachBatchMode::Unbatched)?;
         transaction::extract_only_attachment_result(outcome)
     })
@@ -536,9 +515,7 @@ fn fail_unless_conflict_is_retryable(
     request: &AttachRequest,
     conflict: AddressConflict,
 ) -> Result<()> {
-    let is_static = request
-        .static_ips_of_both_ends()
-        .any(|ip| ip == conflict.ip);
+    let is_static = request.static_ips_of_both_ends().any(|ip| ip == conflict.ip);
     // If netpipe chose the address, the next attempt chooses another. An address that the user
     // asked for is worth another attempt if a crash had left it behind and it is free now.
     if !is_static || recover::try_free_abandoned_address(ctx, &conflict)? {

@@ -42,9 +42,7 @@ pub(super) fn merge_request(
     // Together with new addresses, options such as `--reserved` concern only those.
     if !difference.adds_addresses() && difference.missing_leases.is_empty() {
         let conflicts = &mut difference.conflicts;
-        conflicts.extend(omitted_options::describe_unmet_minor_options(
-            request, record,
-        ));
+        conflicts.extend(omitted_options::describe_unmet_minor_options(request, record));
         let pins_mtu = request.mtu.is_some() && record.own_mtu == Some(false);
         if pins_mtu && conflicts.is_empty() && facts.requester == GuardSetter::Command {
             conflicts.push("it has no MTU of its own".into());
@@ -88,12 +86,7 @@ pub fn keep_unnamed_options(
     let mut desired = request.clone();
 
     keep_routes(&mut desired, record, &recorded);
-    keep_addresses(
-        &mut desired,
-        record,
-        facts.find_network(record),
-        &difference,
-    );
+    keep_addresses(&mut desired, record, facts.find_network(record), &difference);
     keep_interface_options(&mut desired.config, record, &recorded, facts);
 
     // A metric that netpipe has chosen for an inherited route is chosen again.
@@ -144,10 +137,7 @@ fn keep_interface_options(
     keep_value(&mut options.peer_ifname, recorded.peer_ifname.as_ref());
     keep_value(&mut options.dhcp_timeout, recorded.dhcp_timeout.as_ref());
     keep_value(&mut options.dhcp_hostname, recorded.dhcp_hostname.as_ref());
-    keep_value(
-        &mut options.dhcp_client_id,
-        recorded.dhcp_client_id.as_ref(),
-    );
+    keep_value(&mut options.dhcp_client_id, recorded.dhcp_client_id.as_ref());
 
     keep_list(&mut options.publish, &recorded.publish);
     keep_list(&mut options.aliases, &recorded.aliases);
@@ -207,11 +197,8 @@ fn keep_routes(
     let names_routes = named_routes.any(|route| !leads_to(route, &named_gateways));
     let mut routes = recorded.routes.clone();
     routes.retain(|route| {
-        let is_kept = if leads_to(route, own_gateways) {
-            leads_to(route, &gateways)
-        } else {
-            !names_routes
-        };
+        let is_kept =
+            if leads_to(route, own_gateways) { leads_to(route, &gateways) } else { !names_routes };
         is_kept && !desired.routes.contains(route)
     });
 

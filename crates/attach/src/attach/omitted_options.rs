@@ -37,8 +37,7 @@ pub(super) fn describe_unrequested_settings(
     // The ordinary comparison cannot tell which addresses `auto` stands for, so find the surplus
     // ones here.
     if request.wants_auto_address() {
-        diff.extras
-            .extend(describe_addresses_beyond_auto(request, record, network));
+        diff.extras.extend(describe_addresses_beyond_auto(request, record, network));
     }
     if request.wants_lease() {
         add_default_route_extras(&mut diff, request, &record_without_defaults);
@@ -50,21 +49,14 @@ pub(super) fn describe_unrequested_settings(
 
     // Add the options that the ordinary comparison ignores.
     let recorded_config = record.to_link_config();
-    diff.add_extra_if(
-        recorded_config.same_subnet && !request.same_subnet,
-        "it has --same-subnet",
-    );
-    diff.add_extra_if(
-        recorded_config.no_announce && !request.no_announce,
-        "it has --no-announce",
-    );
+    diff.add_extra_if(recorded_config.same_subnet && !request.same_subnet, "it has --same-subnet");
+    diff.add_extra_if(recorded_config.no_announce && !request.no_announce, "it has --no-announce");
     diff.add_extra_if(
         recorded_config.dhcp_timeout.is_some() && request.dhcp_timeout.is_none(),
         "it has a DHCP timeout",
     );
 
-    diff.extras
-        .extend(describe_extras_needing_new_link(request, record, networks));
+    diff.extras.extend(describe_extras_needing_new_link(request, record, networks));
     diff.extras
 }
 
@@ -82,9 +74,8 @@ fn describe_addresses_beyond_auto(
         return Vec::new();
     }
 
-    let auto_ips = subnets
-        .iter()
-        .filter_map(|subnet| find_previous_auto_ip(request, record, *subnet));
+    let auto_ips =
+        subnets.iter().filter_map(|subnet| find_previous_auto_ip(request, record, *subnet));
     let requested_ips: Vec<IpAddr> = request.static_ips_of_both_ends().chain(auto_ips).collect();
     record
         .addresses
@@ -109,10 +100,7 @@ fn add_default_route_extras(
 
     // A request with a metric implies a default route, even without `--default-route`.
     let omits_default = !request.default_route && request.metric.is_none();
-    diff.add_extra_if(
-        record.default_route && omits_default,
-        "it has a default route",
-    );
+    diff.add_extra_if(record.default_route && omits_default, "it has a default route");
     diff.add_extra_if(
         record.metric.is_some() && request.metric.is_none(),
         "its default route has a metric",
@@ -132,10 +120,7 @@ pub(super) fn describe_unmet_minor_options(
         request.same_subnet && !recorded_config.same_subnet,
         "it lacks --same-subnet",
     );
-    diff.add_conflict_if(
-        request.no_announce && record.announce,
-        "it announces its addresses",
-    );
+    diff.add_conflict_if(request.no_announce && record.announce, "it announces its addresses");
     diff.add_conflict_if(
         request.no_firewall && !recorded_config.no_firewall,
         "it lacks --no-firewall",
@@ -225,10 +210,7 @@ pub(super) fn describe_setting_origin_mismatches(
         record.own_mtu == Some(false) && request.mtu.is_some(),
         "it has no MTU of its own",
     );
-    diff.add_conflict_if(
-        record.auto && !request.wants_auto_address(),
-        "its address is automatic",
-    );
+    diff.add_conflict_if(record.auto && !request.wants_auto_address(), "its address is automatic");
 
     if let Some(inherited) = &record.inherited {
         diff.add_conflict_if(
@@ -314,10 +296,7 @@ fn find_custom_peer_ifname(record: &AttachmentRecord) -> Option<&IfName> {
 }
 
 pub(super) fn find_custom_host_ifname(record: &AttachmentRecord) -> Option<&IfName> {
-    record
-        .host_ifname
-        .as_ref()
-        .filter(|name| !names::is_generated_host_ifname(name.as_str()))
+    record.host_ifname.as_ref().filter(|name| !names::is_generated_host_ifname(name.as_str()))
 }
 
 fn find_custom_nic_mode(record: &AttachmentRecord) -> Option<NicSubinterfaceMode> {
@@ -406,11 +385,8 @@ fn keeps_default_network(
 }
 
 fn keeps_leases(request: &AttachRequest, record: &AttachmentRecord) -> bool {
-    let requested: Vec<_> = request
-        .addresses
-        .iter()
-        .filter_map(LeaseKind::from_address_spec)
-        .collect();
+    let requested: Vec<_> =
+        request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
     let recorded = &record.leasing.requested_kinds;
     requested.len() == recorded.len() && requested.iter().all(|kind| recorded.contains(kind))
 }

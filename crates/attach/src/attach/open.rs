@@ -47,18 +47,14 @@ pub fn open_target_for_requests<'a>(
     requests: &[&AttachRequest],
     records: &[AttachmentRecord],
 ) -> Result<OpenTarget<'a>> {
-    let peer_veth_ends = ctx
-        .registry()?
-        .veth_peers_in_target(&resolved_target.target)?;
+    let peer_veth_ends = ctx.registry()?.veth_peers_in_target(&resolved_target.target)?;
     let mut open_target =
         open_target_with_known_peer_ends(ctx, resolved_target, requests, records, peer_veth_ends)?;
 
     let veth_request = requests.iter().find(|request| request.peer.is_some());
     if let (Some(veth_request), Some(peer_target)) = (veth_request, peer_target) {
-        open_target.peer = Some(OpenVethPeerTarget::open_for_request(
-            peer_target,
-            &veth_request.peer_addresses,
-        )?);
+        open_target.peer =
+            Some(OpenVethPeerTarget::open_for_request(peer_target, &veth_request.peer_addresses)?);
     }
     Ok(open_target)
 }
@@ -76,21 +72,12 @@ pub fn open_target_with_known_peer_ends<'a>(
     ctx.require_supported_kernel()?;
     let open_target = OpenTarget::open(ctx, resolved_target, |netns_state| {
         let keys = requests.iter().flat_map(|request| {
-            list_needed_sysctl_keys(
-                request,
-                resolved_target,
-                netns_state,
-                records,
-                &peer_veth_ends,
-            )
+            list_needed_sysctl_keys(request, resolved_target, netns_state, records, &peer_veth_ends)
         });
         // Deduplicate the keys, because each key costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
-    Ok(OpenTarget {
-        peer_veth_ends,
-        ..open_target
-    })
+    Ok(OpenTarget { peer_veth_ends, ..open_target })
 }
 
 /// Returns the sysctl keys that planning a request needs: for the matching attachment's interface,
@@ -117,22 +104,13 @@ fn list_needed_sysctl_keys(
     };
 
     let Some((record, _)) = find_matching_attachment(request, records) else {
-        let ifname = choose_ifname(
-            request,
-            resolved_target,
-            netns_state,
-            records,
-            peer_veth_ends,
-        );
+        let ifname = choose_ifname(request, resolved_target, netns_state, records, peer_veth_ends);
         return keys_for(&ifname, TargetLinkPresence::in_netns(&ifname, netns_state));
     };
 
     let ifname = &record.owner.ifname;
     let mut keys = addressing::sysctl_keys_to_read_for_attachment(record, netns_state);
-    keys.extend(keys_for(
-        ifname,
-        TargetLinkPresence::in_netns(ifname, netns_state),
-    ));
+    keys.extend(keys_for(ifname, TargetLinkPresence::in_netns(ifname, netns_state)));
     if request.replace {
         // A recreated interface starts with the namespace's default sysctls, so read those too.
         keys.extend(keys_for(ifname, TargetLinkPresence::ToBeCreated));

@@ -92,10 +92,8 @@ enum FailureCause {
 
 /// Looks the container up again, to find out whether `error` came from resolving it.
 fn diagnose_failure(ctx: &Context, container: &Target, error: &Error) -> FailureCause {
-    let may_be_lookup_error = matches!(
-        error.kind(),
-        ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed
-    );
+    let may_be_lookup_error =
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed);
     if !may_be_lookup_error {
         return FailureCause::Other;
     }

@@ -51,16 +51,11 @@ fn restore_removed_link(
     record: &AttachmentRecord,
 ) -> Result<()> {
     // Mark the record as being repaired, so that crash recovery keeps it.
-    let pending = AttachmentRecord {
-        state: RecordState::Pending,
-        restoring: true,
-        ..record.clone()
-    };
+    let pending =
+        AttachmentRecord { state: RecordState::Pending, restoring: true, ..record.clone() };
     let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
     let stored_record = None;
-    let reservation = ctx
-        .registry()?
-        .reserve_attachment(&pending, stored_record, &addresses)?;
+    let reservation = ctx.registry()?.reserve_attachment(&pending, stored_record, &addresses)?;
     // Fail if another attachment has taken one of the link's addresses meanwhile.
     reservation.into_result()?;
 
@@ -88,10 +83,7 @@ fn remove_inherited_pipework_links(
 
     // `pipework_for` holds the ID of the container for which `pipework` was called.
     for record in &records {
-        let is_inherited = record
-            .pipework_for
-            .as_ref()
-            .is_some_and(|id| id != container);
+        let is_inherited = record.pipework_for.as_ref().is_some_and(|id| id != container);
         if is_inherited && Some(&record.owner) != kept_link {
             remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), record)?;
             removed.push(record.clone());
@@ -103,15 +95,9 @@ fn remove_inherited_pipework_links(
 
     // Read the records again, because a removal can change the others: they take over the routes
     // and sysctls that the removed attachment had saved for restoring.
-    let mut remaining = ctx
-        .registry()?
-        .attachments_of_target(&resolved_target.target)?;
+    let mut remaining = ctx.registry()?.attachments_of_target(&resolved_target.target)?;
     // Leave out the records that the caller had already excluded.
-    remaining.retain(|current| {
-        records
-            .iter()
-            .any(|original| original.owner == current.owner)
-    });
+    remaining.retain(|current| records.iter().any(|original| original.owner == current.owner));
     Ok(remaining)
 }
 

@@ -94,9 +94,8 @@ pub(super) fn fill_target_and_origin(
     if request.guard_setters.is_none() {
         record.guard_setters = list_setters_of_new_guards(request, &ctx.origin.guard_setter());
     }
-    record.pipework_for = request
-        .is_from_pipework
-        .then(|| target.container.clone().unwrap_or_default());
+    record.pipework_for =
+        request.is_from_pipework.then(|| target.container.clone().unwrap_or_default());
 }
 
 pub(super) fn fill_host_state(
@@ -141,9 +140,7 @@ fn derive_dhcp_hostname(ctx: &Context, resolved_target: &ResolvedTarget) -> Opti
     if name == ctx.host {
         return None;
     }
-    name.parse()
-        .ok()
-        .or_else(|| DhcpHostname::from_text_lossy(name))
+    name.parse().ok().or_else(|| DhcpHostname::from_text_lossy(name))
 }
 
 /// Copies the record with the request's values for all settings that can change in place. The copy
@@ -154,18 +151,10 @@ pub(super) fn copy_record_with_new_settings(
 ) -> AttachmentRecord {
     // If the request repeats the originally requested MTU, keep the current MTU: a tunnel on the
     // bridge may have lowered it.
-    let mtu = request
-        .mtu
-        .map(|mtu| mtu.0)
-        .filter(|mtu| previous.asked_mtu != Some(*mtu));
+    let mtu = request.mtu.map(|mtu| mtu.0).filter(|mtu| previous.asked_mtu != Some(*mtu));
     let mtu = mtu.unwrap_or(previous.mtu);
-    let requested = AttachmentRecord::new(
-        request,
-        previous.owner.clone(),
-        previous.kind,
-        previous.mac,
-        mtu,
-    );
+    let requested =
+        AttachmentRecord::new(request, previous.owner.clone(), previous.kind, previous.mac, mtu);
 
     let mut record = AttachmentRecord {
         mtu,
@@ -255,22 +244,15 @@ fn build_initial_lease_state(
     request: &AttachRequest,
     kind: LinkKind,
 ) -> Result<DhcpConfigAndLeases> {
-    let lease_kinds: Vec<LeaseKind> = request
-        .addresses
-        .iter()
-        .filter_map(LeaseKind::from_address_spec)
-        .collect();
+    let lease_kinds: Vec<LeaseKind> =
+        request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
 
     match lease_kinds.first() {
-        Some(lease_kind) if kind == LinkKind::Ipoib => Err(Error::usage(format!(
-            "`{lease_kind}` requires an Ethernet link"
-        ))
-        .with_hint("specify a fixed address")),
-        Some(lease_kind)
-            if request
-                .nic_mode()
-                .is_some_and(NicSubinterfaceMode::is_routed) =>
-        {
+        Some(lease_kind) if kind == LinkKind::Ipoib => {
+            Err(Error::usage(format!("`{lease_kind}` requires an Ethernet link"))
+                .with_hint("specify a fixed address"))
+        }
+        Some(lease_kind) if request.nic_mode().is_some_and(NicSubinterfaceMode::is_routed) => {
             let message = format!(
                 "`{lease_kind}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
             );
@@ -302,10 +284,8 @@ fn choose_host_ifname(
 
     if let Some(name) = &request.host_ifname {
         if !is_free(name)? {
-            return Err(
-                Error::conflict(format!("`{name}` already exists on the host"))
-                    .with_hint("specify another name with --host-ifname, or omit it"),
-            );
+            return Err(Error::conflict(format!("`{name}` already exists on the host"))
+                .with_hint("specify another name with --host-ifname, or omit it"));
         }
         // `build_initial_attachment_record` has already put the requested name into the record.
         return Ok(record.host_ifname.clone());
@@ -367,19 +347,15 @@ fn choose_default_mac(
     let mac = names::derive_target_mac(owner);
     // Outside a plugin call that passes the container's namespace, the derived MAC is used without
     // a check.
-    let Some(driver_call) = ctx
-        .origin
-        .driver_call()
-        .filter(|driver_call| driver_call.sandbox.is_some())
+    let Some(driver_call) =
+        ctx.origin.driver_call().filter(|driver_call| driver_call.sandbox.is_some())
     else {
         return Ok(mac);
     };
 
     // The MAC is derived from the container's name. An earlier container that had this name and was
     // renamed may still be running with the same MAC.
-    let records_with_mac = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::Mac(mac)])?;
+    let records_with_mac = ctx.registry()?.find_attachments(&[AttachmentFilter::Mac(mac)])?;
     let is_taken = records_with_mac.iter().any(|record| record.owner != *owner);
     Ok(if is_taken {
         names::derive_mac_from_container_id(&driver_call.network, &owner.ifname)

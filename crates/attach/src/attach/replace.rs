@@ -48,10 +48,7 @@ pub(super) fn replace_attachment(
 
     let result = release_leases_and_tear_down(ctx, resolved_target, request, old_record).and_then(
         |torn_down| {
-            let replaced = ReplacedRecord {
-                original: old_record,
-                torn_down: &torn_down,
-            };
+            let replaced = ReplacedRecord { original: old_record, torn_down: &torn_down };
             create_replacement(
                 ctx,
                 resolved_target,
@@ -102,9 +99,7 @@ fn create_replacement(
     replaced: ReplacedRecord<'_>,
     keeps_container_default_route: bool,
 ) -> Result<AttachOutcome> {
-    let mut other_records = ctx
-        .registry()?
-        .attachments_of_target(&resolved_target.target)?;
+    let mut other_records = ctx.registry()?.attachments_of_target(&resolved_target.target)?;
     other_records.retain(|other| other.owner != replaced.original.owner);
 
     let mut open_target =
@@ -112,13 +107,7 @@ fn create_replacement(
     // If the container itself has moved its default route to another link, mark the container as
     // self-managed. The plan then leaves its routes alone.
     open_target.netns_state.is_self_managed = keeps_container_default_route;
-    create_attachment(
-        ctx,
-        &mut open_target,
-        request,
-        &other_records,
-        Some(replaced),
-    )
+    create_attachment(ctx, &mut open_target, request, &other_records, Some(replaced))
 }
 
 fn restore_and_add_hint(
@@ -167,10 +156,7 @@ fn validate_replacement_request(
 /// Returns the addresses of `old` that `new` does not have with any prefix length.
 fn list_freed_addresses(old: &AttachmentRecord, new: &AttachmentRecord) -> Vec<IpNetwork> {
     let kept_ips: Vec<_> = new.all_addresses().map(IpNetwork::ip).collect();
-    old.all_addresses()
-        .filter(|address| !kept_ips.contains(&address.ip()))
-        .copied()
-        .collect()
+    old.all_addresses().filter(|address| !kept_ips.contains(&address.ip())).copied().collect()
 }
 
 fn restore_with_retries(

@@ -10,11 +10,7 @@ use netpipe_spec::{
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
 pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
-    build_for_resolved_link(
-        target,
-        network::resolve_attach_link_arg(ctx, args.link.clone())?,
-        args,
-    )
+    build_for_resolved_link(target, network::resolve_attach_link_arg(ctx, args.link.clone())?, args)
 }
 
 pub(super) fn build_for_resolved_link(

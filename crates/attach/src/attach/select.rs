@@ -34,10 +34,7 @@ pub fn select_attachment<'r>(
         .iter()
         .map(|record| format!("{} in {}", record.owner.ifname, record.link_label()));
     let target = &request.target;
-    let message = format!(
-        "`{target}` has several attachments: {}",
-        join_with_commas(names)
-    );
+    let message = format!("`{target}` has several attachments: {}", join_with_commas(names));
     Err(Error::usage(message).with_hint("pass -i with the name of the interface to change or add"))
 }
 

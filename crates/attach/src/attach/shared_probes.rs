@@ -29,11 +29,8 @@ impl SharedProbes {
         ctx: &Context,
         requests: impl IntoIterator<Item = &'r AttachRequest>,
     ) -> Self {
-        let requests = Vec::from_iter(
-            requests
-                .into_iter()
-                .filter(|request| may_need_probe(request)),
-        );
+        let requests =
+            Vec::from_iter(requests.into_iter().filter(|request| may_need_probe(request)));
         if requests.len() > 1
             && let Err(error) = expect_addresses(ctx, &requests)
         {
@@ -60,9 +57,7 @@ fn expect_addresses(ctx: &Context, requests: &[&AttachRequest]) -> Result<()> {
     let netlink = &mut ctx.open_host_netlink()?;
     let mut networks = None;
     for (segment, requests) in group_by_probe_segment(ctx, netlink, requests) {
-        let static_addresses = requests
-            .iter()
-            .flat_map(|request| request.static_addresses());
+        let static_addresses = requests.iter().flat_map(|request| request.static_addresses());
         let static_ips = Vec::from_iter(static_addresses.map(|address| address.ip.ip()));
         ctx.probes.expected.borrow_mut().push(ExpectedAddresses {
             segment: segment.clone(),
@@ -94,12 +89,7 @@ fn group_by_probe_segment<'r>(
     requests: &[&'r AttachRequest],
 ) -> Vec<(ProbeSegment, Vec<&'r AttachRequest>)> {
     let by_link = group_by_key(requests.iter().map(|&request| {
-        let link = (
-            &request.link,
-            request.port_vlan(),
-            request.svlan,
-            request.nic_mode(),
-        );
+        let link = (&request.link, request.port_vlan(), request.svlan, request.nic_mode());
         (link, request)
     }));
 
@@ -112,10 +102,7 @@ fn group_by_probe_segment<'r>(
         else {
             continue;
         };
-        match groups
-            .iter_mut()
-            .find(|(other, _)| other.id() == segment.id())
-        {
+        match groups.iter_mut().find(|(other, _)| other.id() == segment.id()) {
             Some((_, others)) => others.extend(requests),
             None => groups.push((segment, requests)),
         }
@@ -140,16 +127,9 @@ fn group_by_pool<'r>(
         let network = pool_spec_for_request(registered.map(|(_, spec)| spec), request).ok()?;
         Some(((name, network), request))
     };
-    let auto_requests = requests
-        .iter()
-        .copied()
-        .filter(|request| request.wants_auto_address());
+    let auto_requests = requests.iter().copied().filter(|request| request.wants_auto_address());
     let groups = group_by_key(auto_requests.filter_map(find_pool)).into_iter();
-    Vec::from_iter(groups.map(|((name, network), requests)| PoolDemand {
-        name,
-        network,
-        requests,
-    }))
+    Vec::from_iter(groups.map(|((name, network), requests)| PoolDemand { name, network, requests }))
 }
 
 impl PoolDemand<'_> {
@@ -169,11 +149,7 @@ impl PoolDemand<'_> {
             ..AddressConflictQuery::new(AddressRequesterKind::Attachment(&[]), &[], &spaces)
         };
         used_ips.extend(query.segment_gateways().map(|(_, ip)| ip));
-        used_ips.extend(
-            self.requests
-                .iter()
-                .flat_map(|request| request.all_gateways()),
-        );
+        used_ips.extend(self.requests.iter().flat_map(|request| request.all_gateways()));
         spaces.retain(|space| *space != self.name);
 
         let pool = AddressPool {

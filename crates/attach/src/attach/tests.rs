@@ -31,20 +31,12 @@ pub(crate) fn parse_request(line: &str) -> AttachRequest {
     let args = option_samples::parse_attach_args(line);
     let (link, peer) = match args.link.clone() {
         LinkArg::Link(link) => (link, None),
-        LinkArg::Veth(target) => (
-            "veth:wire".parse().unwrap(),
-            Some(VethPeerSpec::new(target)),
-        ),
+        LinkArg::Veth(target) => ("veth:wire".parse().unwrap(), Some(VethPeerSpec::new(target))),
         other => panic!("{other:?} needs a host"),
     };
 
-    let resolved_link = ResolvedAttachLinkArg {
-        link,
-        network: None,
-        vlan: None,
-        peer,
-        gives_default_route: false,
-    };
+    let resolved_link =
+        ResolvedAttachLinkArg { link, network: None, vlan: None, peer, gives_default_route: false };
     build_for_resolved_link("web".parse().unwrap(), resolved_link, args).unwrap()
 }
 
@@ -54,12 +46,7 @@ pub(crate) fn draft_record(line: &str) -> Result<AttachmentRecord> {
     let request = parse_request(line);
     let name = request.link.name.to_string();
     let mac = Some(Mac::from_seed(b"NIC"));
-    let nic = Link {
-        name,
-        mac,
-        mtu: 9000,
-        ..Link::default()
-    };
+    let nic = Link { name, mac, mtu: 9000, ..Link::default() };
     let attach_point = match request.link.kind {
         None => AttachPoint::Bridge(ExistingOrMissingBridge::Missing(request.link.name.clone())),
         Some(LinkKind::Dummy) => AttachPoint::Nothing,
@@ -72,11 +59,7 @@ pub(crate) fn draft_record(line: &str) -> Result<AttachmentRecord> {
         |requested: &Option<IfName>| requested.clone().unwrap_or(IfName::eth_numbered(1));
     let host = "h".into();
     let target = request.target.clone();
-    let owner = AttachmentId {
-        host,
-        target,
-        ifname: ifname_or_default(&request.ifname),
-    };
+    let owner = AttachmentId { host, target, ifname: ifname_or_default(&request.ifname) };
 
     let peer = request.peer.as_ref().map(|peer| {
         let mac = request
@@ -99,33 +82,21 @@ pub(crate) fn draft_record(line: &str) -> Result<AttachmentRecord> {
         &[],
     )?;
     fit_new_link(&MtuLimits::from_attach_point(&attach_point), &mut record);
-    record.addresses = request
-        .static_addresses()
-        .map(|address| address.ip)
-        .collect();
+    record.addresses = request.static_addresses().map(|address| address.ip).collect();
     Ok(record)
 }
 
 fn network_with_subnets(subnets: &str) -> NetworkSpec {
     let subnets = subnets.split(' ').map(|net| net.parse().unwrap()).collect();
-    NetworkSpec {
-        subnets,
-        ..NetworkSpec::default()
-    }
+    NetworkSpec { subnets, ..NetworkSpec::default() }
 }
 
 #[test]
 fn what_is_not_requested_comes_from_the_owner_and_the_link() {
     // A bridge port derives its MAC, host end and network from its owner, link and VLAN.
     let port = draft_record("br0 none --vlan=10").unwrap();
-    assert_eq!(
-        (port.mac, port.mtu),
-        (names::derive_target_mac(&port.owner), 1500)
-    );
-    assert_eq!(
-        port.host_ifname,
-        names::derive_host_ifname(&port.owner, 1).ok()
-    );
+    assert_eq!((port.mac, port.mtu), (names::derive_target_mac(&port.owner), 1500));
+    assert_eq!(port.host_ifname, names::derive_host_ifname(&port.owner, 1).ok());
     assert_eq!(port.network, "br0.10".parse().ok());
 
     // An ipvlan takes the MAC and MTU of its parent NIC.
@@ -146,10 +117,7 @@ fn options_for_another_kind_of_link_are_refused() {
         ("dummy none --host-ifname=end", "has no host-side interface"),
         ("phys:eth0 none --trunk=10,20", "--vlan cannot be used with"),
         ("ipoib:ib0 dhcp", "`dhcp` requires an Ethernet link"),
-        (
-            "ipvlan:eth0 none --mac=U:web",
-            "it shares the MAC of `eth0`",
-        ),
+        ("ipvlan:eth0 none --mac=U:web", "it shares the MAC of `eth0`"),
         ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
     ] {
         let error = draft_record(line).unwrap_err().to_string();
@@ -178,27 +146,19 @@ fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
 }
 
 fn diff_command_lines(request: &str, recorded_line: &str) -> AttachRequestDiff {
-    diff_request_against_record(
-        &parse_request(request),
-        &draft_record(recorded_line).unwrap(),
-    )
+    diff_request_against_record(&parse_request(request), &draft_record(recorded_line).unwrap())
 }
 
 #[test]
 fn every_option_is_recorded_and_compared() {
     for [without, option, conflict, extra] in option_samples::sample_rows() {
         let with = format!("{without} {option}");
-        assert_eq!(
-            diff_command_lines(&with, &with),
-            AttachRequestDiff::default(),
-            "{with}"
-        );
+        assert_eq!(diff_command_lines(&with, &with), AttachRequestDiff::default(), "{with}");
         let with_option = diff_command_lines(&with, without);
         let without_option = diff_command_lines(without, &with);
-        for (descriptions, expected_prefix) in [
-            (with_option.conflicts, conflict),
-            (without_option.extras, extra),
-        ] {
+        for (descriptions, expected_prefix) in
+            [(with_option.conflicts, conflict), (without_option.extras, extra)]
+        {
             let is_expected = descriptions.is_empty() == expected_prefix.is_empty();
             assert!(
                 is_expected && descriptions.concat().starts_with(expected_prefix),
@@ -241,20 +201,15 @@ fn services_change_in_place_and_stay_unless_named() {
 
 #[test]
 fn further_addresses_are_no_conflict() {
-    let difference = diff_command_lines(
-        "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
-        "br0 10.0.0.5/24",
-    );
+    let difference =
+        diff_command_lines("br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web", "br0 10.0.0.5/24");
     assert!(difference.conflicts.is_empty());
     assert!(difference.needs_auto_address);
     assert_eq!(difference.missing_leases.len(), 1);
     assert_eq!(difference.addresses, ["10.0.0.6/24".parse().unwrap()]);
 
     let extras = diff_command_lines("br0 none", "br0 10.0.0.5/24 dhcp").extras;
-    assert_eq!(
-        extras,
-        ["it has the address 10.0.0.5/24", "it requests dhcp"]
-    );
+    assert_eq!(extras, ["it has the address 10.0.0.5/24", "it requests dhcp"]);
 }
 
 #[test]
@@ -262,23 +217,13 @@ fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
     let records = ["br0 10.0.0.5/24 -i a", "br1 none -i b"].map(|line| draft_record(line).unwrap());
     let describe_match = |line| {
         let (record, difference) = find_matching_attachment(&parse_request(line), &records)?;
-        Some(format!(
-            "{}: {}",
-            record.owner.ifname,
-            difference.conflicts.concat()
-        ))
+        Some(format!("{}: {}", record.owner.ifname, difference.conflicts.concat()))
     };
 
     assert_eq!(describe_match("br0 10.0.0.5/24").unwrap(), "a: ");
     assert_eq!(describe_match("br1 none").unwrap(), "b: ");
-    assert_eq!(
-        describe_match("br0 none -i b").unwrap(),
-        "b: its link is br1, not br0"
-    );
-    assert_eq!(
-        describe_match("br0 10.0.0.5/16").unwrap(),
-        "a: it has 10.0.0.5 as /24, not /16"
-    );
+    assert_eq!(describe_match("br0 none -i b").unwrap(), "b: its link is br1, not br0");
+    assert_eq!(describe_match("br0 10.0.0.5/16").unwrap(), "a: it has 10.0.0.5 as /24, not /16");
 
     // Without an interface name, a request for other addresses matches nothing.
     assert_eq!(describe_match("br0 none"), None);
@@ -288,13 +233,9 @@ fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
 #[test]
 fn a_request_narrows_the_network_that_auto_chooses_from() {
     let mut lan = network_with_subnets("10.0.0.0/24 10.0.1.0/24");
-    lan.ranges = ["10.0.0.8-10.0.0.9", "10.0.1.8-10.0.1.9"]
-        .map(|range| range.parse().unwrap())
-        .into();
-    assert_eq!(
-        pool_spec_for_request(Some(&lan), &parse_request("br0 auto")).unwrap(),
-        lan
-    );
+    lan.ranges =
+        ["10.0.0.8-10.0.0.9", "10.0.1.8-10.0.1.9"].map(|range| range.parse().unwrap()).into();
+    assert_eq!(pool_spec_for_request(Some(&lan), &parse_request("br0 auto")).unwrap(), lan);
 
     let mut request = parse_request("br0 auto --subnet=10.0.1.0/24");
     let second_subnet_pool = pool_spec_for_request(Some(&lan), &request).unwrap();
@@ -304,10 +245,7 @@ fn a_request_narrows_the_network_that_auto_chooses_from() {
     request.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
     request.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
     let custom_pool = pool_spec_for_request(Some(&lan), &request).unwrap();
-    assert_eq!(
-        (custom_pool.ranges, custom_pool.exclude),
-        (request.ranges, request.exclude)
-    );
+    assert_eq!((custom_pool.ranges, custom_pool.exclude), (request.ranges, request.exclude));
 }
 
 #[test]
@@ -333,10 +271,7 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
     let lan = network_with_subnets("10.0.0.0/24");
     let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
     let warning = "10.0.1.5/24 is outside the subnets of network `lan`, which has 10.0.0.0/24";
-    assert_eq!(
-        outside_subnet_warnings(Some((&name, &lan)), &ips),
-        [warning]
-    );
+    assert_eq!(outside_subnet_warnings(Some((&name, &lan)), &ips), [warning]);
 }
 
 #[test]
@@ -379,10 +314,6 @@ fn a_shared_address_or_subnet_blocks_a_second_link() {
         ("br1 10.0.0.5/24 --same-subnet", true),
         ("br0 10.1.0.5/24", false),
     ] {
-        assert_eq!(
-            subnet_overlaps_attachment(&parse_request(line), &record),
-            is_blocked,
-            "{line}"
-        );
+        assert_eq!(subnet_overlaps_attachment(&parse_request(line), &record), is_blocked, "{line}");
     }
 }

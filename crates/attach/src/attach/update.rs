@@ -163,18 +163,14 @@ fn roll_back_lists_and_services(
     if updated.backend != original.backend
         && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, original)
     {
-        error = error.with_hint(format!(
-            "the new services remain in effect: {rollback_error}"
-        ));
+        error = error.with_hint(format!("the new services remain in effect: {rollback_error}"));
     }
 
     let original_lists = original.own_access_lists();
     if let Err(rollback_error) =
         access::set_access_lists(ctx, original, original_lists, &original.guard_setters)
     {
-        error = error.with_hint(format!(
-            "the new access lists remain in effect: {rollback_error}"
-        ));
+        error = error.with_hint(format!("the new access lists remain in effect: {rollback_error}"));
     }
     error
 }
@@ -231,10 +227,6 @@ fn repair_and_add_addresses(
         }))
     })
     .map_err(|error| {
-        add_was_repaired_hint(
-            error,
-            repaired.is_some(),
-            &format!("`{}`", record.owner.ifname),
-        )
+        add_was_repaired_hint(error, repaired.is_some(), &format!("`{}`", record.owner.ifname))
     })
 }

@@ -66,24 +66,14 @@ pub(super) fn tear_down_link(
         if let Some((_step, error)) = last_failure {
             // The link was not removed, so clear the `detaching` flag: there is no detach left to
             // finish.
-            let before = AttachmentRecord {
-                detaching: false,
-                ..record.clone()
-            };
+            let before = AttachmentRecord { detaching: false, ..record.clone() };
             registry.update_attachment(record, &before)?;
             return Err(publish::roll_back_published_ports(ctx, &[&before], error));
         }
     }
 
     link_failures.append(&mut ovs_failures);
-    clean_up_after_link(
-        ctx,
-        &mut host_netlink,
-        presence,
-        record,
-        link_failures,
-        lease_failures,
-    )
+    clean_up_after_link(ctx, &mut host_netlink, presence, record, link_failures, lease_failures)
 }
 
 /// Cleans up what a removed link leaves behind. Fails with all failures, including the earlier ones.
@@ -207,10 +197,7 @@ fn delete_engine_returned_links(
 
     let mark = Some(record.owner_mark());
     let mut steps = Vec::new();
-    for link in links::list(host)?
-        .into_iter()
-        .filter(|link| link.alias == mark)
-    {
+    for link in links::list(host)?.into_iter().filter(|link| link.alias == mark) {
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
             name: link.name.parse()?,
@@ -245,12 +232,7 @@ fn restore_target_routes_and_sysctls(
     };
 
     let failed = displaced_config::restore_routes_and_sysctls(ctx, resolved_target, record)?;
-    Ok(downgrade_failures_to_warnings(
-        ctx,
-        resolved_target,
-        "not restored",
-        failed,
-    ))
+    Ok(downgrade_failures_to_warnings(ctx, resolved_target, "not restored", failed))
 }
 
 /// Logs a warning for each step that failed in a target. Steps that failed through fault injection
@@ -400,10 +382,7 @@ pub fn plan_lease_release(
 ) -> Vec<Step> {
     // Keep the leases under Podman: it disconnects a container at each stop, and the container
     // expects its address back at the next start.
-    let network = ctx
-        .origin
-        .engine_network()
-        .map(|membership| &membership.name);
+    let network = ctx.origin.engine_network().map(|membership| &membership.name);
     let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
     // Also keep the leases that a recreated container inherited from its predecessor: the script
     // that calls `pipework` will request them again.

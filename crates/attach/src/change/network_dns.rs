@@ -98,9 +98,7 @@ fn find_known_file(record: &AttachmentRecord) -> Option<PathBuf> {
 
 fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
-    let container = ctx
-        .connect_engine_for_record(record)?
-        .inspect_container(id, &ctx.interrupt)?;
+    let container = ctx.connect_engine_for_record(record)?.inspect_container(id, &ctx.interrupt)?;
     // A stopped container gets the servers at its start.
     if !container.dns.is_empty() || container.pid.is_none() {
         return Ok(());
@@ -119,11 +117,7 @@ fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> 
         return Ok(());
     }
     if conf.lists_podman_dns_server() {
-        warn_of_ignored_servers(
-            ctx,
-            record,
-            "it needs Podman's server; pass `podman run --dns`",
-        );
+        warn_of_ignored_servers(ctx, record, "it needs Podman's server; pass `podman run --dns`");
         return Ok(());
     }
 
@@ -131,9 +125,7 @@ fn list_servers_for_first_time(ctx: &Context, record: &mut AttachmentRecord) -> 
     let store_path = |record: &mut AttachmentRecord| record.resolv_conf = Some(file.clone());
     if let Some(updated) = update_record_and_access_rules(ctx, record, store_path)? {
         *record = updated;
-        let links = ctx
-            .registry()?
-            .attachments_of_target(&record.owner.target)?;
+        let links = ctx.registry()?.attachments_of_target(&record.owner.target)?;
         edit_or_warn(ctx, &file, |conf| {
             conf.network_servers = choose_servers(&links);
         });

@@ -107,11 +107,7 @@ fn write_with_repair_hint(
 ) -> std::fmt::Result {
     let target = &record.owner.target;
     f.write_str(outcome)?;
-    write!(
-        f,
-        "; to restore it: {}",
-        command!("netpipe check", target, "--repair")
-    )
+    write!(f, "; to restore it: {}", command!("netpipe check", target, "--repair"))
 }
 
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had
@@ -214,10 +210,7 @@ pub fn complete_or_roll_back(
     };
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
     let host_side = inspect::read_host_side(ctx, &mut open_target.host_netlink, record)?;
-    let target_records = ctx
-        .registry()?
-        .attachment_list_of_target(&record.owner.target)?
-        .records;
+    let target_records = ctx.registry()?.attachment_list_of_target(&record.owner.target)?.records;
 
     let drift = find_attachment_drift(
         ctx.boot_id()?,
@@ -261,15 +254,11 @@ fn roll_back_pending_record(
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
     let presence = optional_target_to_here_or_gone(
-        open_target
-            .as_ref()
-            .map(|open_target| open_target.resolved_target),
+        open_target.as_ref().map(|open_target| open_target.resolved_target),
     );
     if let Some(before) = &record.replaces {
         remove::roll_back_replacement(ctx, presence, record, before)?;
-        return Ok(AttachmentRecoveryOutcome::ReplacementRolledBack(
-            (**before).clone(),
-        ));
+        return Ok(AttachmentRecoveryOutcome::ReplacementRolledBack((**before).clone()));
     }
 
     match record.phase() {
@@ -304,25 +293,15 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
     let mut before = record.to_active();
     before.addresses.retain(|ip| !record.adding.contains(ip));
     if let Some(inherited) = &mut before.inherited {
-        inherited
-            .own_addresses
-            .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
+        inherited.own_addresses.retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
     }
 
     let remaining = before.clone();
-    before
-        .reserved
-        .retain(|ip| remaining.all_addresses().any(|address| address.ip() == *ip));
+    before.reserved.retain(|ip| remaining.all_addresses().any(|address| address.ip() == *ip));
 
     let added_lease_kinds = &record.leasing.adding;
-    before
-        .leasing
-        .requested_kinds
-        .retain(|kind| !added_lease_kinds.contains(kind));
-    before
-        .leasing
-        .leases
-        .retain(|lease| !added_lease_kinds.contains(&lease.kind));
+    before.leasing.requested_kinds.retain(|kind| !added_lease_kinds.contains(kind));
+    before.leasing.leases.retain(|lease| !added_lease_kinds.contains(&lease.kind));
     before
 }
 
@@ -353,9 +332,7 @@ fn run_rollback_steps(
     steps: &[Step],
 ) -> Result<FailedSteps> {
     let removes_link = record.phase() == LifecyclePhase::Restoring;
-    let resolved_target = open_target
-        .as_ref()
-        .map(|open_target| open_target.resolved_target);
+    let resolved_target = open_target.as_ref().map(|open_target| open_target.resolved_target);
     let mut failed_steps = match open_target {
         Some(mut open_target)
             if record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) =>
@@ -407,10 +384,8 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
     let mut has_freed_any = false;
     for space in spaces {
         // Records that cannot be read are skipped.
-        for (network, ip, address_record) in registry
-            .used_address_results(Some(space))?
-            .into_iter()
-            .flatten()
+        for (network, ip, address_record) in
+            registry.used_address_results(Some(space))?.into_iter().flatten()
         {
             ctx.interrupt.fail_if_interrupted()?;
             let conflict = registry.build_address_conflict(address_record, &network, ip);
@@ -445,10 +420,8 @@ pub fn remove_abandoned_members(
         if !is_selected(&name, &spec) {
             continue;
         }
-        for (network, ip, address_record) in registry
-            .used_address_results(Some(&name))?
-            .into_iter()
-            .flatten()
+        for (network, ip, address_record) in
+            registry.used_address_results(Some(&name))?.into_iter().flatten()
         {
             let is_attached = address_record.owner.is_some();
             let conflict = registry.build_address_conflict(address_record, &network, ip);
@@ -482,9 +455,7 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     // The address is recorded for a link of the host itself. Free it if that record is out of date.
     if let Some(entry) = conflict.as_host_address() {
         let free_if_stale = true;
-        return ctx
-            .registry()?
-            .find_or_free_stale_address(&entry, free_if_stale);
+        return ctx.registry()?.find_or_free_stale_address(&entry, free_if_stale);
     }
     let owner = conflict.existing.owner.as_ref();
     // Free only the address of an attachment on this host. A reserved address belongs to no
@@ -562,10 +533,7 @@ pub fn reclaim_abandoned_published_ports(
 
     let requested: PortIndex = request.publish.iter().collect();
     for record in ctx.registry()?.attachments_publishing_ports()? {
-        let overlaps = record
-            .publish
-            .iter()
-            .any(|port| requested.conflicts_with(port));
+        let overlaps = record.publish.iter().any(|port| requested.conflicts_with(port));
         if !overlaps
             || record.owner.target == *target
             || !publishes_requested_port(&record, request)
@@ -581,8 +549,7 @@ pub fn reclaim_abandoned_published_ports(
         let address_record = AddressRecord::new_owned_by(&record.owner);
         try_free_abandoned_address(
             ctx,
-            &ctx.registry()?
-                .build_address_conflict(address_record, network, ip.ip()),
+            &ctx.registry()?.build_address_conflict(address_record, network, ip.ip()),
         )?;
     }
     Ok(())
@@ -593,11 +560,7 @@ pub fn reclaim_abandoned_published_ports(
 fn publishes_requested_port(record: &AttachmentRecord, request: &AttachRequest) -> bool {
     let is_same_service = record.network == request.network
         && record.published_ports_service() == request.services.first();
-    let service = if is_same_service {
-        record.published_ports_service_id()
-    } else {
-        None
-    };
+    let service = if is_same_service { record.published_ports_service_id() } else { None };
     crate::port_clashes::find_port_clash(&request.publish, service.as_ref(), [record]).is_some()
 }
 

@@ -76,12 +76,8 @@ pub fn roll_back_replacement(
 ///
 /// `host_link` is `None` without a lookup, and `Some(None)` if the lookup found no link.
 pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Option<Link>>) -> bool {
-    let is_marked_as_moved = |link: &Link| {
-        link.alias
-            .as_deref()
-            .and_then(parse_original_nic_name)
-            .is_some()
-    };
+    let is_marked_as_moved =
+        |link: &Link| link.alias.as_deref().and_then(parse_original_nic_name).is_some();
     let may_move = matches!(request.link.kind, None | Some(LinkKind::Phys));
     may_move && host_link.is_some_and(|host_link| host_link.as_ref().is_none_or(is_marked_as_moved))
 }
@@ -143,14 +139,11 @@ pub fn free_nic_held_by_gone_target(
         };
         if !has_target_ended {
             let AttachmentId { target, ifname, .. } = &owner;
-            return Err(
-                Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`")).with_hint(
-                    format!(
-                        "detach it first: {}",
-                        command!("netpipe detach", target, ifname)
-                    ),
-                ),
-            );
+            return Err(Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`"))
+                .with_hint(format!(
+                    "detach it first: {}",
+                    command!("netpipe detach", target, ifname)
+                )));
         }
 
         physical_nic::wait_for_nic_return_or_fail(ctx, &record)?;

@@ -65,21 +65,15 @@ fn run_phases(ctx: &Context, requests: &[RemovalRequest<'_>]) -> Result<Vec<Resu
         ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?
     };
 
-    let mut progress = Progress {
-        removals: Vec::new(),
-        results: requests.iter().map(|_| Ok(())).collect(),
-    };
+    let mut progress =
+        Progress { removals: Vec::new(), results: requests.iter().map(|_| Ok(())).collect() };
     // Use the records as they are stored now: detaching another attachment may have added routes or
     // sysctls to restore.
     let owners = Vec::from_iter(records().map(|record| &record.owner));
     let mut marked = registry.mark_detaching(&owners)?.into_iter().peekable();
     for (position, &(presence, requested)) in requests.iter().enumerate() {
         if let Some(record) = marked.next_if(|record| record.owner == requested.owner) {
-            progress.removals.push(Removal {
-                position,
-                presence,
-                record,
-            });
+            progress.removals.push(Removal { position, presence, record });
         }
     }
 
@@ -153,10 +147,7 @@ impl Progress<'_> {
 
     fn run_for_each_link(&mut self, phase: impl Fn(&[AttachmentRecord]) -> Result<()>) {
         let mut by_link: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-        for Removal {
-            position, record, ..
-        } in &self.removals
-        {
+        for Removal { position, record, .. } in &self.removals {
             let link = (record.link.clone(), record.kind.to_string());
             let (positions, records) = by_link.entry(link).or_default();
             positions.push(*position);
@@ -174,7 +165,6 @@ impl Progress<'_> {
         for position in positions {
             self.results[position] = Err(error.duplicate());
         }
-        self.removals
-            .retain(|removal| self.results[removal.position].is_ok());
+        self.removals.retain(|removal| self.results[removal.position].is_ok());
     }
 }

@@ -60,9 +60,8 @@ pub(crate) fn follow_tenant(
     let Some(file) = find_resolv_conf_path(ctx, before) else {
         return;
     };
-    let links = ctx
-        .registry()
-        .and_then(|registry| registry.attachments_of_target(&after.owner.target));
+    let links =
+        ctx.registry().and_then(|registry| registry.attachments_of_target(&after.owner.target));
     let mut links = links.iter().flatten();
     let next_gateway = links.find_map(|record| server::find_attachment_gateway(ctx, record));
     edit_or_warn(ctx, &file, |conf| {
@@ -97,9 +96,7 @@ fn add_nameserver_of_managed_network(ctx: &Context, record: &mut AttachmentRecor
         // `NotFound` is not worth a warning, as when the container has been removed meanwhile.
         Err(error) if error.kind() != ErrorKind::NotFound => {
             let target = &record.owner.target;
-            ctx.warn(format!(
-                "cannot set the agent as the DNS server of `{target}`: {error}"
-            ));
+            ctx.warn(format!("cannot set the agent as the DNS server of `{target}`: {error}"));
         }
         _ => {}
     }
@@ -122,9 +119,7 @@ fn point_container_at_netpipe_dns(
     is_only_server: bool,
 ) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
-    let container = ctx
-        .connect_engine_for_record(record)?
-        .inspect_container(id, &ctx.interrupt)?;
+    let container = ctx.connect_engine_for_record(record)?.inspect_container(id, &ctx.interrupt)?;
     if !is_only_server && is_disabled_by_label(&container.labels) {
         return Ok(());
     }
@@ -173,8 +168,7 @@ fn list_netpipe_in_file(
 
     edit_or_warn(ctx, file, |conf| {
         // Keep a netpipe server that another link has already put into the file.
-        conf.netpipe_server
-            .get_or_insert(NetpipeNameserver { server, process });
+        conf.netpipe_server.get_or_insert(NetpipeNameserver { server, process });
         if is_only_server {
             conf.is_only_server = true;
         }
@@ -204,9 +198,7 @@ pub fn record_container_dns_servers(
     if let Err(error) = lock.and_then(|_lock| {
         update_record_and_access_rules(ctx, record, |record| record.dns = Some(dns))
     }) {
-        ctx.warn(format!(
-            "cannot record the DNS servers of `{target}`: {error}"
-        ));
+        ctx.warn(format!("cannot record the DNS servers of `{target}`: {error}"));
     }
 }
 
@@ -248,13 +240,10 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
             && let Some(remaining) =
                 list_remaining_if_server_is_lost(ctx, former, listed_server.server)
         {
-            let next_gateway = remaining
-                .iter()
-                .find_map(|record| server::find_attachment_gateway(ctx, record));
-            conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver {
-                server,
-                ..listed_server
-            });
+            let next_gateway =
+                remaining.iter().find_map(|record| server::find_attachment_gateway(ctx, record));
+            conf.netpipe_server =
+                next_gateway.map(|server| NetpipeNameserver { server, ..listed_server });
         }
     });
 
@@ -271,11 +260,7 @@ fn list_remaining_if_server_is_lost(
     if !can_reach(former, server) {
         return None;
     }
-    let remaining = ctx
-        .registry()
-        .ok()?
-        .attachments_of_target(&former.owner.target)
-        .ok()?;
+    let remaining = ctx.registry().ok()?.attachments_of_target(&former.owner.target).ok()?;
     let is_still_reachable = remaining.iter().any(|record| can_reach(record, server));
     (!is_still_reachable).then_some(remaining)
 }
@@ -359,10 +344,7 @@ fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<Pat
         // to netpipe.
         None => {
             let mut engine = ctx.connect_engine_for_record(record).ok()?;
-            engine
-                .inspect_container(id, &ctx.interrupt)
-                .ok()?
-                .resolv_conf
+            engine.inspect_container(id, &ctx.interrupt).ok()?.resolv_conf
         }
     }
 }

@@ -63,11 +63,7 @@ impl<'a> PendingRecordAndNewIps<'a> {
         let is_reserved =
             |ip: &IpAddr| previous.is_some_and(|previous| previous.has_address(network, *ip));
         let ips = pending.all_addresses().map(|ip| ip.ip());
-        Self {
-            pending,
-            previous,
-            new_ips: ips.filter(|ip| !is_reserved(ip)).collect(),
-        }
+        Self { pending, previous, new_ips: ips.filter(|ip| !is_reserved(ip)).collect() }
     }
 }
 
@@ -141,9 +137,7 @@ fn reserve_and_run_steps(
     let results = open_transactions
         .into_iter()
         .map(|result| result.map(|transaction| transaction.commit_and_announce(ctx)));
-    Ok(ReservationOutcome::Reserved(PerTargetResults {
-        targets: results.collect(),
-    }))
+    Ok(ReservationOutcome::Reserved(PerTargetResults { targets: results.collect() }))
 }
 
 /// After an error everything has been rolled back, unless the error says otherwise.
@@ -154,11 +148,8 @@ pub fn reserve_apply_and_commit_one(
     reservation: PendingRecordAndNewIps<'_>,
     bridge_lock: Option<FileLock>,
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
-    let target_plan = TargetStepsAndReservations {
-        open_target,
-        steps,
-        reservations: vec![reservation],
-    };
+    let target_plan =
+        TargetStepsAndReservations { open_target, steps, reservations: vec![reservation] };
     extract_only_attachment_result(reserve_apply_and_commit(
         ctx,
         vec![target_plan],
@@ -192,10 +183,8 @@ fn reserve_pending_records_and_ips(
     targets: &[TargetStepsAndReservations<'_, '_>],
 ) -> Result<ReservationOutcome<()>> {
     let registry = ctx.registry()?;
-    let reservations: Vec<_> = targets
-        .iter()
-        .flat_map(|target_plan| &target_plan.reservations)
-        .collect();
+    let reservations: Vec<_> =
+        targets.iter().flat_map(|target_plan| &target_plan.reservations).collect();
     // A single attachment may publish ports or replace a record. The ports stay locked until the
     // record is written.
     if let [reservation] = reservations.as_slice() {
@@ -209,10 +198,7 @@ fn reserve_pending_records_and_ips(
     }
 
     // The attachments of a batch are written together, or not at all.
-    let records: Vec<_> = reservations
-        .iter()
-        .map(|reservation| reservation.pending)
-        .collect();
+    let records: Vec<_> = reservations.iter().map(|reservation| reservation.pending).collect();
     if registry.reserve_attachments(&records)? {
         Ok(ReservationOutcome::Reserved(()))
     } else {
@@ -260,10 +246,8 @@ fn replace_finished_records(
     transactions: &mut [Result<OpenTransaction<'_>>],
     active_records: Vec<AttachmentRecord>,
 ) {
-    let finished_records = transactions
-        .iter_mut()
-        .flatten()
-        .flat_map(|transaction| &mut transaction.finished);
+    let finished_records =
+        transactions.iter_mut().flatten().flat_map(|transaction| &mut transaction.finished);
     for (finished, active) in finished_records.zip(active_records) {
         finished.record = active;
     }
@@ -283,11 +267,7 @@ impl<'a> StepPhases<'a> {
             split_steps_before(steps, |step| matches!(step, Step::AwaitForwarding { .. }));
         let (links, leases) =
             split_steps_before(before_commit, |step| matches!(step, Step::Dhcp(_)));
-        Self {
-            links,
-            leases,
-            after_commit,
-        }
+        Self { links, leases, after_commit }
     }
 }
 
@@ -331,14 +311,8 @@ impl<'a> OpenTransaction<'a> {
         target_plan: TargetStepsAndReservations<'a, '_>,
         bridge_locks: &mut Vec<FileLock>,
     ) -> Result<Self> {
-        let OpenTarget {
-            resolved_target,
-            netns_state,
-            target_netlink,
-            host_netlink,
-            peer,
-            ..
-        } = target_plan.open_target;
+        let OpenTarget { resolved_target, netns_state, target_netlink, host_netlink, peer, .. } =
+            target_plan.open_target;
         let resolved_target: &ResolvedTarget = resolved_target;
         let target_netns = Some((&resolved_target.netns, target_netlink));
         let mut involved_targets = vec![resolved_target];
@@ -401,18 +375,13 @@ impl<'a> OpenTransaction<'a> {
         netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
         self.executor.run_steps(phases.links)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
-        if let Some(record) = pending
-            .iter()
-            .find(|record| !record.own_access_lists().is_empty())
+        if let Some(record) = pending.iter().find(|record| !record.own_access_lists().is_empty())
             && GuardTableState::read(self.netns)?.is_from_labels()
         {
             self.kept_label_lists =
                 labels::read_lists_outlasting_link(ctx, involved_targets[0], record);
         }
-        let attachments = pending
-            .iter()
-            .copied()
-            .zip(networks.iter().map(Option::as_ref));
+        let attachments = pending.iter().copied().zip(networks.iter().map(Option::as_ref));
         container_guard::sync_guard(ctx, &Vec::from_iter(attachments), self.netns)?;
         self.request_leases(phases.leases, bridge_locks)?;
 
@@ -451,10 +420,7 @@ impl<'a> OpenTransaction<'a> {
                 reservation.pending,
                 &mut reservation.new_ips,
             )?;
-            self.finished.push(FinishedRecord {
-                record,
-                unused_addresses,
-            });
+            self.finished.push(FinishedRecord { record, unused_addresses });
         }
         Ok(())
     }
@@ -496,9 +462,7 @@ impl<'a> OpenTransaction<'a> {
     }
 
     fn pending_records(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
-        self.reservations
-            .iter()
-            .map(|reservation| reservation.pending)
+        self.reservations.iter().map(|reservation| reservation.pending)
     }
 
     /// Frees unused addresses and runs the steps that follow the commit. A failure is only a
@@ -527,10 +491,7 @@ impl<'a> OpenTransaction<'a> {
         {
             ctx.warn(format!("attached, but not announced: {error}"));
         }
-        self.finished
-            .into_iter()
-            .map(|finished| finished.record)
-            .collect()
+        self.finished.into_iter().map(|finished| finished.record).collect()
     }
 }
 
@@ -546,11 +507,7 @@ pub(super) fn check_network_unchanged(
 ) -> Result<Option<NetworkSpec>> {
     let needs_managed_network = record.tenant.is_some() || !record.publish.is_empty();
     let inherits = inherits_new_settings(record, previous);
-    let Some(name) = record
-        .network
-        .as_ref()
-        .filter(|_| needs_managed_network || inherits)
-    else {
+    let Some(name) = record.network.as_ref().filter(|_| needs_managed_network || inherits) else {
         return Ok(None);
     };
 
@@ -562,13 +519,8 @@ pub(super) fn check_network_unchanged(
     {
         return Ok(needs_managed_network.then_some(network.spec));
     }
-    Err(Error::conflict(format!(
-        "another process has removed or changed network `{name}`"
-    ))
-    .with_hint(format!(
-        "try again, or see `{}`",
-        command!("netpipe network show", name)
-    )))
+    Err(Error::conflict(format!("another process has removed or changed network `{name}`"))
+        .with_hint(format!("try again, or see `{}`", command!("netpipe network show", name))))
 }
 
 /// Returns whether `record` has just taken settings from its network. Those that it keeps from
@@ -587,11 +539,8 @@ pub(super) fn inherits_new_settings(
 /// Returns whether the network is still managed, and still has the record's tenant and link.
 fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
     let spec = &network.spec;
-    let is_in_subnet = |address: &IpNetwork| {
-        spec.subnets
-            .iter()
-            .any(|subnet| subnet.contains(address.ip()))
-    };
+    let is_in_subnet =
+        |address: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(address.ip()));
     let has_same_link = match &spec.bridge {
         Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
         None => {

@@ -74,9 +74,7 @@ pub fn lock_and_update_attachment(
 
     let mut after = before.clone();
     edit(&mut after)?;
-    update_attachment(ctx, resolved_target.as_deref(), &before, after)?
-        .into_result()
-        .map(Some)
+    update_attachment(ctx, resolved_target.as_deref(), &before, after)?.into_result().map(Some)
 }
 
 /// Changes an active attachment whose target is locked. `resolved_target` is `None` if the target
@@ -99,10 +97,7 @@ pub fn update_attachment(
     let name_claims = crate::name_claims::claim_names(ctx, [(&after, Some(before))])?;
     let created_services = services::allocate::ensure_backend_services(ctx, &mut after)
         .inspect_err(|_| name_claims.roll_back(ctx))?;
-    let pending = AttachmentRecord {
-        replaces: Some(Box::new(before.clone())),
-        ..after
-    };
+    let pending = AttachmentRecord { replaces: Some(Box::new(before.clone())), ..after };
     let result = reserve_and_apply_update(ctx, resolved_target, prepared, before, &pending);
     if !matches!(result, Ok(ReservationOutcome::Reserved(_))) {
         created_services.remove_if_unused(ctx);
@@ -123,9 +118,7 @@ fn save_displaced_config(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
         route.dev != record.owner.ifname && !is_also_added
     });
     // Save a sysctl only if the new record requires a value for it.
-    displaced
-        .sysctls
-        .retain(|sysctl| record.required_sysctl_value(&sysctl.key).is_some());
+    displaced.sysctls.retain(|sysctl| record.required_sysctl_value(&sysctl.key).is_some());
     record.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
 }
 
@@ -142,8 +135,7 @@ fn reserve_and_apply_update(
     let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).new_ips;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
     if let ReservationOutcome::AddressInUse(conflict) =
-        ctx.registry()?
-            .reserve_attachment(pending, Some(before), &new_ips)?
+        ctx.registry()?.reserve_attachment(pending, Some(before), &new_ips)?
     {
         return Ok(ReservationOutcome::AddressInUse(conflict));
     }
@@ -186,10 +178,7 @@ pub(super) fn resume_interrupted_update(
         // The killed process may have left the sysctl `promote_secondaries` enabled while it was
         // changing addresses, so reset that sysctl.
         if before.addresses != pending.addresses {
-            prepared
-                .plan
-                .steps
-                .extend(prepared.promote_secondaries_reset_step(pending));
+            prepared.plan.steps.extend(prepared.promote_secondaries_reset_step(pending));
         }
         prepared.apply_and_activate(ctx, before, pending)
     };
@@ -199,18 +188,12 @@ pub(super) fn resume_interrupted_update(
         Err(error) => error,
     };
     // Leave the update for a later attempt if the failure is temporary.
-    if matches!(
-        error.kind(),
-        ErrorKind::Interrupted(_) | ErrorKind::Unreachable
-    ) {
+    if matches!(error.kind(), ErrorKind::Interrupted(_) | ErrorKind::Unreachable) {
         return Err(error);
     }
 
     let restored = undo_update(ctx, resolved_target, before, pending)?;
-    ctx.warn(format!(
-        "an interrupted change of {} was undone: {error}",
-        pending.owner
-    ));
+    ctx.warn(format!("an interrupted change of {} was undone: {error}", pending.owner));
     Ok(restored)
 }
 
@@ -277,10 +260,7 @@ impl<'p> PreparedUpdate<'p> {
             before,
             after,
         )?;
-        Ok(Self {
-            open_target: Some(open_target),
-            plan,
-        })
+        Ok(Self { open_target: Some(open_target), plan })
     }
 
     /// Plans the update of a link that is not in its target. Its host end may still exist: while an
@@ -295,14 +275,8 @@ impl<'p> PreparedUpdate<'p> {
         } else {
             update::host_side_update_steps(Some(before), after)?
         };
-        let plan = LinkUpdatePlan {
-            before_tables,
-            ..LinkUpdatePlan::default()
-        };
-        Ok(Self {
-            open_target: None,
-            plan,
-        })
+        let plan = LinkUpdatePlan { before_tables, ..LinkUpdatePlan::default() };
+        Ok(Self { open_target: None, plan })
     }
 
     /// Returns the step that resets `promote_secondaries` to its default, if an interrupted update
@@ -394,9 +368,7 @@ fn change_link_in_target(
     let leave_record_to_caller = || Ok(());
     keep_or_roll_back_steps(executor, outcome, leave_record_to_caller)?;
 
-    let failed = open_target
-        .executor(ctx)
-        .run_steps_best_effort(&plan.optional_steps);
+    let failed = open_target.executor(ctx).run_steps_best_effort(&plan.optional_steps);
     if let Some((_step, error)) = failed.first() {
         update_steps::warn_settings_need_container_restart(ctx, pending, error);
     }

@@ -94,10 +94,7 @@ pub fn list_needed_sysctl_keys(
     netns_state: &NetnsSnapshot,
 ) -> Vec<String> {
     let mut keys = addressing::sysctl_keys_to_read_for_attachment(before, netns_state);
-    keys.extend(addressing::sysctl_keys_to_read_for_attachment(
-        after,
-        netns_state,
-    ));
+    keys.extend(addressing::sysctl_keys_to_read_for_attachment(after, netns_state));
     keys.extend(displaced_config::list_saved_sysctl_keys(before));
     keys.extend(
         [after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_sysctl_key),
@@ -163,9 +160,8 @@ fn step_would_bypass_vpn(
         Step::AddRoute(new) if new.route.is_default() => {
             // A container that has deleted this link's default route does not want its traffic to
             // leave here, so it gets no new one.
-            let container_removed_default = recorded_defaults
-                .iter()
-                .any(|old| !netns_state.has_route(dev, old));
+            let container_removed_default =
+                recorded_defaults.iter().any(|old| !netns_state.has_route(dev, old));
             container_removed_default
                 || competes_with_other_default(&new.route, before, &recorded_defaults, netns_state)
         }
@@ -181,20 +177,14 @@ fn competes_with_other_default(
     recorded_defaults: &[Route],
     netns_state: &NetnsSnapshot,
 ) -> bool {
-    let replaces_own_default = recorded_defaults
-        .iter()
-        .any(|old| old.destination == new.destination);
+    let replaces_own_default =
+        recorded_defaults.iter().any(|old| old.destination == new.destination);
     if replaces_own_default || before.metric.is_some() {
         return false;
     }
 
-    let own_link = netns_state
-        .link(&before.owner.ifname)
-        .map(|link| link.index);
-    netns_state
-        .routes
-        .iter()
-        .any(|route| route.is_default() && Some(route.link) != own_link)
+    let own_link = netns_state.link(&before.owner.ifname).map(|link| link.index);
+    netns_state.routes.iter().any(|route| route.is_default() && Some(route.link) != own_link)
 }
 
 /// Returns whether two records differ in addresses, routes, sysctls, MTU or traffic shaping, which
@@ -245,10 +235,7 @@ fn plan_netns_changes(
 
     // Work out what each of the target's other attachments (siblings) should restore when it is
     // detached. The updated siblings also feed into the plan of the routes below.
-    let target_records = ctx
-        .registry()?
-        .attachment_list_of_target(&after.owner.target)?
-        .records;
+    let target_records = ctx.registry()?.attachment_list_of_target(&after.owner.target)?.records;
     let mut updated_siblings = Vec::new();
     for sibling in target_records {
         if sibling.owner == after.owner {
@@ -261,8 +248,7 @@ fn plan_netns_changes(
         updated_siblings.push(updated);
     }
 
-    plan.steps
-        .extend(plan_mtu_and_shaping(before, after, netns_state)?);
+    plan.steps.extend(plan_mtu_and_shaping(before, after, netns_state)?);
     plan.steps.extend(plan_address_and_route_changes(
         before,
         after,
@@ -270,8 +256,7 @@ fn plan_netns_changes(
         restore_steps,
         netns_state,
     )?);
-    plan.steps
-        .extend(plan_disable_ipv6(before, after, netns_state));
+    plan.steps.extend(plan_disable_ipv6(before, after, netns_state));
     Ok(plan)
 }
 
@@ -284,12 +269,8 @@ fn copy_with_only_released_config(
     let mut released = before.clone();
     released.routes.clear();
     let saved = &mut released.saved;
-    saved
-        .routes
-        .retain(|route| !after.saved.routes.contains(route));
-    saved
-        .sysctls
-        .retain(|sysctl| !after.saved.sysctls.contains(sysctl));
+    saved.routes.retain(|route| !after.saved.routes.contains(route));
+    saved.sysctls.retain(|sysctl| !after.saved.sysctls.contains(sysctl));
     released
 }
 
@@ -313,11 +294,7 @@ fn update_saved_config_of_sibling(
         let is_removed_default =
             saved.dev == after.owner.ifname && is_among(&old_defaults) && !is_among(&new_defaults);
         if is_removed_default {
-            routes.extend(list_successors_of_default_route(
-                saved,
-                &new_defaults,
-                released,
-            ));
+            routes.extend(list_successors_of_default_route(saved, &new_defaults, released));
         } else {
             routes.push(saved.clone());
         }
@@ -342,10 +319,7 @@ fn list_successors_of_default_route(
     let mut successors = Vec::new();
     for route in new_defaults {
         if route.metric == removed.route.metric {
-            successors.push(RouteWithIfName {
-                dev: removed.dev.clone(),
-                route: route.clone(),
-            });
+            successors.push(RouteWithIfName { dev: removed.dev.clone(), route: route.clone() });
         }
     }
     successors.extend(released.saved.routes.iter().cloned());
@@ -365,12 +339,7 @@ fn plan_mtu_and_shaping(
     };
 
     if before.mtu != after.mtu && link.mtu != after.target_side_mtu() {
-        steps.push(Step::new_set_mtu(
-            NetnsSide::Target,
-            ifname,
-            after.target_side_mtu(),
-            link.mtu,
-        ));
+        steps.push(Step::new_set_mtu(NetnsSide::Target, ifname, after.target_side_mtu(), link.mtu));
     }
     // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in
     // net/ipv6/addrconf.c).
@@ -380,11 +349,7 @@ fn plan_mtu_and_shaping(
     if regains_ipv6 && netns_state.has_ipv6() && !after.accepts_ra() {
         let ignore_ra = Sysctl::new(format!("net/ipv6/conf/{ifname}/accept_ra"), "0");
         let value_for_rollback = "0";
-        steps.push(Step::new_set_sysctl(
-            NetnsSide::Target,
-            ignore_ra,
-            value_for_rollback,
-        ));
+        steps.push(Step::new_set_sysctl(NetnsSide::Target, ignore_ra, value_for_rollback));
     }
 
     // Plan the qdiscs, which depend on the MTU too.
@@ -459,14 +424,9 @@ fn list_missing_addresses(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
-    let index = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
+    let index = netns_state.link(&record.owner.ifname).map(|link| link.index);
     let is_on_link = |ip: &IpNetwork| {
-        netns_state
-            .addresses
-            .iter()
-            .any(|address| Some(address.link) == index && address.ip == *ip)
+        netns_state.addresses.iter().any(|address| Some(address.link) == index && address.ip == *ip)
     };
     let mut missing = record.addresses.clone();
     missing.retain(|ip| !is_on_link(ip));
@@ -477,10 +437,7 @@ fn empties_reused_table(removal: &PolicyRoutingStep, after: &AttachmentRecord) -
     let PolicyRoutingStep::DelRoute { route, .. } = removal else {
         return false;
     };
-    after
-        .routes
-        .iter()
-        .any(|spec| spec.table == Some(route.table))
+    after.routes.iter().any(|spec| spec.table == Some(route.table))
 }
 
 #[derive(Default)]
@@ -545,10 +502,6 @@ fn plan_disable_ipv6(
         && after.required_sysctl_value(&key).is_none();
     // The `"0"` is the value that a rollback restores: IPv6 enabled.
     should_disable.then(|| {
-        Step::new_set_sysctl(
-            NetnsSide::Target,
-            Sysctl::new(key, default_value.clone()),
-            "0",
-        )
+        Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default_value.clone()), "0")
     })
 }

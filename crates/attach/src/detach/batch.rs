@@ -90,11 +90,7 @@ fn detach_ready_targets(
         if let Ok(records) = load_detachable_records(ctx, &recorded_name, selector)
             && fits_batch(&resolved_target, &records)
         {
-            let ready = ReadyTarget {
-                resolved_target,
-                records,
-                _lock: lock,
-            };
+            let ready = ReadyTarget { resolved_target, records, _lock: lock };
             targets.push((position, ready));
         }
     }
@@ -210,11 +206,7 @@ fn collect_removed(
         }
     }
 
-    if errors.is_empty() {
-        Ok(removed)
-    } else {
-        Err(first_error_with_rest_as_hints(errors))
-    }
+    if errors.is_empty() { Ok(removed) } else { Err(first_error_with_rest_as_hints(errors)) }
 }
 
 /// Returns the host's end of a link, unless a lease, a service's backend or a port of Open vSwitch

@@ -109,10 +109,7 @@ struct DetachSimulation<'a> {
 /// Fails if the detach needs to enter the target. Used when the target's container engine is
 /// unreachable.
 fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()> {
-    if records
-        .iter()
-        .any(displaced_config::has_routes_or_sysctls_to_restore)
-    {
+    if records.iter().any(displaced_config::has_routes_or_sysctls_to_restore) {
         return Err(Error::unreachable(
             "the container engine does not respond, so the target's previous settings cannot be \
              restored",
@@ -147,9 +144,8 @@ impl<'a> DetachSimulation<'a> {
         let mut netns_state = None;
         let mut target_links = Vec::new();
         if let TargetPresence::Here(resolved_target) = presence {
-            let sysctl_keys = stored_records
-                .iter()
-                .flat_map(displaced_config::list_saved_sysctl_keys);
+            let sysctl_keys =
+                stored_records.iter().flat_map(displaced_config::list_saved_sysctl_keys);
             let (mut snapshot, _) =
                 NetnsSnapshot::read(&resolved_target.netns, |_| sysctl_keys.clone().collect())?;
             // A detach deletes all links before it restores anything.
@@ -179,11 +175,7 @@ impl<'a> DetachSimulation<'a> {
 
             // Releasing a lease needs the interface in the target.
             let ifname = &record.owner.ifname;
-            if self
-                .target_links
-                .iter()
-                .any(|link| link_has_name(link, ifname))
-            {
+            if self.target_links.iter().any(|link| link_has_name(link, ifname)) {
                 steps.extend(kernel_removal::plan_lease_release(
                     ctx,
                     record,
@@ -257,10 +249,7 @@ impl<'a> DetachSimulation<'a> {
 
         let mut nic = physical_nic::record_to_moved_nic(record)?;
         nic.ifname = returned_link.name.parse()?;
-        let steps = [
-            PhysicalNicStep::ReturnToHost(nic.clone()),
-            PhysicalNicStep::Unmark(nic),
-        ];
+        let steps = [PhysicalNicStep::ReturnToHost(nic.clone()), PhysicalNicStep::Unmark(nic)];
         // These steps run on the host, so override the target's `nsenter` prefix with an empty one.
         let on_host =
             |step| veth_step::step_in_peer_netns(NsenterPrefix::NONE, Step::Phys(Box::new(step)));
@@ -289,10 +278,7 @@ impl<'a> DetachSimulation<'a> {
         );
 
         let nsenter = resolved_target.nsenter_prefix();
-        Ok(steps
-            .into_iter()
-            .map(|step| veth_step::step_in_peer_netns(&nsenter, step))
-            .collect())
+        Ok(steps.into_iter().map(|step| veth_step::step_in_peer_netns(&nsenter, step)).collect())
     }
 
     /// Returns the steps that follow the deletion of an attachment's link, and updates the
@@ -323,11 +309,7 @@ impl<'a> DetachSimulation<'a> {
         ctx: &Context,
         record: &AttachmentRecord,
     ) -> Result<Vec<Step>> {
-        let detached_ids: Vec<_> = self
-            .detached()
-            .iter()
-            .map(|detached| &detached.owner)
-            .collect();
+        let detached_ids: Vec<_> = self.detached().iter().map(|detached| &detached.owner).collect();
         if record.nic.is_some() {
             let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
             let steps = nic_side::plan_shim_and_vlan_cleanup(
@@ -342,10 +324,7 @@ impl<'a> DetachSimulation<'a> {
         }
 
         // A bridge is cleaned up once the attachments detached so far are its only users.
-        if ctx
-            .registry()?
-            .are_only_link_users(&detached_ids, &record.link)?
-        {
+        if ctx.registry()?.are_only_link_users(&detached_ids, &record.link)? {
             return self.bridge_cleanup_steps(ctx, record);
         }
         Ok(Vec::new())
@@ -354,8 +333,7 @@ impl<'a> DetachSimulation<'a> {
     /// Removes the record, and passes its saved routes and sysctls on to the target's remaining
     /// attachments, which restore them at their own detach.
     fn simulate_record_deletion(&mut self, record: &AttachmentRecord) {
-        self.stored_records
-            .retain(|other| other.owner != record.owner);
+        self.stored_records.retain(|other| other.owner != record.owner);
         for sibling in &mut self.stored_records {
             sibling.saved = displaced_config::compute_inherited_routes_and_sysctls(sibling, record);
         }
@@ -376,11 +354,7 @@ impl<'a> DetachSimulation<'a> {
         // Prefer the simulated store's version of the record, which may have inherited saved
         // settings from an attachment that was detached before it.
         let has_same_id = |current: &&AttachmentRecord| current.owner == record.owner;
-        let record = self
-            .stored_records
-            .iter()
-            .find(has_same_id)
-            .unwrap_or(record);
+        let record = self.stored_records.iter().find(has_same_id).unwrap_or(record);
         let netns_state = self.netns_state.as_mut();
         let Some(netns_state) =
             netns_state.filter(|netns_state| record.is_in_netns(boot_id, netns_state.cookie))
@@ -402,19 +376,13 @@ impl<'a> DetachSimulation<'a> {
     /// bridge if it was created automatically and is now unused.
     fn bridge_cleanup_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
-            if !self
-                .ovs_state
-                .is_unused_auto_bridge(record, self.detached())
-            {
+            if !self.ovs_state.is_unused_auto_bridge(record, self.detached()) {
                 return Ok(Vec::new());
             }
             return Ok(Vec::from_iter(ovs::delete_unused_bridge_step(record)));
         }
 
-        let bridge = self
-            .host_links
-            .iter()
-            .find(|link| link_has_name(link, &record.link));
+        let bridge = self.host_links.iter().find(|link| link_has_name(link, &record.link));
         let mut steps = teardown::unused_bridge_cleanup_steps(
             record,
             self.removable_firewall_rules(record, bridge)?,
@@ -441,10 +409,7 @@ impl<'a> DetachSimulation<'a> {
     ) -> Result<Vec<BridgeAcceptRule>> {
         let needs_rules = |port: &Link| {
             bridge.is_some_and(|bridge| port.master == Some(bridge.index))
-                && port
-                    .alias
-                    .as_deref()
-                    .is_some_and(linux_bridge::is_attachment_mark)
+                && port.alias.as_deref().is_some_and(linux_bridge::is_attachment_mark)
         };
         if self.host_links.iter().any(needs_rules) {
             Ok(Vec::new())

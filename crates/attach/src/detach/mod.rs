@@ -104,11 +104,7 @@ fn detach_selected_links(
     // the record.
     for owner in selection.incoming_veths {
         let veth_selector = InterfaceSelector::Named(owner.ifname);
-        outcome.removed.extend(lock_target_and_detach_links(
-            ctx,
-            &owner.target,
-            &veth_selector,
-        )?);
+        outcome.removed.extend(lock_target_and_detach_links(ctx, &owner.target, &veth_selector)?);
     }
 
     if outcome.removed.is_empty() {
@@ -139,18 +135,10 @@ fn delete_dismissed_markers(
 pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
     let recorded_name = ctx.recorded_target_name(target)?;
-    let own_records = registry
-        .attachment_list_of_target(&recorded_name)?
-        .records
-        .into_iter();
-    let peer_names = registry
-        .veth_peers_in_target(&recorded_name)?
-        .into_iter()
-        .map(|(ifname, _)| ifname);
-    Ok(own_records
-        .map(|record| record.owner.ifname)
-        .chain(peer_names)
-        .collect())
+    let own_records = registry.attachment_list_of_target(&recorded_name)?.records.into_iter();
+    let peer_names =
+        registry.veth_peers_in_target(&recorded_name)?.into_iter().map(|(ifname, _)| ifname);
+    Ok(own_records.map(|record| record.owner.ifname).chain(peer_names).collect())
 }
 
 /// Fails if a detach found nothing because the user mistyped or confused a name.
@@ -191,12 +179,7 @@ fn reject_target_as_ifname(
         ))
         .with_hint(format!(
             "detach one after the other: {}",
-            command!(
-                "netpipe detach",
-                target,
-                "; netpipe detach",
-                ifname_as_target
-            )
+            command!("netpipe detach", target, "; netpipe detach", ifname_as_target)
         ))),
         Err(_) => Ok(()),
     }
@@ -220,10 +203,7 @@ pub(crate) fn select_own_links_and_incoming_veths(
     // In the usual case, no veth pair has its peer end in this target, so the selector can only
     // mean the target's own links.
     if peer_ends.is_empty() {
-        return Ok(SelectedLinks {
-            includes_own_links: true,
-            incoming_veths: Vec::new(),
-        });
+        return Ok(SelectedLinks { includes_own_links: true, incoming_veths: Vec::new() });
     }
 
     let own_ifnames: Vec<IfName> = registry
@@ -242,19 +222,14 @@ pub(crate) fn select_own_links_and_incoming_veths(
         }
         InterfaceSelector::Only if own_ifnames.len() + peer_ends.len() > 1 => {
             let peer_ifnames = peer_ends.iter().map(|(peer_ifname, _)| peer_ifname);
-            return Err(ambiguous_interface_error(
-                own_ifnames.iter().chain(peer_ifnames),
-            ));
+            return Err(ambiguous_interface_error(own_ifnames.iter().chain(peer_ifnames)));
         }
         // The only interface is the peer end of another target's veth pair.
         InterfaceSelector::Only => false,
     };
 
     let incoming_veths = peer_ends.into_iter().map(|(_, owner)| owner).collect();
-    Ok(SelectedLinks {
-        includes_own_links,
-        incoming_veths,
-    })
+    Ok(SelectedLinks { includes_own_links, incoming_veths })
 }
 
 fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Error {
@@ -298,11 +273,7 @@ fn lock_target_and_detach_links(
         locked = resolve_and_lock(ctx, target, selector)?;
     }
 
-    let LockedLookup {
-        lookup,
-        recorded_name,
-        locks: _locks,
-    } = locked;
+    let LockedLookup { lookup, recorded_name, locks: _locks } = locked;
     let (lookup, records) =
         load_and_check_records_to_detach(ctx, lookup, &recorded_name, selector)?;
     let Some(presence) = target_lookup_to_presence(&lookup, &records) else {
@@ -327,11 +298,7 @@ fn resolve_and_lock(
     let lookup = ctx.resolve_target(target, None);
     let recorded_name = recorded_target_name(ctx, target, &lookup)?;
     let locks = lock_target_and_peers(ctx, &recorded_name, selector)?;
-    Ok(LockedLookup {
-        locks,
-        lookup,
-        recorded_name,
-    })
+    Ok(LockedLookup { locks, lookup, recorded_name })
 }
 
 /// Loads the selected records and checks that they may be detached.
@@ -446,9 +413,7 @@ fn load_selected_interface_records(
 
     let records = registry.attachments_of_target(target)?;
     if *selector == InterfaceSelector::Only && records.len() > 1 {
-        return Err(ambiguous_interface_error(
-            records.iter().map(|record| &record.owner.ifname),
-        ));
+        return Err(ambiguous_interface_error(records.iter().map(|record| &record.owner.ifname)));
     }
     Ok(records)
 }

@@ -44,10 +44,8 @@ pub fn resolve_search_term_to_ifname(
         let message = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
         );
-        return Err(Error::usage(message).with_hint(format!(
-            "to detach that: {}",
-            command!("netpipe detach", target, ifname)
-        )));
+        return Err(Error::usage(message)
+            .with_hint(format!("to detach that: {}", command!("netpipe detach", target, ifname))));
     }
     Ok(Some(ifname.clone()))
 }
@@ -85,9 +83,8 @@ pub fn select_by_address_or_host_ifname(
 
     // A container often has the same name as its network, tenant or service, and scripts detach a
     // container after removing it. Such a detach must succeed, so it only gets a warning.
-    let may_be_removed_container = matches
-        .iter()
-        .any(|record| is_network_tenant_or_alias_of(record, name));
+    let may_be_removed_container =
+        matches.iter().any(|record| is_network_tenant_or_alias_of(record, name));
 
     // Build the error before narrowing, so that it lists every user of `name`.
     let error = not_a_container_error(name, first, &matches);
@@ -119,10 +116,7 @@ fn is_network_tenant_or_alias_of(record: &AttachmentRecord, name: &AttachmentSea
     let is_network = record.network.as_ref().is_some_and(|network| {
         network.as_str() == name.as_str() && !network.as_str().starts_with(record.link.as_str())
     });
-    let is_tenant = record
-        .tenant
-        .as_ref()
-        .is_some_and(|tenant| tenant.as_str() == name.as_str());
+    let is_tenant = record.tenant.as_ref().is_some_and(|tenant| tenant.as_str() == name.as_str());
     is_network || is_tenant || matches_name_or_alias(record, &Target::Container(name.to_string()))
 }
 
@@ -138,11 +132,10 @@ fn not_a_container_error(
         users += &format!(" and {} more", records.len() - MAX_ATTACHMENTS_IN_ERROR);
     }
 
-    Error::usage(format!(
-        "`{name}` is not a container, but is in use by {users}"
-    ))
-    .with_hint(format!(
-        "specify the container, as in: {}",
-        command!("netpipe detach", first.owner.target, first.owner.ifname)
-    ))
+    Error::usage(format!("`{name}` is not a container, but is in use by {users}")).with_hint(
+        format!(
+            "specify the container, as in: {}",
+            command!("netpipe detach", first.owner.target, first.owner.ifname)
+        ),
+    )
 }

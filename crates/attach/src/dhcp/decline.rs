@@ -52,19 +52,12 @@ fn describe_conflict(ctx: &Context, record: &AttachmentRecord, ip: IpAddr) -> Re
         && let Some((network, existing)) = ctx.registry()?.find_owner_on_segment(own_network, ip)?
         && existing.owner.as_ref() != Some(&record.owner)
     {
-        return Ok(Error::from(AddressConflict {
-            network,
-            ip,
-            existing,
-            host: ctx.host.clone(),
-        }));
+        return Ok(Error::from(AddressConflict { network, ip, existing, host: ctx.host.clone() }));
     }
 
-    Ok(
-        Error::conflict("an unregistered host on this link replies to probes for it")
-            .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
-            .with_hint("to use it anyway, pass --no-probe"),
-    )
+    Ok(Error::conflict("an unregistered host on this link replies to probes for it")
+        .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
+        .with_hint("to use it anyway, pass --no-probe"))
 }
 
 pub fn reason_from_registry_conflict(
@@ -83,19 +76,14 @@ pub fn reason_from_registry_conflict(
 
 fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, error: Error) -> Error {
     let by_mac = mac.map_or_default(|mac| format!(" by {mac}"));
-    error.with_prefix(&format!(
-        "a DHCP server offered `{ip}`, which is already in use{by_mac}"
-    ))
+    error.with_prefix(&format!("a DHCP server offered `{ip}`, which is already in use{by_mac}"))
 }
 
 fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
-    executor
-        .acquired_leases()
-        .into_iter()
-        .find_map(|dhcp_lease| match dhcp_lease {
-            DhcpOrSlaacResult::V4(dhcp_lease) => Some(dhcp_lease),
-            DhcpOrSlaacResult::V6(_) | DhcpOrSlaacResult::Slaac(_) => None,
-        })
+    executor.acquired_leases().into_iter().find_map(|dhcp_lease| match dhcp_lease {
+        DhcpOrSlaacResult::V4(dhcp_lease) => Some(dhcp_lease),
+        DhcpOrSlaacResult::V6(_) | DhcpOrSlaacResult::Slaac(_) => None,
+    })
 }
 
 /// Declines the address and requests another. `attempt` is the number of earlier attempts.
@@ -121,11 +109,7 @@ pub fn decline_and_request_another(
     let request = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
     // Pause before each retry after the first, so that a server which repeats its offer is not
     // flooded.
-    let pause = if attempt == 0 {
-        Duration::ZERO
-    } else {
-        RETRY_DELAY
-    };
+    let pause = if attempt == 0 { Duration::ZERO } else { RETRY_DELAY };
 
     match executor.decline_and_request_another(&request, &dhcp_lease, pause) {
         Ok(()) => Ok(()),

@@ -57,10 +57,7 @@ pub(super) fn backdate_reused_leases(
     // A lease that was rebuilt from the record, instead of sent by a server, has `rebind` set to 0.
     let is_rebuilt_from_record = |lease: &AddressLease| lease.rebind == 0;
     for lease in new.iter_mut().filter(|lease| is_rebuilt_from_record(lease)) {
-        if let Some(original) = reused
-            .iter()
-            .find(|original| original.address == lease.address)
-        {
+        if let Some(original) = reused.iter().find(|original| original.address == lease.address) {
             lease.obtained = original.obtained;
             ctx.warn(format!(
                 "no DHCP server answered on `{}`: it keeps its lease of {}, which has {} s left",

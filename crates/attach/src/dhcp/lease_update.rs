@@ -76,12 +76,8 @@ impl LeaseUpdate {
         // has none of them yet.
         let mut old_on_link = old_leases.clone();
         old_on_link.retain(|lease| plan::is_leased_address_on_link(record, lease, netns_state));
-        let old_and_new = plan::OldAndNewLeases {
-            record,
-            old: &old_on_link,
-            new: &new_leases,
-            netns_state,
-        };
+        let old_and_new =
+            plan::OldAndNewLeases { record, old: &old_on_link, new: &new_leases, netns_state };
         let target_steps = if is_lifetime_only {
             old_and_new.extend_lifetime_steps(unix_now_secs())
         } else {
@@ -151,29 +147,16 @@ fn only_extends_lifetimes(
 
 fn list_dropped_addresses(old: &[AddressLease], after: &AttachmentRecord) -> Vec<IpNetwork> {
     let is_kept = |ip| after.all_addresses().any(|address| address.ip() == ip);
-    old.iter()
-        .map(|lease| lease.address)
-        .filter(|address| !is_kept(address.ip()))
-        .collect()
+    old.iter().map(|lease| lease.address).filter(|address| !is_kept(address.ip())).collect()
 }
 
 /// Returns the addresses of `after` that are not yet reserved for `before`. The addresses of a
 /// replaced attachment stay reserved until the replacement is complete.
 fn list_unreserved_ips(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpAddr> {
-    let replaced = before
-        .replaces
-        .iter()
-        .flat_map(|previous| previous.all_addresses());
-    let reserved_ips: Vec<IpAddr> = before
-        .all_addresses()
-        .chain(replaced)
-        .map(IpNetwork::ip)
-        .collect();
-    after
-        .all_addresses()
-        .map(IpNetwork::ip)
-        .filter(|ip| !reserved_ips.contains(ip))
-        .collect()
+    let replaced = before.replaces.iter().flat_map(|previous| previous.all_addresses());
+    let reserved_ips: Vec<IpAddr> =
+        before.all_addresses().chain(replaced).map(IpNetwork::ip).collect();
+    after.all_addresses().map(IpNetwork::ip).filter(|ip| !reserved_ips.contains(ip)).collect()
 }
 
 /// Returns whether the new leases name a different router than the old ones, while the link's
@@ -186,9 +169,7 @@ fn has_new_router(
 ) -> bool {
     let [old_router, new_router] =
         [old, new].map(|leases| leases.iter().find_map(|lease| lease.default_via));
-    let link_index = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
+    let link_index = netns_state.link(&record.owner.ifname).map(|link| link.index);
     let mut defaults = netns_state
         .routes
         .iter()
@@ -198,9 +179,7 @@ fn has_new_router(
 
 /// Returns whether `new` renews exactly the leases of `old` that are still valid.
 fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -> bool {
-    let valid = old
-        .iter()
-        .filter(|lease| !lease.is_expired(unix_now_secs()));
+    let valid = old.iter().filter(|lease| !lease.is_expired(unix_now_secs()));
     let addresses = |lease: &AddressLease| lease.address;
     !new.is_empty() && valid.map(addresses).eq(new.iter().map(addresses))
 }

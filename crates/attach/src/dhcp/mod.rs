@@ -62,12 +62,10 @@ pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
     let error_prefix = format!("cannot release the leases of `{}`", owner.target);
     with_error_context(&error_prefix, || {
         if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
-            return Err(
-                Error::conflict(format!("process {pid} renews them")).with_hint(format!(
-                    "`{}` stops it, and it then releases them",
-                    command!("kill", pid)
-                )),
-            );
+            return Err(Error::conflict(format!("process {pid} renews them")).with_hint(format!(
+                "`{}` stops it, and it then releases them",
+                command!("kill", pid)
+            )));
         }
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         // Clear `keep_renewed` first, so that no background renewer requests the leases again.
@@ -108,10 +106,8 @@ pub fn select_leased_attachment(
     records.retain(|record| !record.leasing.requested_kinds.is_empty());
     match records.as_slice() {
         [record] => Ok(record.owner.clone()),
-        [] => Err(
-            Error::not_found(format!("`{target}` has no attachment with leases"))
-                .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
-        ),
+        [] => Err(Error::not_found(format!("`{target}` has no attachment with leases"))
+            .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS")),
         several => {
             let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
             let message = format!("it has several interfaces with leases: {names}");
@@ -138,10 +134,7 @@ pub fn obtain_and_apply_leases(
     // A self-managed container may have changed its own routes, which the plan must then respect.
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
-    let target = Some((
-        &open_target.resolved_target.netns,
-        &mut open_target.target_netlink,
-    ));
+    let target = Some((&open_target.resolved_target.netns, &mut open_target.target_netlink));
     let mut executor = Executor::new(&mut open_target.host_netlink, target, &ctx.interrupt);
     let mut new_ips = Vec::new();
 
@@ -170,11 +163,7 @@ pub fn obtain_and_apply_leases(
                 Some(stored) => restore_record(&registry, &stored, record, &new_ips),
                 None => Ok(()),
             };
-            Err(add_failed_undo_hints(
-                error,
-                failed_undo_steps,
-                store_rollback,
-            ))
+            Err(add_failed_undo_hints(error, failed_undo_steps, store_rollback))
         }
     }
 }
@@ -303,8 +292,7 @@ fn remove_leases_from_link_and_record(
         ctx.warn(format!("not done: `{command}`: {error}"));
     }
 
-    ctx.registry()?
-        .update_attachment(record, &lease_update.after)?;
+    ctx.registry()?.update_attachment(record, &lease_update.after)?;
     free_previous_addresses_or_warn(ctx, record, &lease_update.freed_addresses);
     Ok(lease_update.after)
 }
@@ -320,11 +308,8 @@ pub fn find_leases_to_release(
     let is_same_client = record.link == request.link.name
         && record.vlan == request.port_vlan()
         && record.leasing.options.client_id == request.dhcp_client_id;
-    let requested: Vec<_> = request
-        .addresses
-        .iter()
-        .filter_map(LeaseKind::from_address_spec)
-        .collect();
+    let requested: Vec<_> =
+        request.addresses.iter().filter_map(LeaseKind::from_address_spec).collect();
 
     let mut kinds = record.leasing.requested_kinds.clone();
     if is_same_client {
@@ -348,11 +333,8 @@ fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
 fn load_leased_record(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let record = ctx.registry()?.attachment(owner)?;
     let record = record.ok_or_else(|| {
-        Error::not_found(format!(
-            "`{}` has no attachment `{}`",
-            owner.target, owner.ifname
-        ))
-        .with_hint("`netpipe list` shows all attachments")
+        Error::not_found(format!("`{}` has no attachment `{}`", owner.target, owner.ifname))
+            .with_hint("`netpipe list` shows all attachments")
     })?;
     require_dhcp_or_slaac(&record)?;
     Ok(record)
@@ -370,13 +352,8 @@ fn require_target_in_recorded_netns(
     if !record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
         || record.is_unfinished()
     {
-        return Err(Error::failed(format!(
-            "`{ifname}` in `{target}` does not match its record"
-        ))
-        .with_hint(format!(
-            "restore it: {}",
-            command!("netpipe check", target, "--repair")
-        )));
+        return Err(Error::failed(format!("`{ifname}` in `{target}` does not match its record"))
+            .with_hint(format!("restore it: {}", command!("netpipe check", target, "--repair"))));
     }
     Ok(*resolved_target)
 }

@@ -88,9 +88,7 @@ impl LeaseRenewer {
         record: AttachmentRecord,
     ) -> Result<Self> {
         let error_message = || format!("cannot watch `{}`", record.owner.target);
-        let exit_watch = resolved_target
-            .watch_for_exit()
-            .or_fail_with(error_message)?;
+        let exit_watch = resolved_target.watch_for_exit().or_fail_with(error_message)?;
         let ifname = &record.owner.ifname;
         let link_monitor = resolved_target
             .netns
@@ -155,22 +153,13 @@ impl LeaseRenewer {
 
     fn format_status_line(&self) -> String {
         let owner = &self.record.owner;
-        let addresses: Vec<_> = self
-            .record
-            .leasing
-            .leases
-            .iter()
-            .map(|lease| lease.address.to_string())
-            .collect();
+        let addresses: Vec<_> =
+            self.record.leasing.leases.iter().map(|lease| lease.address.to_string()).collect();
         format!(
             "holding: {} {} with {}",
             owner.target,
             owner.ifname,
-            if addresses.is_empty() {
-                "nothing yet".to_owned()
-            } else {
-                addresses.join(",")
-            }
+            if addresses.is_empty() { "nothing yet".to_owned() } else { addresses.join(",") }
         )
     }
 
@@ -214,9 +203,7 @@ impl LeaseRenewer {
     fn poll_exit_reason(&mut self, ctx: &Context) -> Result<NextStep> {
         self.exit_watch.discard_events();
         let error_message = || "cannot list the links of the target".to_owned();
-        self.link_monitor
-            .discard_pending_events()
-            .or_fail_with(error_message)?;
+        self.link_monitor.discard_pending_events().or_fail_with(error_message)?;
 
         // The process through which the namespace was reached may have exited. If so, carry on only
         // if the namespace can be found another way.
@@ -224,9 +211,7 @@ impl LeaseRenewer {
             let Some(resolved_target) = self.find_target_again(ctx)? else {
                 return Ok(NextStep::Exit(RenewerExitReason::Gone));
             };
-            self.exit_watch = resolved_target
-                .watch_for_exit()
-                .or_fail_with(error_message)?;
+            self.exit_watch = resolved_target.watch_for_exit().or_fail_with(error_message)?;
             self.resolved_target = resolved_target;
         }
 
@@ -293,11 +278,8 @@ impl LeaseRenewer {
         }
 
         // A *binding* is the DHCP client's view of the lease that it renews.
-        let binding = self
-            .record
-            .leasing
-            .leases_of_kind(LeaseKind::Dhcp)
-            .find_map(lease_to_dhcp4_binding);
+        let binding =
+            self.record.leasing.leases_of_kind(LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
         // If the offered address was declined, the record now has another address, and the DHCP
         // client must renew that one instead.
         if binding.is_some_and(|binding| binding.address != offered_address) {
@@ -331,17 +313,9 @@ impl LeaseRenewer {
             )?;
 
             let has_same_addresses = self.record.leasing.addresses().eq(&old_addresses);
-            let verb = if has_same_addresses {
-                "renewed"
-            } else {
-                "changed"
-            };
+            let verb = if has_same_addresses { "renewed" } else { "changed" };
             let dev = &self.record.owner.ifname;
-            for lease in self
-                .record
-                .leasing
-                .leases_of_kind(response_to_lease_kind(response))
-            {
+            for lease in self.record.leasing.leases_of_kind(response_to_lease_kind(response)) {
                 let ip = lease.address.ip();
                 let seconds = lease.seconds;
                 log(&format!("{verb}: {dev}: {ip} for {seconds} s"));
@@ -358,11 +332,8 @@ impl LeaseRenewer {
     fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
         // The check for another address covers DHCPv4 leases only.
-        let lost_binding = self
-            .record
-            .leasing
-            .leases_of_kind(kind)
-            .find_map(lease_to_dhcp4_binding);
+        let lost_binding =
+            self.record.leasing.leases_of_kind(kind).find_map(lease_to_dhcp4_binding);
         let lost_address = lost_binding.map(|binding| binding.address);
         if !self.reload_record(ctx)? {
             return Ok(());
@@ -421,10 +392,7 @@ pub fn find_target_by_netns_cookie(
     if !needs_engine_lookup(record) || record.boot_id != ctx.boot_id()? || record.is_unfinished() {
         return Ok(None);
     }
-    Ok(ResolvedTarget::find_by_netns_cookie(
-        &record.owner.target,
-        record.netns_cookie,
-    ))
+    Ok(ResolvedTarget::find_by_netns_cookie(&record.owner.target, record.netns_cookie))
 }
 
 /// Returns the interface index of the record's link in its target, even if the container has
@@ -468,10 +436,7 @@ fn start_dhcp_client(
             let source = slaac::wait_for_link_local_address(link_index, deadline, interrupt)?;
             let binding =
                 unexpired_leases(record, LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
-            v6 = Some((
-                build_dhcp6_client_config(&client, link_index, source),
-                binding,
-            ));
+            v6 = Some((build_dhcp6_client_config(&client, link_index, source), binding));
         }
         DhcpRenewalClient::start(v4, v6)
     })?
@@ -481,10 +446,7 @@ fn unexpired_leases(
     record: &AttachmentRecord,
     kind: LeaseKind,
 ) -> impl Iterator<Item = &AddressLease> {
-    record
-        .leasing
-        .leases_of_kind(kind)
-        .filter(|lease| !lease.is_expired(unix_now_secs()))
+    record.leasing.leases_of_kind(kind).filter(|lease| !lease.is_expired(unix_now_secs()))
 }
 
 /// Returns whether the agent has closed its end of the nonblocking socket `stop`. Any result other
@@ -500,18 +462,14 @@ fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T
     let mut config = ctx.records.config().clone();
     // Unless a shared store is configured, use this host's store server if it has one: that server
     // may have taken over the embedded store.
-    config.remote = config
-        .remote
-        .or_else(|| SharedStoreConfig::for_local_member(&ctx.state_dir));
+    config.remote = config.remote.or_else(|| SharedStoreConfig::for_local_member(&ctx.state_dir));
 
     // Read the fabric membership again: the host may have joined or left a fabric, and the fabric's
     // Raft voters may have changed.
     let membership = FabricMembership::read(&ctx.state_dir)?;
     let has_joined_or_left = config.fabric.is_some() != membership.is_some();
     // Without an external etcd, the fabric runs its own store.
-    let uses_fabric_store = membership
-        .as_ref()
-        .is_some_and(|membership| membership.etcd.is_none());
+    let uses_fabric_store = membership.as_ref().is_some_and(|membership| membership.etcd.is_none());
     if has_joined_or_left || uses_fabric_store {
         let remote = membership.map(|membership| {
             membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)

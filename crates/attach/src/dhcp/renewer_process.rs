@@ -107,9 +107,8 @@ pub fn run_in_foreground(
 /// A running renewer is reused if the record already has that flag.
 pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let registry = ctx.registry()?;
-    let keep_renewed = registry
-        .attachment(owner)?
-        .is_some_and(|record| record.leasing.keep_renewed);
+    let keep_renewed =
+        registry.attachment(owner)?.is_some_and(|record| record.leasing.keep_renewed);
     let pid = match find_renewer_pid(ctx, owner) {
         Some(pid) if keep_renewed => pid,
         _ => spawn_renewer(ctx, owner)?,
@@ -173,9 +172,7 @@ pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
     for record in records {
         if let Err(error) = restart_if_needed(ctx, &record.owner, is_new_link) {
             let ifname = &record.owner.ifname;
-            ctx.warn(format!(
-                "no process renews the leases of `{ifname}`: {error}"
-            ));
+            ctx.warn(format!("no process renews the leases of `{ifname}`: {error}"));
         }
     }
 }
@@ -196,20 +193,14 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     // The renewer prints a line once it is running. If there is no output, it has exited.
     let mut line = String::new();
     if let Some(stdout) = child.stdout.take() {
-        BufReader::new(stdout)
-            .read_line(&mut line)
-            .or_fail_with(error_message)?;
+        BufReader::new(stdout).read_line(&mut line).or_fail_with(error_message)?;
     }
     if !line.is_empty() {
         return Ok(child.id());
     }
 
     let message = read_startup_error(&mut child).or_fail_with(error_message)?;
-    Err(Error::failed(if message.is_empty() {
-        error_message()
-    } else {
-        message
-    }))
+    Err(Error::failed(if message.is_empty() { error_message() } else { message }))
 }
 
 fn read_startup_error(child: &mut std::process::Child) -> std::io::Result<String> {
@@ -226,10 +217,7 @@ fn read_startup_error(child: &mut std::process::Child) -> std::io::Result<String
 /// Returns the store's password as an environment variable for the renewer process. It is not
 /// passed as an argument, because other users can read a command line.
 fn kv_password_env_var(ctx: &Context) -> Option<(&str, &str)> {
-    Some((
-        KV_PASSWORD_ENV_VAR,
-        ctx.records.shared_store_config()?.password()?,
-    ))
+    Some((KV_PASSWORD_ENV_VAR, ctx.records.shared_store_config()?.password()?))
 }
 
 fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsString>> {
@@ -251,10 +239,7 @@ fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsStr
     {
         args.extend(remote.to_cli_args()?);
     } else if ctx.records.config().is_embedded {
-        args.extend([
-            "--kv".into(),
-            netpipe_context::EMBEDDED_STORE_KEYWORD.into(),
-        ]);
+        args.extend(["--kv".into(), netpipe_context::EMBEDDED_STORE_KEYWORD.into()]);
     }
 
     args.extend(["dhcp".into(), "hold".into(), "--".into()]);

@@ -54,10 +54,9 @@ pub fn response_to_valid_leases(
         DhcpOrSlaacResult::V6(response) => {
             vec![validator.lease_from_dhcp6(response, &mut warnings)?]
         }
-        DhcpOrSlaacResult::Slaac(addresses) => addresses
-            .iter()
-            .map(|address| validator.lease_from_slaac(address))
-            .collect(),
+        DhcpOrSlaacResult::Slaac(addresses) => {
+            addresses.iter().map(|address| validator.lease_from_slaac(address)).collect()
+        }
     };
 
     for lease in &leases {
@@ -86,11 +85,7 @@ impl LeaseValidator<'_> {
         let routers = list_offered_routers(lease);
         let usable_router = choose_on_link_router(&routers, address, &routes, &mut warn);
         let (accepts_ipv4_default, _accepts_ipv6_default) = self.accepts_default_routes;
-        let gateway = if accepts_ipv4_default {
-            usable_router
-        } else {
-            None
-        };
+        let gateway = if accepts_ipv4_default { usable_router } else { None };
 
         // Record the client identifier as it is sent: a type byte, followed by the value.
         let identity = dhcp_client_identity(self.record).id;
@@ -200,10 +195,7 @@ impl LeaseValidator<'_> {
     ) -> Result<AddressLease> {
         let source = "the DHCPv6 server";
         let refuse = |reason: &str| {
-            Err(unusable_lease_error(
-                source,
-                &format!("{}, {reason}", lease.address),
-            ))
+            Err(unusable_lease_error(source, &format!("{}, {reason}", lease.address)))
         };
 
         if lease.address.is_unicast_link_local() {
@@ -288,10 +280,7 @@ fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
     // A real mask is a run of ones followed by zeros. One such as `255.0.255.0` has no prefix
     // length.
     if mask.leading_ones() != mask.count_ones() {
-        return Err(format!(
-            "{} with the subnet mask {}",
-            lease.address, lease.mask
-        ));
+        return Err(format!("{} with the subnet mask {}", lease.address, lease.mask));
     }
 
     let address = Ipv4Network::new(lease.address, mask.leading_ones() as u8);
@@ -311,9 +300,7 @@ fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<
     // Build the network twice: the first finds the subnet's base address, so that the second has no
     // host bits set.
     let network = Ipv4Network::new(destination, length).ok()?;
-    Ipv4Network::new(network.network(), length)
-        .map(IpNetwork::V4)
-        .ok()
+    Ipv4Network::new(network.network(), length).map(IpNetwork::V4).ok()
 }
 
 /// Returns whether the address is in 0.0.0.0/8, which is never a valid destination (RFC 1122).
@@ -341,11 +328,7 @@ fn list_offered_routes(lease: &Dhcp4Lease) -> Vec<OfferedRoute> {
     let mut routes = Vec::new();
     for &(destination, prefix_len, router) in lease.routes.as_deref().unwrap_or_default() {
         let router = (!router.is_unspecified()).then_some(router);
-        routes.push(OfferedRoute {
-            destination,
-            prefix_len,
-            router,
-        });
+        routes.push(OfferedRoute { destination, prefix_len, router });
     }
     routes
 }
@@ -354,19 +337,11 @@ fn list_offered_routes(lease: &Dhcp4Lease) -> Vec<OfferedRoute> {
 /// the router option (RFC 3442).
 fn list_offered_routers(lease: &Dhcp4Lease) -> Vec<Ipv4Addr> {
     if lease.routes.is_none() {
-        return lease
-            .routers
-            .iter()
-            .copied()
-            .take(MAX_OPTION_ENTRIES)
-            .collect();
+        return lease.routers.iter().copied().take(MAX_OPTION_ENTRIES).collect();
     }
 
     let offered = list_offered_routes(lease);
-    let gateway = offered
-        .iter()
-        .filter(|route| route.is_default())
-        .find_map(|route| route.router);
+    let gateway = offered.iter().filter(|route| route.is_default()).find_map(|route| route.router);
     Vec::from_iter(gateway)
 }
 
@@ -420,10 +395,7 @@ fn filter_valid_domains(domains: &[String], warn: &mut dyn FnMut(String)) -> Vec
         match name.parse::<DhcpHostname>() {
             Ok(name) if valid.len() < MAX_OPTION_ENTRIES => valid.push(name.to_string()),
             Ok(_) => {}
-            Err(_) => warn(format!(
-                "the domain `{}` is ignored",
-                escape_and_truncate(text)
-            )),
+            Err(_) => warn(format!("the domain `{}` is ignored", escape_and_truncate(text))),
         }
     }
     valid

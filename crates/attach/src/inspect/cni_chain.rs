@@ -81,12 +81,8 @@ fn convert_moved_default_routes(
             || is_route_in_other_table(record, netns_state, route.destination);
         if was_moved {
             adjusted.default_route = false;
-            adjusted
-                .gateways
-                .retain(|gateway| Some(*gateway) != route.gateway);
-            adjusted
-                .routes
-                .push(RouteSpec::new(route.destination, route.gateway));
+            adjusted.gateways.retain(|gateway| Some(*gateway) != route.gateway);
+            adjusted.routes.push(RouteSpec::new(route.destination, route.gateway));
         }
     }
 }
@@ -157,11 +153,8 @@ fn find_subnet_route_table(
     if is_in_main_table {
         return None;
     }
-    let moved = netns_state
-        .policy
-        .routes
-        .iter()
-        .find(|table_route| is_subnet_route(&table_route.route))?;
+    let moved =
+        netns_state.policy.routes.iter().find(|table_route| is_subnet_route(&table_route.route))?;
     Some(moved.table)
 }
 

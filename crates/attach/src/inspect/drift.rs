@@ -173,18 +173,12 @@ impl fmt::Display for Drift {
             Self::NoHostRoute(ip) => write!(f, "the host has no route to {ip} through its shim"),
             Self::NoAddress(ip) => write!(f, "address {ip} is missing"),
             Self::Duplicate(ip) => {
-                write!(
-                    f,
-                    "address {ip} is unusable: duplicate address detection has failed"
-                )
+                write!(f, "address {ip} is unusable: duplicate address detection has failed")
             }
             Self::Lease(kind, description) => write!(f, "{kind}: {description}"),
             Self::NoPolicy(command) => write!(f, "not applied: {command}"),
             Self::DefaultRouteOverridden(overriding) => {
-                write!(
-                    f,
-                    "the default route `{overriding}` takes precedence over its own"
-                )
+                write!(f, "the default route `{overriding}` takes precedence over its own")
             }
             Self::NoRenewer => f.write_str("no process renews its leases"),
             Self::DnsGuard { is_needed: true } => f.write_str(
@@ -210,18 +204,11 @@ impl fmt::Display for Drift {
                     write!(f, "the traffic shaping of `{name}` differs from the record")
                 }
                 (root @ RootQdiscOwnership::Foreign(..), _) => {
-                    write!(
-                        f,
-                        "the traffic shaping of `{name}` was replaced by `{root}`"
-                    )
+                    write!(f, "the traffic shaping of `{name}` was replaced by `{root}`")
                 }
             },
             Self::Sysctl(Sysctl { key, value }, actual) => {
-                write!(
-                    f,
-                    "the sysctl `{key}` is {}, not {value}",
-                    escape_and_truncate(actual)
-                )
+                write!(f, "the sysctl `{key}` is {}, not {value}", escape_and_truncate(actual))
             }
             Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
             Self::Ovs(drift) => drift.fmt(f),

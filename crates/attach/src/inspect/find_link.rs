@@ -29,11 +29,7 @@ pub fn find_link_by_mac_or_alias<'i>(
 ) -> Option<&'i Link> {
     let mark = Some(record.owner_mark());
     netns_state.links.iter().find(|link| {
-        if record.shares_parent_mac() {
-            link.alias == mark
-        } else {
-            link.mac == Some(record.mac)
-        }
+        if record.shares_parent_mac() { link.alias == mark } else { link.mac == Some(record.mac) }
     })
 }
 
@@ -45,9 +41,7 @@ pub fn find_attachment_link<'i>(
     if let Some(link) = find_link_by_mark_then_mac(record, netns_state) {
         return Some(link);
     }
-    netns_state
-        .link(&record.owner.ifname)
-        .filter(|link| is_attachment_link(record, link))
+    netns_state.link(&record.owner.ifname).filter(|link| is_attachment_link(record, link))
 }
 
 fn find_link_by_mark_then_mac<'i>(

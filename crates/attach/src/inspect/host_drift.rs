@@ -30,10 +30,9 @@ pub(super) fn find_host_side_drift(
         }
         HostSideState::Router(drift) => Vec::from_iter(drift.clone()),
         HostSideState::Nothing => Vec::new(),
-        HostSideState::Peer(drifts) => drifts
-            .iter()
-            .map(|drift| Drift::Peer(Box::new(drift.clone())))
-            .collect(),
+        HostSideState::Peer(drifts) => {
+            drifts.iter().map(|drift| Drift::Peer(Box::new(drift.clone()))).collect()
+        }
     }
 }
 
@@ -78,36 +77,22 @@ fn find_macvlan_or_ipvlan_drift(
     }
 
     if let (Some(subinterface), Some(link)) = (&record.nic, link) {
-        let expected = MacvlanOrIpvlanMode {
-            mode: subinterface.mode,
-            sources: subinterface.sources.clone(),
-        };
-        let actual = link.nic_mode.map(|mode| MacvlanOrIpvlanMode {
-            mode,
-            sources: link.sources.clone(),
-        });
+        let expected =
+            MacvlanOrIpvlanMode { mode: subinterface.mode, sources: subinterface.sources.clone() };
+        let actual =
+            link.nic_mode.map(|mode| MacvlanOrIpvlanMode { mode, sources: link.sources.clone() });
         if let Some(actual) = actual.filter(|actual| *actual != expected) {
-            drifts.push(Drift::SubinterfaceMode(
-                record.owner.ifname.clone(),
-                actual,
-                expected,
-            ));
+            drifts.push(Drift::SubinterfaceMode(record.owner.ifname.clone(), actual, expected));
         }
     }
 
     if let Some(shim_state) = &side.shim {
-        let is_up = shim_state
-            .existing_link
-            .as_ref()
-            .is_some_and(|link| link.up);
+        let is_up = shim_state.existing_link.as_ref().is_some_and(|link| link.up);
         if !is_up || !shim_state.is_fully_configured() {
             drifts.push(Drift::NoShim(shim_state.shim.name.clone()));
         }
-        drifts.extend(
-            side.addresses_without_shim_route(record)
-                .into_iter()
-                .map(Drift::NoHostRoute),
-        );
+        drifts
+            .extend(side.addresses_without_shim_route(record).into_iter().map(Drift::NoHostRoute));
     }
     drifts
 }
@@ -168,10 +153,9 @@ fn find_flag_drift(
 /// are left to the bridge and its administrator.
 fn find_vlan_drift(record: &AttachmentRecord, bridge_side: &BridgeSideState) -> Vec<Drift> {
     let mut drifts = Vec::new();
-    let (Some(port), Some(expected)) = (
-        &record.host_ifname,
-        record.vlan.as_ref().map(PortVlans::from),
-    ) else {
+    let (Some(port), Some(expected)) =
+        (&record.host_ifname, record.vlan.as_ref().map(PortVlans::from))
+    else {
         return drifts;
     };
 
@@ -179,11 +163,7 @@ fn find_vlan_drift(record: &AttachmentRecord, bridge_side: &BridgeSideState) -> 
     if bridge.is_some_and(|link| !link.vlan_filtering) {
         drifts.push(Drift::NoFiltering(record.link.clone()));
     }
-    if let Some(actual) = bridge_side
-        .vlans
-        .clone()
-        .filter(|actual| *actual != expected)
-    {
+    if let Some(actual) = bridge_side.vlans.clone().filter(|actual| *actual != expected) {
         drifts.push(Drift::Vlans(port.clone(), actual.into(), expected.into()));
     }
     drifts

@@ -29,9 +29,7 @@ impl<'a> HostLinkSnapshot<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
         let mut netlink = ctx.open_host_netlink()?;
         let host_links = links::list(&mut netlink)?;
-        let names = host_links
-            .iter()
-            .map(|link| (link.index, link.name.clone()));
+        let names = host_links.iter().map(|link| (link.index, link.name.clone()));
         let altnames = host_links.iter().flat_map(|link| {
             let altnames = link.altnames.iter();
             altnames.map(|altname| (altname.clone(), link.name.clone()))
@@ -41,10 +39,7 @@ impl<'a> HostLinkSnapshot<'a> {
             ctx,
             names_by_index: names.collect(),
             names_by_altname: altnames.collect(),
-            links: host_links
-                .into_iter()
-                .map(|link| (link.name.clone(), link))
-                .collect(),
+            links: host_links.into_iter().map(|link| (link.name.clone(), link)).collect(),
             rules: HashMap::new(),
             netlink,
         })
@@ -93,9 +88,8 @@ impl<'a> HostLinkSnapshot<'a> {
         }
 
         // These flags say whether the bridge passes its frames to the host's firewall.
-        let nf_call = bridge
-            .filter(|link| link.is_bridge())
-            .map_or_default(|bridge| bridge.nf_call);
+        let nf_call =
+            bridge.filter(|link| link.is_bridge()).map_or_default(|bridge| bridge.nf_call);
         // `name` may be an alternative name, but the rules match the primary one.
         let kernel_name = bridge.map_or(name.as_str(), |bridge| &bridge.name);
         let rules = firewall::missing_bridge_accept_rules(kernel_name, nf_call)?;

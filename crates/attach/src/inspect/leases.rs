@@ -53,10 +53,7 @@ fn describe_if_expired(lease: &AddressLease) -> Option<String> {
     // SLAAC addresses never count as expired: router advertisements renew them without netpipe.
     (lease.is_expired(now) && lease.kind != LeaseKind::Slaac).then(|| {
         let overdue_secs = now - lease.obtained - u64::from(lease.seconds);
-        format!(
-            "the lease of {} expired {overdue_secs} s ago",
-            lease.address
-        )
+        format!("the lease of {} expired {overdue_secs} s ago", lease.address)
     })
 }
 
@@ -101,10 +98,7 @@ pub fn is_route_satisfied(
     netns_state: &NetnsSnapshot,
     expected: &RouteSpec,
 ) -> bool {
-    let mut link_routes = netns_state
-        .routes
-        .iter()
-        .filter(|route| route.link == link.index);
+    let mut link_routes = netns_state.routes.iter().filter(|route| route.link == link.index);
     link_routes
         .any(|route| route.destination == expected.destination && route.gateway == expected.via)
         || is_route_as_edited(record, None, expected.destination, netns_state)

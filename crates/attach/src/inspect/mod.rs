@@ -122,9 +122,7 @@ fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<
 
     let state = target_state::query_for_record(ctx, &peer_record)?;
     if matches!(state, target_state::TargetState::Stopped) {
-        return Ok(vec![Drift::Stopped(Some(
-            peer_record.owner.target.to_string(),
-        ))]);
+        return Ok(vec![Drift::Stopped(Some(peer_record.owner.target.to_string()))]);
     }
 
     let resolved_target = match state.into_resolved_or_reason(&peer_record.owner.target) {
@@ -168,9 +166,7 @@ pub fn find_attachment_drift(
     }
 
     let ifname = &record.owner.ifname;
-    let link = netns_state
-        .link(ifname)
-        .filter(|link| is_attachment_link(record, link));
+    let link = netns_state.link(ifname).filter(|link| is_attachment_link(record, link));
     let mut drifts = find_host_side_drift(record, host_side, link);
     match link {
         None => drifts.push(Drift::NoLink(ifname.clone())),
@@ -217,17 +213,10 @@ fn read_bridge_side(
     let kernel_name = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
     let rules = find_missing_bridge_accept_rules(record, kernel_name, nf_call)?;
 
-    BridgeSideState::from_links(
-        netlink,
-        record,
-        port,
-        bridge_link,
-        rules,
-        |netlink, index| {
-            link::get_by_index(netlink, index)
-                .or_fail_with(|| format!("cannot look up the master of `{name}`"))
-        },
-    )
+    BridgeSideState::from_links(netlink, record, port, bridge_link, rules, |netlink, index| {
+        link::get_by_index(netlink, index)
+            .or_fail_with(|| format!("cannot look up the master of `{name}`"))
+    })
 }
 
 impl BridgeSideState {

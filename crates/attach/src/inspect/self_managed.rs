@@ -112,11 +112,5 @@ pub fn find_drift_unless_self_managed(
     }
 
     netns_state.is_self_managed = true;
-    Ok(find_attachment_drift(
-        ctx.boot_id()?,
-        record,
-        others,
-        host,
-        netns_state,
-    ))
+    Ok(find_attachment_drift(ctx.boot_id()?, record, others, host, netns_state))
 }

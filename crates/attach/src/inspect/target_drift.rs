@@ -22,11 +22,7 @@ fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drif
         drifts.push(Drift::Down(ifname.clone()));
     }
     if link.mtu != record.target_side_mtu() {
-        drifts.push(Drift::Mtu(
-            ifname.clone(),
-            link.mtu,
-            record.target_side_mtu(),
-        ));
+        drifts.push(Drift::Mtu(ifname.clone(), link.mtu, record.target_side_mtu()));
     }
 
     // Do not compare the MAC of a link that shares its NIC's MAC, or of an IPoIB child, whose
@@ -64,10 +60,7 @@ pub fn find_missing_connected_routes(
     // If the record has a route of its own to such a subnet, that route takes the place of the
     // kernel's, and is checked separately.
     lost.retain(|route| {
-        record
-            .routes
-            .iter()
-            .all(|requested| requested.destination != route.destination)
+        record.routes.iter().all(|requested| requested.destination != route.destination)
     });
     lost.retain(|route| !is_route_as_edited(record, None, route.destination, netns_state));
     lost
@@ -84,10 +77,7 @@ pub(super) fn find_target_side_drift(
     drifts.extend(leases::find_drift(record, others, link, netns_state));
 
     for route in find_missing_connected_routes(record, netns_state) {
-        drifts.push(Drift::NoRoute(
-            route.destination,
-            route.destination.to_string(),
-        ));
+        drifts.push(Drift::NoRoute(route.destination, route.destination.to_string()));
     }
     drifts.extend(find_default_route_drift(record, others, link, netns_state));
     drifts.extend(find_requested_route_drift(record, link, netns_state));
@@ -192,12 +182,7 @@ fn find_sysctl_drift(
         let differs = !sysctl_values_equal(actual, &setting.value);
         differs.then(|| Drift::Sysctl(setting.clone(), actual.clone()))
     };
-    record
-        .sysctls
-        .iter()
-        .filter(is_undisputed)
-        .filter_map(find_drift)
-        .collect()
+    record.sysctls.iter().filter(is_undisputed).filter_map(find_drift).collect()
 }
 
 /// Returns the sysctl keys that comparing `records` with the kernel needs. The keys are
@@ -209,9 +194,5 @@ pub fn list_sysctl_keys_of_records(records: &[AttachmentRecord]) -> Vec<String> 
 
 /// Returns the sysctl keys whose values [`super::find_attachment_drift()`] needs.
 pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
-    record
-        .sysctls
-        .iter()
-        .map(|setting| setting.key.clone())
-        .collect()
+    record.sysctls.iter().map(|setting| setting.key.clone()).collect()
 }

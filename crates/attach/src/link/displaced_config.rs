@@ -24,14 +24,10 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
         match step {
             Step::DelRoute(route) => saved.routes.push(route.clone()),
             // A sysctl of the interface itself goes away with the link, and needs no saving.
-            Step::SetSysctl {
-                side: NetnsSide::Target,
-                setting,
-                before,
-            } if !setting.belongs_to_interface(&record.owner.ifname) => {
-                saved
-                    .sysctls
-                    .push(Sysctl::new(setting.key.clone(), before.clone()));
+            Step::SetSysctl { side: NetnsSide::Target, setting, before }
+                if !setting.belongs_to_interface(&record.owner.ifname) =>
+            {
+                saved.sysctls.push(Sysctl::new(setting.key.clone(), before.clone()));
             }
             _ => {}
         }
@@ -44,15 +40,10 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
     let mut originals = Vec::new();
     for step in steps {
-        let Step::Veth(VethStep::InPeer {
-            step: peer_step, ..
-        }) = step
-        else {
+        let Step::Veth(VethStep::InPeer { step: peer_step, .. }) = step else {
             continue;
         };
-        if let Step::SetSysctl {
-            setting, before, ..
-        } = peer_step.as_ref()
+        if let Step::SetSysctl { setting, before, .. } = peer_step.as_ref()
             && !setting.belongs_to_interface(&peer.ifname)
         {
             originals.push(Sysctl::new(setting.key.clone(), before.clone()));
@@ -86,38 +77,24 @@ pub fn merge_saved_routes_and_sysctls(
 
 pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, displaced: Vec<Sysctl>) {
     for new_sysctl in displaced {
-        if !saved
-            .iter()
-            .any(|saved_sysctl| saved_sysctl.key == new_sysctl.key)
-        {
+        if !saved.iter().any(|saved_sysctl| saved_sysctl.key == new_sysctl.key) {
             saved.push(new_sysctl);
         }
     }
 }
 
 pub fn list_saved_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
-    record
-        .saved
-        .sysctls
-        .iter()
-        .map(|setting| setting.key.clone())
-        .collect()
+    record.saved.sysctls.iter().map(|setting| setting.key.clone()).collect()
 }
 
 /// Returns the keys of the sysctls that this attachment changed and that the target's other
 /// attachments also need.
 pub fn load_shared_sysctl_keys(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let registry = ctx.registry()?;
-    let mut records = registry
-        .attachment_list_of_target(&record.owner.target)?
-        .records;
+    let mut records = registry.attachment_list_of_target(&record.owner.target)?.records;
     // Include other targets' veth pairs whose peer end is in this target.
     let incoming_veths = registry.attachments_with_peer_in(&record.owner.target)?;
-    records.extend(
-        incoming_veths
-            .iter()
-            .filter_map(AttachmentRecord::peer_view),
-    );
+    records.extend(incoming_veths.iter().filter_map(AttachmentRecord::peer_view));
     Ok(find_shared_sysctl_keys(&records, record))
 }
 
@@ -129,11 +106,7 @@ pub fn find_shared_sysctl_keys(
 ) -> Vec<String> {
     let others = records.iter().filter(|other| other.owner != record.owner);
     let mut shared = list_saved_sysctl_keys(record);
-    shared.retain(|key| {
-        others
-            .clone()
-            .any(|other| other.required_sysctl_value(key).is_some())
-    });
+    shared.retain(|key| others.clone().any(|other| other.required_sysctl_value(key).is_some()));
     shared
 }
 
@@ -261,20 +234,14 @@ pub fn compute_inherited_routes_and_sysctls(
         }
 
         saved.routes.retain(|route| !is_on_detached_link(route));
-        let inherited = detached
-            .saved
-            .routes
-            .iter()
-            .filter(|route| is_of_family(route));
+        let inherited = detached.saved.routes.iter().filter(|route| is_of_family(route));
         saved.routes.extend(inherited.cloned());
     }
 
     // Take over the original value of each sysctl that `sibling` also sets.
     for setting in &detached.saved.sysctls {
         if sibling.required_sysctl_value(&setting.key).is_some() {
-            saved
-                .sysctls
-                .retain(|saved_setting| saved_setting.key != setting.key);
+            saved.sysctls.retain(|saved_setting| saved_setting.key != setting.key);
             saved.sysctls.push(setting.clone());
         }
     }

@@ -31,15 +31,8 @@ pub(crate) fn choose_for_recreated_link(
     let mut fitted = pending.clone();
     fit_new_link(&limits, &mut fitted);
     let is_usable = check_attachment_accepts_mtu(pending, fitted.mtu).is_ok()
-        && pending
-            .shape
-            .as_ref()
-            .is_none_or(|shape| shape_to_qdiscs(shape, fitted.mtu).is_ok());
-    *pending = if is_usable {
-        fitted
-    } else {
-        resize_record(&limits, pending, pending.mtu)
-    };
+        && pending.shape.as_ref().is_none_or(|shape| shape_to_qdiscs(shape, fitted.mtu).is_ok());
+    *pending = if is_usable { fitted } else { resize_record(&limits, pending, pending.mtu) };
     Ok(())
 }
 

@@ -38,10 +38,8 @@ pub fn resolve_request_attach_point(
         let (router_link_name, router) =
             netpipe_tenants::lookup::require_router_attach_point(ctx, request.network.as_ref())?;
         if router_link_name != request.link.name || request.port_vlan().is_some() {
-            return Err(
-                Error::usage("a routed link cannot have another network or a VLAN")
-                    .with_hint("omit --network, --vlan and --trunk"),
-            );
+            return Err(Error::usage("a routed link cannot have another network or a VLAN")
+                .with_hint("omit --network, --vlan and --trunk"));
         }
         return Ok(AttachPoint::Router(router));
     }
@@ -79,10 +77,7 @@ pub fn resolve_recorded_attach_point(
         return Ok(AttachPoint::Router(router));
     }
 
-    let spec = LinkSpec {
-        kind: Some(record.kind),
-        name: record.link.clone(),
-    };
+    let spec = LinkSpec { kind: Some(record.kind), name: record.link.clone() };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let ovs_options = ovs_side::build_connect_options(ctx, record);
     let attach_point = attach_point::resolve_from_link_spec(netlink, &spec, None, &ovs_options)?;
@@ -134,9 +129,9 @@ fn reject_unsupported_vlan(
         .with_hint(
             "a link on a network interface has one VLAN: attach once for each, with --vlan",
         )),
-        (AttachPoint::Nothing, Some(_)) => Err(Error::usage(
-            "a dummy interface has no parent link, so it cannot have a VLAN",
-        )),
+        (AttachPoint::Nothing, Some(_)) => {
+            Err(Error::usage("a dummy interface has no parent link, so it cannot have a VLAN"))
+        }
         _ => Ok(()),
     }
 }
@@ -222,9 +217,7 @@ pub fn choose_requested_or_parent_mac(
 
     // The VLAN link may not exist yet, so take the MAC of the highest link in the stack that does.
     let parent_mac = nic.topmost_existing_link().mac;
-    parent_mac
-        .map(Some)
-        .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
+    parent_mac.map(Some).ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
 pub fn validate_parent_and_load_shim(
@@ -265,11 +258,8 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
     if !nic.vlans.is_empty() && !nic.link.up {
         // The kernel refuses to bring up a VLAN whose parent is down (`vlan_dev_open` in
         // net/8021q/vlan_dev.c).
-        return Err(
-            Error::failed(format!("`{name}` is down, and so its VLANs cannot be up")).with_hint(
-                format!("bring it up first: {}", command!("ip link set", name, "up")),
-            ),
-        );
+        return Err(Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
+            .with_hint(format!("bring it up first: {}", command!("ip link set", name, "up"))));
     }
 
     if mtu > topmost.mtu {
@@ -330,14 +320,12 @@ fn subinterface_as_parent_error(netlink: &mut NetlinkSocket, parent: &Link) -> E
 
     let name = &parent.name;
     let kind = parent.kind.as_deref().unwrap_or_default();
-    let error = Error::conflict(format!(
-        "`{name}` is a link of kind {kind}, not a network interface"
-    ));
+    let error =
+        Error::conflict(format!("`{name}` is a link of kind {kind}, not a network interface"));
     match lookup {
-        Ok(Some(nic)) => error.with_hint(format!(
-            "specify the network interface itself: {}",
-            nic.name
-        )),
+        Ok(Some(nic)) => {
+            error.with_hint(format!("specify the network interface itself: {}", nic.name))
+        }
         Ok(None) => error.with_hint("specify the network interface itself; see `ip link`"),
         Err(lookup_error) => lookup_error,
     }
@@ -345,9 +333,7 @@ fn subinterface_as_parent_error(netlink: &mut NetlinkSocket, parent: &Link) -> E
 
 fn is_macvlan_or_ipvlan(link: &Link) -> bool {
     let kinds = ["macvlan", "macvtap", "ipvlan", "ipvtap"];
-    link.kind
-        .as_deref()
-        .is_some_and(|kind| kinds.contains(&kind))
+    link.kind.as_deref().is_some_and(|kind| kinds.contains(&kind))
 }
 
 /// Another macvlan or ipvlan on the same parent.
@@ -424,19 +410,13 @@ fn find_other_links_on_parent(
     let mut siblings = Vec::new();
     let may_conflict = |other: &AttachmentRecord| may_conflict_on_parent(record, other);
 
-    for other in ctx
-        .registry()?
-        .find_attachments_on_link(&parent.name.parse()?, may_conflict)?
-    {
+    for other in ctx.registry()?.find_attachments_on_link(&parent.name.parse()?, may_conflict)? {
         let Some(mode) = other.nic_mode() else {
             continue;
         };
 
         let target_state = target_state::query_for_record(ctx, &other);
-        if matches!(
-            target_state,
-            Ok(TargetState::Gone(_) | TargetState::Recreated(_))
-        ) {
+        if matches!(target_state, Ok(TargetState::Gone(_) | TargetState::Recreated(_))) {
             continue;
         }
         let AttachmentId { target, ifname, .. } = &other.owner;
@@ -444,10 +424,7 @@ fn find_other_links_on_parent(
             description: format!("{ifname} of {target}"),
             kind: other.kind,
             mode,
-            hint: format!(
-                "detach that one first: {}",
-                command!("netpipe detach", target, ifname)
-            ),
+            hint: format!("detach that one first: {}", command!("netpipe detach", target, ifname)),
         });
     }
 
@@ -479,9 +456,7 @@ fn find_host_sibling_links(
     // An index from another namespace could match by accident.
     for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
         let is_on_parent = link.peer == Some(parent.index) && !link.peer_in_other_netns;
-        let is_own_shim = shim
-            .as_ref()
-            .is_some_and(|shim| link.name == shim.name.as_str());
+        let is_own_shim = shim.as_ref().is_some_and(|shim| link.name == shim.name.as_str());
         if !is_on_parent || is_own_shim {
             continue;
         }
@@ -493,10 +468,7 @@ fn find_host_sibling_links(
             description: format!("{} of the host", link.name),
             kind: mode.link_kind(),
             mode,
-            hint: format!(
-                "delete that one first: {}",
-                command!("ip link del", link.name)
-            ),
+            hint: format!("delete that one first: {}", command!("ip link del", link.name)),
         });
     }
     Ok(siblings)

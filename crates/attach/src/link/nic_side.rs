@@ -68,11 +68,7 @@ impl NicSideState {
             Some(shim) => Some(HostShimKernelState::read(netlink, shim)?),
             None => None,
         };
-        Ok(Self {
-            parent,
-            outer,
-            shim,
-        })
+        Ok(Self { parent, outer, shim })
     }
 
     pub fn shim_repair_steps(&self, record: &AttachmentRecord) -> Vec<Step> {
@@ -155,10 +151,7 @@ pub fn plan_shim_and_vlan_cleanup(
     let mark = auto_vlan_owner_mark(record.store);
 
     let mut name = find_topmost_vlan_name(record, nic, &remaining_links)?;
-    while let Some(link) = remaining_links
-        .iter()
-        .find(|link| link.name == name.as_str())
-    {
+    while let Some(link) = remaining_links.iter().find(|link| link.name == name.as_str()) {
         if !teardown::is_unused_auto_vlan(link, &mark, &remaining_links, addresses)
             || is_used_by_others(&name)?
             || has_foreign_uppers_in_other_netns(link, record, detached)?
@@ -170,9 +163,7 @@ pub fn plan_shim_and_vlan_cleanup(
             mark: mark.clone(),
         }));
 
-        let Some(lower) = remaining_links
-            .iter()
-            .find(|lower| Some(lower.index) == link.peer)
+        let Some(lower) = remaining_links.iter().find(|lower| Some(lower.index) == link.peer)
         else {
             break;
         };
@@ -204,16 +195,10 @@ fn has_foreign_uppers_in_other_netns(
     record: &AttachmentRecord,
     detached: &[&AttachmentId],
 ) -> Result<bool> {
-    let marks: Vec<String> = detached
-        .iter()
-        .map(|owner| format_owner_mark(record.store, &owner.to_string()))
-        .collect();
-    let is_being_detached = |upper: &Link| {
-        upper
-            .alias
-            .as_ref()
-            .is_some_and(|alias| marks.contains(alias))
-    };
+    let marks: Vec<String> =
+        detached.iter().map(|owner| format_owner_mark(record.store, &owner.to_string())).collect();
+    let is_being_detached =
+        |upper: &Link| upper.alias.as_ref().is_some_and(|alias| marks.contains(alias));
     let uppers = other_netns::find_upper_links(link.index)?;
     Ok(uppers.iter().any(|upper| !is_being_detached(upper)))
 }

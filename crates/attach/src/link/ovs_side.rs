@@ -79,11 +79,7 @@ impl fmt::Display for OvsDrift {
             Self::Vlans(name) => write!(f, "the VLANs of port `{name}` are not the recorded ones"),
             Self::InAllVlans(name) => write!(f, "port `{name}` is in all VLANs"),
             Self::Unusable(name, reason) => {
-                write!(
-                    f,
-                    "Open vSwitch cannot use `{name}`: {}",
-                    escape_and_truncate(reason)
-                )
+                write!(f, "Open vSwitch cannot use `{name}`: {}", escape_and_truncate(reason))
             }
         }
     }
@@ -123,10 +119,7 @@ fn query_ovs_bridge_and_port(
     name: &IfName,
 ) -> Result<OvsdbState> {
     let connect_options = build_connect_options(ctx, record);
-    let spec = LinkSpec {
-        kind: Some(LinkKind::Ovs),
-        name: record.link.clone(),
-    };
+    let spec = LinkSpec { kind: Some(LinkKind::Ovs), name: record.link.clone() };
 
     let host_link = links::find(netlink, &record.link)?;
     let bridge =
@@ -181,9 +174,7 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
             None => OvsDrift::InAllVlans(name.clone()),
         });
     }
-    let error = port
-        .first_interface()
-        .and_then(|interface| interface.error.as_ref());
+    let error = port.first_interface().and_then(|interface| interface.error.as_ref());
     // A port whose link is missing has an error too, but the missing link is reported separately.
     if side.link.is_some()
         && let Some(error) = error
@@ -207,10 +198,8 @@ fn find_recorded_port<'p>(
 pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Result<Vec<Step>> {
     let bridge = match &side.ovsdb {
         OvsdbState::Unreachable(reason) => {
-            return Err(
-                Error::unreachable(format!("cannot query Open vSwitch: {reason}"))
-                    .with_hint("start it, or pass its database with --ovs-db unix:/PATH"),
-            );
+            return Err(Error::unreachable(format!("cannot query Open vSwitch: {reason}"))
+                .with_hint("start it, or pass its database with --ovs-db unix:/PATH"));
         }
         OvsdbState::Reachable(bridge, _) => bridge,
     };
@@ -223,11 +212,7 @@ pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Resul
     let mut steps: Vec<_> = plan::delete_port_step(record).into_iter().collect();
     if bridge.row.is_none() {
         let accept_ra = linux_bridge::read_default_accept_ra();
-        steps.extend(plan::create_attachment_bridge_steps(
-            record,
-            bridge,
-            accept_ra.as_deref(),
-        ));
+        steps.extend(plan::create_attachment_bridge_steps(record, bridge, accept_ra.as_deref()));
     }
     steps.extend(plan::add_port_step(record));
     Ok(steps)

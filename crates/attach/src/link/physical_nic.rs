@@ -86,11 +86,7 @@ pub fn validate_and_snapshot_nic(
 
     // A wireless NIC moves together with its radio. A virtual NIC has none.
     let is_virtual = nic.kind.is_some();
-    let radio = if is_virtual {
-        None
-    } else {
-        find_movable_wiphy(ctx, netlink, nic)?
-    };
+    let radio = if is_virtual { None } else { find_movable_wiphy(ctx, netlink, nic)? };
 
     Ok(OriginalNicState {
         alias: nic.alias.clone().unwrap_or_default(),
@@ -101,10 +97,7 @@ pub fn validate_and_snapshot_nic(
         addresses,
         routes: routes.unique,
         tied_routes: routes.tied,
-        neighbours: neighbours
-            .into_iter()
-            .map(|(_, neighbour)| neighbour)
-            .collect(),
+        neighbours: neighbours.into_iter().map(|(_, neighbour)| neighbour).collect(),
         settings: read_non_default_sysctls(&name),
         radio,
     })
@@ -132,12 +125,10 @@ fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> 
     let Some((_, default_route)) = default_route_of(0) else {
         return Ok(());
     };
-    Err(Error::conflict(format!(
-        "the host's default route has a next-hop object: {default_route}"
-    ))
-    .with_hint(format!(
-        "if it does not use `{name}`, pass --take-default-route; see `ip nexthop`"
-    )))
+    Err(Error::conflict(format!("the host's default route has a next-hop object: {default_route}"))
+        .with_hint(format!(
+            "if it does not use `{name}`, pass --take-default-route; see `ip nexthop`"
+        )))
 }
 
 #[derive(Default)]
@@ -174,9 +165,8 @@ fn select_routes_to_restore(
         }
 
         // The count includes the route itself, so 1 means that no other route ties with it.
-        let with_same_key = all_routes
-            .iter()
-            .filter(|(_, other)| route_key(other) == route_key(route));
+        let with_same_key =
+            all_routes.iter().filter(|(_, other)| route_key(other) == route_key(route));
         if with_same_key.count() == 1 {
             selected.unique.push(route.clone());
         } else {
@@ -203,21 +193,17 @@ fn check_nic_unused_by_other_links(
 ) -> Result<()> {
     let name = &nic.name;
     if nic.is_bridge() {
-        return Err(
-            Error::usage(format!("`{name}` is a bridge, not a network interface"))
-                .with_hint(format!("attach the target to the bridge: `bridge:{name}`")),
-        );
+        return Err(Error::usage(format!("`{name}` is a bridge, not a network interface"))
+            .with_hint(format!("attach the target to the bridge: `bridge:{name}`")));
     }
 
     let links = links::list(netlink)?;
     if let Some(master) = nic.master {
         let master_link = links.iter().find(|link| link.index == master);
         let master_name = master_link.map_or("another link", |master| master.name.as_str());
-        return Err(
-            Error::conflict(format!("`{name}` is a port of `{master_name}`")).with_hint(
-                port::build_port_removal_hint(ctx, name, "release it from its master first"),
-            ),
-        );
+        return Err(Error::conflict(format!("`{name}` is a port of `{master_name}`")).with_hint(
+            port::build_port_removal_hint(ctx, name, "release it from its master first"),
+        ));
     }
 
     // Check attachments before other links: detaching an attachment also removes the links that
@@ -252,10 +238,7 @@ fn check_no_other_attachments(ctx: &Context, name: &str, owner: &AttachmentId) -
         Some(AttachmentId { target, ifname, .. }) => Err(Error::conflict(format!(
             "`{name}` is used by `{ifname}` of `{target}`"
         ))
-        .with_hint(format!(
-            "detach it first: {}",
-            command!("netpipe detach", target, ifname)
-        ))),
+        .with_hint(format!("detach it first: {}", command!("netpipe detach", target, ifname)))),
     }
 }
 
@@ -271,12 +254,8 @@ fn find_movable_wiphy(
     let Some(mut wireless_socket) = Nl80211Socket::open().or_fail_with(error_message)? else {
         return Ok(None);
     };
-    let interfaces = wireless_socket
-        .list_interfaces()
-        .or_fail_with(error_message)?;
-    let Some(nic_interface) = interfaces
-        .iter()
-        .find(|interface| interface.index == nic.index)
+    let interfaces = wireless_socket.list_interfaces().or_fail_with(error_message)?;
+    let Some(nic_interface) = interfaces.iter().find(|interface| interface.index == nic.index)
     else {
         return Ok(None);
     };
@@ -353,10 +332,7 @@ fn find_nic_on_host(
 ) -> Result<Option<Link>> {
     let mark = record.owner_mark();
     let host_links = links::list(netlink)?;
-    let mac = record
-        .original_nic_state
-        .as_ref()
-        .map(|original_nic| original_nic.mac);
+    let mac = record.original_nic_state.as_ref().map(|original_nic| original_nic.mac);
 
     // A NIC that the kernel has returned still has netpipe's alias. A NIC that netpipe has already
     // restored has its old name and MAC, and no such alias.
@@ -365,9 +341,7 @@ fn find_nic_on_host(
         link.name == record.link.as_str() && link.mac == mac && !links::has_owner_mark(link)
     };
     let marked = host_links.iter().find(is_marked);
-    Ok(marked
-        .or_else(|| host_links.iter().find(has_original_identity))
-        .cloned())
+    Ok(marked.or_else(|| host_links.iter().find(has_original_identity)).cloned())
 }
 
 /// Waits for the kernel to return a NIC from a destroyed namespace, and returns whether the NIC is
@@ -390,27 +364,18 @@ fn wait_for_nic_return(
             return Ok(false);
         }
         ctx.interrupt.fail_if_interrupted()?;
-        events
-            .wait_for_change(&ctx.interrupt, Some(deadline))
-            .or_fail_with(error_message)?;
+        events.wait_for_change(&ctx.interrupt, Some(deadline)).or_fail_with(error_message)?;
     }
 }
 
 /// Returns whether the record's NIC is physical, and so survives the end of its namespace.
 fn can_return_to_host(record: &AttachmentRecord) -> bool {
-    record
-        .original_nic_state
-        .as_ref()
-        .is_some_and(|original_nic| original_nic.kind.is_none())
+    record.original_nic_state.as_ref().is_some_and(|original_nic| original_nic.kind.is_none())
 }
 
 fn missing_nic_message(record: &AttachmentRecord) -> String {
     let name = &record.link;
-    match record
-        .original_nic_state
-        .as_ref()
-        .and_then(|original_nic| original_nic.kind.as_ref())
-    {
+    match record.original_nic_state.as_ref().and_then(|original_nic| original_nic.kind.as_ref()) {
         Some(kind) => format!(
             "`{name}` is virtual (a {kind}), so the kernel has destroyed it with the namespace \
              it was in"
@@ -432,12 +397,10 @@ pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> 
     if wait_for_nic_return(ctx, &mut ctx.open_host_netlink()?, record)? {
         Ok(())
     } else {
-        Err(
-            Error::failed(missing_nic_message(record)).with_hint(format!(
-                "if it was removed permanently: {}",
-                command!("netpipe detach", record.owner.target, record.owner.ifname)
-            )),
-        )
+        Err(Error::failed(missing_nic_message(record)).with_hint(format!(
+            "if it was removed permanently: {}",
+            command!("netpipe detach", record.owner.target, record.owner.ifname)
+        )))
     }
 }
 
@@ -483,10 +446,7 @@ pub fn filter_failures_to_retry(
             && !fault_injection::is_injected_error(&error)
         {
             let hints = error.hints().join("; ");
-            ctx.warn(format!(
-                "`{}` is back on the host, but {error} {hints}",
-                record.link
-            ));
+            ctx.warn(format!("`{}` is back on the host, but {error} {hints}", record.link));
         } else {
             to_retry.push((step, error));
         }
@@ -544,12 +504,10 @@ pub fn return_nic_to_host(
     let name = &record.link;
     let host_link = links::find(&mut open_target.host_netlink, name)?;
     let Some(nic) = host_link else {
-        return Err(
-            Error::not_found(missing_nic_message(record)).with_hint(format!(
-                "create `{name}` again, or detach: {}",
-                command!("netpipe detach", record.owner.target)
-            )),
-        );
+        return Err(Error::not_found(missing_nic_message(record)).with_hint(format!(
+            "create `{name}` again, or detach: {}",
+            command!("netpipe detach", record.owner.target)
+        )));
     };
 
     // Do not check the default route again: the original attach already allowed the move.

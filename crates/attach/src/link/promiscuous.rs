@@ -23,12 +23,7 @@ pub(crate) fn note_flag_before_attach(ctx: &Context, request: &AttachRequest) ->
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         Some(bridge) if !bridge.flags.contains(&Promiscuous) => {
             file::create_private_dir(&note_dir(ctx))
-                .and_then(|()| {
-                    file::private_open_options()
-                        .write(true)
-                        .create(true)
-                        .open(&path)
-                })
+                .and_then(|()| file::private_open_options().write(true).create(true).open(&path))
                 .map(drop)
                 .or_file_error("write", &path)
         }
@@ -56,19 +51,13 @@ fn clear_flag_if_unused(ctx: &Context, bridge: &IfName) -> Result<()> {
     if links::find(netlink, bridge)?.is_none() {
         return Ok(());
     }
-    let step = Step::SetFlag {
-        name: bridge.clone(),
-        flag: Promiscuous,
-        on: false,
-    };
+    let step = Step::SetFlag { name: bridge.clone(), flag: Promiscuous, on: false };
     run_steps_or_roll_back(ctx, netlink, &[step])
 }
 
 fn is_flag_needed(ctx: &Context, bridge: &IfName) -> Result<bool> {
     let attachments = ctx.registry()?.attachments_on_link(bridge)?;
-    Ok(attachments
-        .iter()
-        .any(|record| record.bridge_flags.contains(&Promiscuous)))
+    Ok(attachments.iter().any(|record| record.bridge_flags.contains(&Promiscuous)))
 }
 
 fn note_dir(ctx: &Context) -> PathBuf {

@@ -58,12 +58,7 @@ pub fn plan_attachment(
     steps.extend(link_steps);
     // Set up traffic shaping before the link is up, so that no packet leaves unshaped.
     steps.extend(shaping::new_link_qdisc_steps(record, peer_nsenter)?);
-    steps.extend(plan_addresses_and_routes(
-        record,
-        defaults,
-        &record.addresses,
-        netns_state,
-    )?);
+    steps.extend(plan_addresses_and_routes(record, defaults, &record.addresses, netns_state)?);
 
     let lease_steps =
         lease::dhcp_or_slaac_request_steps(record, &record.leasing.requested_kinds, netns_state);
@@ -213,11 +208,9 @@ pub fn plan_addresses_and_routes(
 pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step]) {
     for step in steps {
         match step {
-            Step::AddAddress {
-                side: NetnsSide::Target,
-                dev,
-                ip,
-            } => simulate_add_address(netns_state, dev, *ip),
+            Step::AddAddress { side: NetnsSide::Target, dev, ip } => {
+                simulate_add_address(netns_state, dev, *ip)
+            }
             Step::AddRoute(route) => netns_state.add_planned_route(&route.route, &route.dev),
             Step::Policy(PolicyRoutingStep::AddRoute { dev, route }) => {
                 netns_state.add_planned_table_route(route, dev);
@@ -239,11 +232,7 @@ pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step
                 };
                 netns_state.routes.retain(|route| !is_deleted(route));
             }
-            Step::SetSysctl {
-                side: NetnsSide::Target,
-                setting,
-                ..
-            } => {
+            Step::SetSysctl { side: NetnsSide::Target, setting, .. } => {
                 let Sysctl { key, value } = setting.clone();
                 netns_state.sysctls.insert(key, value);
             }

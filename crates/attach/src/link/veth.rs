@@ -110,11 +110,7 @@ pub fn build_peer_end_record(
     let ifname = choose_peer_ifname(ctx, peer_target, pair_owner, request.peer_ifname.as_ref())?;
 
     let peer_id = ctx.attachment_id(target, &ifname);
-    let addresses: Vec<_> = request
-        .peer_addresses
-        .iter()
-        .map(|address| address.ip)
-        .collect();
+    let addresses: Vec<_> = request.peer_addresses.iter().map(|address| address.ip).collect();
     let allow_same_subnet = false;
     for address in &addresses {
         peer_target
@@ -155,10 +151,8 @@ fn choose_peer_ifname(
 
     if netns_state.link(name).is_some() || taken_names.contains(name) {
         let target = &peer_target.resolved_target.target;
-        return Err(
-            Error::conflict(format!("`{name}` already exists in `{target}`"))
-                .with_hint("specify another name with --peer-ifname"),
-        );
+        return Err(Error::conflict(format!("`{name}` already exists in `{target}`"))
+            .with_hint("specify another name with --peer-ifname"));
     }
     Ok(name.clone())
 }
@@ -231,9 +225,8 @@ pub fn delete_peer_end(
 /// Restores the sysctls that were changed for a veth pair's other end, if that end's namespace
 /// still exists.
 pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<FailedSteps> {
-    let Some(peer_record) = record
-        .peer_view()
-        .filter(|peer_record| !peer_record.saved.sysctls.is_empty())
+    let Some(peer_record) =
+        record.peer_view().filter(|peer_record| !peer_record.saved.sysctls.is_empty())
     else {
         return Ok(FailedSteps::new());
     };
@@ -269,8 +262,5 @@ pub fn plan_stale_peer_deletion(
         mac: Some(peer_record.mac),
         mark: Some(mark),
     };
-    Some(veth_step::step_in_peer_netns(
-        &peer_target.exec_prefix,
-        step,
-    ))
+    Some(veth_step::step_in_peer_netns(&peer_target.exec_prefix, step))
 }

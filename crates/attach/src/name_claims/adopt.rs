@@ -48,9 +48,7 @@ pub fn claim_names_of_attached_containers(ctx: &Context, sockets: &[PathBuf]) ->
         }
     }
 
-    engines
-        .iter_mut()
-        .try_for_each(|engine| adopt_stopped_containers_once(ctx, engine))
+    engines.iter_mut().try_for_each(|engine| adopt_stopped_containers_once(ctx, engine))
 }
 
 /// A later pass would hand a stopped container the name of another host's that is merely down.
@@ -116,11 +114,7 @@ fn claim_names_of_stopped(
     networks: &BTreeMap<String, NetworkName>,
 ) -> Result<()> {
     let service = stateful.compose.iter().map(|(_, service)| service.as_str());
-    let names = Vec::from_iter(
-        service
-            .chain([&*stateful.name])
-            .map(str::to_ascii_lowercase),
-    );
+    let names = Vec::from_iter(service.chain([&*stateful.name]).map(str::to_ascii_lowercase));
     let registry = ctx.registry()?;
 
     for endpoint in &stopped.endpoints {
@@ -136,9 +130,7 @@ fn claim_names_of_stopped(
         free_names.dedup();
         free_names.retain(|name| {
             claims.iter().all(|claim| claim.name != *name)
-                && members
-                    .iter()
-                    .all(|member| !member.dns_names().contains(name))
+                && members.iter().all(|member| !member.dns_names().contains(name))
         });
         if !free_names.is_empty() {
             registry.edit_name_claims(network, &free_names, |containers| {

@@ -52,9 +52,7 @@ impl AddedNameClaims {
     pub fn roll_back(&self, ctx: &Context) {
         for (network, names, id) in &self.0 {
             if let Err(error) = release::release_names(ctx, network, names, id) {
-                ctx.warn(format!(
-                    "its names stay reserved until `netpipe gc`: {error}"
-                ));
+                ctx.warn(format!("its names stay reserved until `netpipe gc`: {error}"));
             }
         }
     }
@@ -95,10 +93,8 @@ impl<'a> NameRequest<'a> {
 
     /// Returns the names for which another host's claim comes first in `claims`.
     fn find_claimed_elsewhere(&self, claims: &[NameClaimRecord]) -> Vec<TakenName> {
-        let first_claims = self
-            .names
-            .iter()
-            .filter_map(|name| claims.iter().find(|claim| claim.name == *name));
+        let first_claims =
+            self.names.iter().filter_map(|name| claims.iter().find(|claim| claim.name == *name));
         first_claims
             .filter(|claim| claim.host != self.ctx.host)
             .map(|claim| TakenName {
@@ -174,9 +170,8 @@ impl<'a> NameRequest<'a> {
         })?;
         let id = self.container.id.clone();
         let added = AddedNameClaims(vec![(self.network.clone(), missing, id)]);
-        let claims = registry
-            .list_name_claims(self.network)
-            .inspect_err(|_| added.roll_back(self.ctx))?;
+        let claims =
+            registry.list_name_claims(self.network).inspect_err(|_| added.roll_back(self.ctx))?;
         Ok((added, self.find_claimed_elsewhere(&claims)))
     }
 
@@ -213,9 +208,7 @@ impl<'a> NameRequest<'a> {
 
         let error = Error::conflict(message)
             .with_hint("to start only the services that you name, pass --no-deps to Compose")
-            .with_hint(format!(
-                "if these are replicas, give them the label {REPLICAS_LABEL}=true"
-            ))
+            .with_hint(format!("if these are replicas, give them the label {REPLICAS_LABEL}=true"))
             .with_hint(format!(
                 "to move it here, copy its data, and remove {} on `{host}`",
                 quote_word(&container)
@@ -243,9 +236,8 @@ pub fn claim_names<'a>(
     let mut all_added = AddedNameClaims::default();
     for (record, previous) in records {
         if let Some(request) = NameRequest::new(ctx, record, previous) {
-            let added = request
-                .claim_or_refuse(starting)
-                .inspect_err(|_| all_added.roll_back(ctx))?;
+            let added =
+                request.claim_or_refuse(starting).inspect_err(|_| all_added.roll_back(ctx))?;
             all_added.0.extend(added.0);
         }
     }

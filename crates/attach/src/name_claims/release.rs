@@ -44,10 +44,9 @@ pub(super) fn release_names(
     names: &[String],
     container_id: &str,
 ) -> Result<()> {
-    ctx.registry()?
-        .edit_name_claims(network, names, |containers| {
-            containers.retain(|container| container.id != container_id);
-        })
+    ctx.registry()?.edit_name_claims(network, names, |containers| {
+        containers.retain(|container| container.id != container_id);
+    })
 }
 
 pub(super) fn release_all_names(ctx: &Context, container_id: &str) -> Result<()> {
@@ -66,9 +65,7 @@ pub fn release_names_of_detached(ctx: &Context, detached: &[AttachmentRecord]) -
             continue;
         };
 
-        let remaining = ctx
-            .registry()?
-            .attachments_of_target(&record.owner.target)?;
+        let remaining = ctx.registry()?.attachments_of_target(&record.owner.target)?;
         let mut names = Vec::from_iter(record.names_to_claim());
         names.retain(|name| !remaining.iter().any(|link| has_name(link, network, name)));
         release_names(ctx, network, &names, &container.id)?;
@@ -96,10 +93,7 @@ pub fn find_unused_names(ctx: &Context, sockets: &[PathBuf]) -> Result<Vec<Unuse
     for claim in &claims {
         for container in &claim.containers {
             let has_link = records.iter().any(|record| {
-                record
-                    .stateful
-                    .iter()
-                    .any(|linked| linked.id == container.id)
+                record.stateful.iter().any(|linked| linked.id == container.id)
                     && has_name(record, &claim.network, &claim.name)
             });
             let may_exist = || may_exist_unlisted(container, &engines);
@@ -124,11 +118,8 @@ fn may_exist_unlisted(container: &StatefulContainer, engines: &[EngineWithContai
             .any(|word| !matches!(find_container_on_disk(directory, word), Ok(None)));
     }
 
-    let was_asked = |socket: &String| {
-        engines
-            .iter()
-            .any(|engine| engine.client.is_at_socket(socket))
-    };
+    let was_asked =
+        |socket: &String| engines.iter().any(|engine| engine.client.is_at_socket(socket));
     !container.engine.as_ref().is_some_and(was_asked)
 }
 
@@ -229,9 +220,6 @@ mod tests {
             ..claim.containers[0].clone()
         };
         let rebooted = parse_listed("old db-1 created db");
-        assert_eq!(
-            judge_container(&of_podman, &claim, &[&rebooted], false, || false),
-            None
-        );
+        assert_eq!(judge_container(&of_podman, &claim, &[&rebooted], false, || false), None);
     }
 }

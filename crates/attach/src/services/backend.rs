@@ -34,9 +34,7 @@ pub fn remove_services_left_by_backends<'r>(
         Ok(())
     };
     if let Err(error) = remove() {
-        ctx.warn(format!(
-            "a service without backends may remain until `netpipe gc`: {error}"
-        ));
+        ctx.warn(format!("a service without backends may remain until `netpipe gc`: {error}"));
     }
 }
 

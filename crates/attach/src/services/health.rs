@@ -26,10 +26,7 @@ pub(crate) fn set_initial_status(
 }
 
 fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
-    let engine_network = ctx
-        .origin
-        .engine_network()
-        .map(|membership| &membership.name);
+    let engine_network = ctx.origin.engine_network().map(|membership| &membership.name);
     // On a Docker network the agent itself is the network driver, so it is known to be running and
     // to monitor the container.
     if matches!(engine_network, Some(EngineNetworkName::Docker(_))) {

@@ -37,11 +37,7 @@ impl OtherContainerLink {
     pub fn from_request(request: &AttachRequest, network: &NetworkSpec) -> Self {
         let is_backend = !request.services.is_empty();
         Self {
-            backend_in: if is_backend {
-                network.tenant.clone()
-            } else {
-                None
-            },
+            backend_in: if is_backend { network.tenant.clone() } else { None },
             has_outbound_nat: network.has_outbound_nat(),
             ports: request.publish.clone(),
         }
@@ -60,21 +56,14 @@ impl OtherContainerLink {
     }
 
     pub fn from_records(ctx: &Context, records: &[AttachmentRecord]) -> Result<Vec<Self>> {
-        records
-            .iter()
-            .map(|record| Self::from_record(ctx, record))
-            .collect()
+        records.iter().map(|record| Self::from_record(ctx, record)).collect()
     }
 
     fn from_record(ctx: &Context, record: &AttachmentRecord) -> Result<Self> {
         let is_backend = record.backend.is_some();
         let network = read_network_with_internal_flag(ctx, record)?;
         Ok(Self {
-            backend_in: if is_backend {
-                record.tenant.clone()
-            } else {
-                None
-            },
+            backend_in: if is_backend { record.tenant.clone() } else { None },
             has_outbound_nat: network.has_outbound_nat(),
             ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
         })
@@ -110,20 +99,14 @@ pub fn select_for_link(
     // Services are balanced by the tenant's router, so the network's traffic has to pass through
     // it.
     let is_routed_by_tenant = network.router_bypass_reason().is_none();
-    let gets_services = is_routed_by_tenant
-        && !other_links
-            .iter()
-            .any(|other| other.keeps_services_from(network));
+    let gets_services =
+        is_routed_by_tenant && !other_links.iter().any(|other| other.keeps_services_from(network));
 
     let ports_may_go_here = gets_services || labelled.services.is_empty();
     let gets_ports = network.has_outbound_nat() && ports_may_go_here;
 
     ServicesAndPorts {
-        services: if gets_services {
-            labelled.services.clone()
-        } else {
-            Vec::new()
-        },
+        services: if gets_services { labelled.services.clone() } else { Vec::new() },
         ports: if gets_ports {
             // Leave out the ports that an earlier link already has, for example a link in another
             // tenant.
@@ -146,9 +129,7 @@ pub fn find_unassigned_services_and_ports(
     }
 
     let assigned: PortIndex = links.iter().flat_map(|link| &link.ports).collect();
-    unassigned
-        .ports
-        .retain(|port| !assigned.conflicts_with(port));
+    unassigned.ports.retain(|port| !assigned.conflicts_with(port));
     unassigned
 }
 
@@ -293,18 +274,11 @@ pub(crate) fn set_services_and_reply_routes(
 ) -> Result<AttachmentRecord> {
     let network = read_network_with_internal_flag(ctx, record)?;
     let netns_state = &open_target.netns_state;
-    let own_link = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
+    let own_link = netns_state.link(&record.owner.ifname).map(|link| link.index);
     // With routes on another link, the container might send its replies out of the wrong one.
-    let has_other_links = netns_state
-        .routes
-        .iter()
-        .any(|route| Some(route.link) != own_link);
+    let has_other_links = netns_state.routes.iter().any(|route| Some(route.link) != own_link);
     let service_addresses = list_service_addresses(ctx, &network, services)?;
-    let target_records = ctx
-        .registry()?
-        .attachments_of_target(&record.owner.target)?;
+    let target_records = ctx.registry()?.attachments_of_target(&record.owner.target)?;
 
     backend::edit_record_and_sync_router(ctx, &record.owner, |record_to_edit| {
         let is_new_backend = record_to_edit.backend.is_none();
@@ -335,10 +309,7 @@ mod tests {
     };
 
     fn tenant_network(tenant: &str) -> NetworkSpec {
-        NetworkSpec {
-            tenant: tenant.parse().ok(),
-            ..NetworkSpec::default()
-        }
+        NetworkSpec { tenant: tenant.parse().ok(), ..NetworkSpec::default() }
     }
 
     #[test]
@@ -359,15 +330,9 @@ mod tests {
         };
 
         let external = tenant_network("a");
-        let internal = NetworkSpec {
-            internal: true,
-            ..tenant_network("a")
-        };
+        let internal = NetworkSpec { internal: true, ..tenant_network("a") };
         let other_tenant = tenant_network("b");
-        let layer2 = NetworkSpec {
-            layer2: true,
-            ..tenant_network("a")
-        };
+        let layer2 = NetworkSpec { layer2: true, ..tenant_network("a") };
         let count = |selected: ServicesAndPorts| (selected.services.len(), selected.ports.len());
 
         // Each case has the link's network, the container's other link, and what the link gets when
@@ -376,30 +341,14 @@ mod tests {
         for (case, network, other, expected, expected_as_last) in [
             ("the first", &external, None, (1, 1), (1, 1)),
             ("the second", &external, Some(nat_backend()), (0, 0), (0, 0)),
-            (
-                "another tenant",
-                &other_tenant,
-                Some(nat_backend()),
-                (1, 0),
-                (1, 0),
-            ),
+            ("another tenant", &other_tenant, Some(nat_backend()), (1, 0), (1, 0)),
             ("internal", &internal, None, (1, 0), (1, 1)),
-            (
-                "after an internal one",
-                &external,
-                Some(internal_backend),
-                (1, 1),
-                (1, 1),
-            ),
+            ("after an internal one", &external, Some(internal_backend), (1, 1), (1, 1)),
             ("only layer 2", &layer2, None, (0, 0), (1, 1)),
             ("also layer 2", &layer2, Some(nat_backend()), (0, 0), (0, 0)),
         ] {
             let others = other.as_slice();
-            assert_eq!(
-                count(select_for_link(&labelled, network, others)),
-                expected,
-                "{case}"
-            );
+            assert_eq!(count(select_for_link(&labelled, network, others)), expected, "{case}");
             assert_eq!(
                 count(select_remainder_for_last_link(&labelled, network, others)),
                 expected_as_last,

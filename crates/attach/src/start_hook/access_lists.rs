@@ -24,9 +24,7 @@ pub(super) fn apply_to_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let mut updated = Vec::new();
     for mut record in records {
-        let request = requests
-            .iter()
-            .find(|request| request.at_start == record.at_start);
+        let request = requests.iter().find(|request| request.at_start == record.at_start);
         let mut setters = record.guard_setters.clone();
         let lists = match request {
             Some(request) => merge_with_lists_of_others(request, &record, &mut setters),
@@ -52,24 +50,14 @@ fn merge_with_lists_of_others(
         if is_named {
             setters.note_named(guard, &GuardSetter::Engine, !is_same);
         }
-        setters
-            .get(guard)
-            .is_some_and(|setter| *setter != GuardSetter::Engine)
+        setters.get(guard).is_some_and(|setter| *setter != GuardSetter::Engine)
     };
 
     let mut kept = AccessLists::default();
-    if keeps(
-        Guard::In,
-        named.inbound.is_some(),
-        named.inbound == record.inbound,
-    ) {
+    if keeps(Guard::In, named.inbound.is_some(), named.inbound == record.inbound) {
         kept.inbound.clone_from(&record.inbound);
     }
-    if keeps(
-        Guard::Out,
-        named.outbound.is_some(),
-        named.outbound == record.outbound,
-    ) {
+    if keeps(Guard::Out, named.outbound.is_some(), named.outbound == record.outbound) {
         kept.outbound.clone_from(&record.outbound);
     }
     request.access_lists().with_defaults(kept)
@@ -101,11 +89,7 @@ pub(super) fn check_enforceable(
     };
     // Fail if the container shares another container's network namespace, as a sidecar does. The
     // links there are not its own, so its labels cannot change their access lists.
-    if starting.shares_network
-        || links
-            .iter()
-            .any(is_link_of_other_container_with_other_lists)
-    {
+    if starting.shares_network || links.iter().any(is_link_of_other_container_with_other_lists) {
         return Err(Error::usage(labels::SHARED_NETNS_MESSAGE));
     }
 

@@ -71,10 +71,7 @@ pub(super) fn take_over_same_name_attachments(
         };
         registry.update_attachment(&record, &transferred)?;
         records.push(transferred.clone());
-        inherited.push(InheritedRecord {
-            before: record,
-            after: transferred,
-        });
+        inherited.push(InheritedRecord { before: record, after: transferred });
     }
     Ok(records)
 }
@@ -126,10 +123,7 @@ fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) ->
         return Ok(());
     };
     // A container that starts for the first time cannot have records under an older name.
-    let is_new = ctx
-        .origin
-        .starting_container()
-        .is_some_and(|starting| starting.is_new);
+    let is_new = ctx.origin.starting_container().is_some_and(|starting| starting.is_new);
     if is_new || registry.target_has_attachments(&resolved_target.target)? {
         return Ok(());
     }
@@ -138,14 +132,9 @@ fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) ->
         // Skip veth pairs: their other end refers to this container by its old name.
         record.container == resolved_target.container && record.peer.is_none()
     };
-    let id_filter = resolved_target
-        .container
-        .as_deref()
-        .map(AttachmentFilter::ContainerId);
-    for record in registry
-        .find_attachments(id_filter.as_slice())?
-        .into_iter()
-        .filter(belongs_to_container)
+    let id_filter = resolved_target.container.as_deref().map(AttachmentFilter::ContainerId);
+    for record in
+        registry.find_attachments(id_filter.as_slice())?.into_iter().filter(belongs_to_container)
     {
         let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
             continue;
@@ -209,9 +198,7 @@ fn return_record(
         // The record was removed because the new container did not request it.
         None => {
             let ips: Vec<_> = restored.all_addresses().map(|ip| ip.ip()).collect();
-            registry
-                .reserve_attachment(&restored, None, &ips)?
-                .into_result()?;
+            registry.reserve_attachment(&restored, None, &ips)?.into_result()?;
         }
     }
 

@@ -45,14 +45,9 @@ pub fn attach_starting_container(
         reject_new_during_outage(ctx, &resolved_target, &requests)?;
 
         let mut inherited = Vec::new();
-        let outcomes = take_over_and_attach(
-            ctx,
-            &resolved_target,
-            requests,
-            &label_lists,
-            &mut inherited,
-        )
-        .inspect_err(|_| give_records_back_or_warn(ctx, &inherited))?;
+        let outcomes =
+            take_over_and_attach(ctx, &resolved_target, requests, &label_lists, &mut inherited)
+                .inspect_err(|_| give_records_back_or_warn(ctx, &inherited))?;
 
         if let Err(error) = restore_missing_attachments(ctx, &resolved_target) {
             ctx.warn(format!("cannot check the manually attached links: {error}"));
@@ -63,10 +58,7 @@ pub fn attach_starting_container(
 
 fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLists) {
     for request in requests {
-        let lists = request
-            .config
-            .access_lists()
-            .with_defaults(label_lists.clone());
+        let lists = request.config.access_lists().with_defaults(label_lists.clone());
         request.inbound = lists.inbound;
         request.outbound = lists.outbound;
     }
@@ -74,9 +66,7 @@ fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLis
 
 fn give_records_back_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecord]) {
     if let Err(error) = inherit::return_records_to_old_container(ctx, inherited) {
-        ctx.warn(format!(
-            "the previous container of this name has no links: {error}"
-        ));
+        ctx.warn(format!("the previous container of this name has no links: {error}"));
     }
 }
 
@@ -126,11 +116,7 @@ fn reject_new_during_outage(
         recorded_args.any(|args| *args == request.at_start)
             || find_matching_attachment(request, &records).is_some()
     };
-    if requests.iter().all(is_recorded) {
-        Ok(())
-    } else {
-        Err(outage)
-    }
+    if requests.iter().all(is_recorded) { Ok(()) } else { Err(outage) }
 }
 
 fn remove_no_longer_requested_links(
@@ -139,9 +125,8 @@ fn remove_no_longer_requested_links(
     requests: &[AttachRequest],
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let (obsolete, kept): (Vec<_>, Vec<_>) = records
-        .into_iter()
-        .partition(|record| is_obsolete(record, requests));
+    let (obsolete, kept): (Vec<_>, Vec<_>) =
+        records.into_iter().partition(|record| is_obsolete(record, requests));
     for record in obsolete {
         remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &record)?;
     }
@@ -153,9 +138,7 @@ fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
         return false;
     }
 
-    let is_requested = requests
-        .iter()
-        .any(|request| request.at_start == record.at_start);
+    let is_requested = requests.iter().any(|request| request.at_start == record.at_start);
     let published: PortIndex = record.publish.iter().collect();
     let has_moved_port = requests
         .iter()
@@ -239,17 +222,14 @@ fn roll_back_new_attachments(
     outcomes: &[AttachOutcome],
     mut error: Error,
 ) -> Error {
-    let created = outcomes
-        .iter()
-        .filter(|outcome| outcome.change == AttachChangeKind::Attached);
+    let created = outcomes.iter().filter(|outcome| outcome.change == AttachChangeKind::Attached);
     for outcome in created {
         if let Err(removal_error) =
             remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &outcome.record)
         {
             let ifname = &outcome.record.owner.ifname;
-            error = error.with_hint(format!(
-                "`{ifname}` is left for `netpipe gc`: {removal_error}"
-            ));
+            error =
+                error.with_hint(format!("`{ifname}` is left for `netpipe gc`: {removal_error}"));
         }
     }
     error
@@ -262,9 +242,7 @@ fn roll_back_new_attachments(
 fn restore_missing_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     let cookie = resolved_target.netns.cookie()?;
     let registry = ctx.registry()?;
-    let mut records = registry
-        .attachment_list_of_target(&resolved_target.target)?
-        .records;
+    let mut records = registry.attachment_list_of_target(&resolved_target.target)?.records;
     // Leave out the records of another container that had this name.
     records.retain(|record| record.container == resolved_target.container);
 

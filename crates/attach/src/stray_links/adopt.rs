@@ -114,9 +114,7 @@ impl StrayLink {
 
         // The link has port security if its host end has an nftables ingress table.
         let table = record.host_ifname.as_ref().map(PortIngressTable);
-        record.port_security = table
-            .is_some_and(|table| table.is_present())
-            .then_some(true);
+        record.port_security = table.is_some_and(|table| table.is_present()).then_some(true);
         add_tenant_settings(ctx, &mut record, &network)?;
         Ok(record)
     }
@@ -162,11 +160,8 @@ impl StrayLink {
                 continue;
             }
 
-            let has_address = |subnet: &IpNetwork| {
-                addresses
-                    .iter()
-                    .any(|address| subnet.contains(address.ip()))
-            };
+            let has_address =
+                |subnet: &IpNetwork| addresses.iter().any(|address| subnet.contains(address.ip()));
             let managed_networks = lookup::read_managed_networks(ctx)?;
             let mut networks = managed_networks.networks_of_tenant(&tenant);
             let Some((name, _)) =
@@ -179,12 +174,8 @@ impl StrayLink {
             };
 
             let (link, _) = lookup::require_router_attach_point(ctx, Some(name))?;
-            let attach_point = DetectedAttachPoint {
-                kind: LinkKind::Routed,
-                link,
-                vlan: None,
-                nic: None,
-            };
+            let attach_point =
+                DetectedAttachPoint { kind: LinkKind::Routed, link, vlan: None, nic: None };
             return Ok(Some((attach_point, name.clone())));
         }
         Ok(None)
@@ -322,12 +313,7 @@ struct DetectedAttachPoint {
 
 impl DetectedAttachPoint {
     fn new(kind: LinkKind, link_name: &str, vlan: Option<VlanId>) -> Result<Self> {
-        Ok(Self {
-            kind,
-            link: link_name.parse()?,
-            vlan,
-            nic: None,
-        })
+        Ok(Self { kind, link: link_name.parse()?, vlan, nic: None })
     }
 }
 

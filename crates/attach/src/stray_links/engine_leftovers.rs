@@ -71,13 +71,10 @@ pub fn reject_ip_in_use_by_engine(
     let is_local_reservation = |reservation: &AddressRecord| {
         reservation.is_engine_reservation() && reservation.owner_host() == Some(&ctx.host)
     };
-    match registry
-        .address_record(network, ip)?
-        .filter(is_local_reservation)
-    {
-        Some(reservation) if is_address_in_use(ctx, network, ip)? => Err(registry
-            .build_address_conflict(reservation, network, ip)
-            .into()),
+    match registry.address_record(network, ip)?.filter(is_local_reservation) {
+        Some(reservation) if is_address_in_use(ctx, network, ip)? => {
+            Err(registry.build_address_conflict(reservation, network, ip).into())
+        }
         _ => Ok(()),
     }
 }
@@ -95,12 +92,7 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
         _ => return Ok(false),
     };
 
-    let step = Step::DelLink {
-        side: NetnsSide::Host,
-        name,
-        mac: link.mac,
-        mark: link.alias,
-    };
+    let step = Step::DelLink { side: NetnsSide::Host, name, mac: link.mac, mark: link.alias };
     run_steps_or_roll_back(ctx, &mut netlink, &[step])?;
     Ok(true)
 }

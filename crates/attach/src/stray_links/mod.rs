@@ -50,12 +50,7 @@ pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
 }
 
 pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<StrayLink>> {
-    find_in_namespaces(
-        ctx,
-        cookie
-            .and_then(|cookie| ctx.find_netns_path(cookie))
-            .as_slice(),
-    )
+    find_in_namespaces(ctx, cookie.and_then(|cookie| ctx.find_netns_path(cookie)).as_slice())
 }
 
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
@@ -91,10 +86,7 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
     host_ends.retain(is_cross_netns_veth);
     // Both ends of a veth pair may have the same owner mark. The host comes last, so that its end
     // is the one that stays in the map.
-    namespaces.push(NetnsLinks {
-        cookie: None,
-        links: host_ends,
-    });
+    namespaces.push(NetnsLinks { cookie: None, links: host_ends });
 
     let mut links_by_mark = BTreeMap::new();
     for NetnsLinks { cookie, links } in namespaces {
@@ -132,12 +124,7 @@ fn parse_marked_link(
     } else {
         parse_owner(ctx, owner_path, &link, cookie)
     };
-    Some(StrayLink {
-        mark,
-        owner,
-        link,
-        cookie,
-    })
+    Some(StrayLink { mark, owner, link, cookie })
 }
 
 /// Parses the `TARGET/IFNAME` part of a link's owner mark. `cookie` is `None` for a link on the
@@ -149,30 +136,23 @@ fn parse_owner(
     cookie: Option<u64>,
 ) -> Option<AttachmentId> {
     // The mark of a moved NIC ends with the NIC's original name. Drop that part.
-    let owner_path = owner_path
-        .rsplit_once(OLD_NAME_SEPARATOR)
-        .map_or(owner_path, |(owner, _)| owner);
+    let owner_path =
+        owner_path.rsplit_once(OLD_NAME_SEPARATOR).map_or(owner_path, |(owner, _)| owner);
     let (target, ifname) = owner_path.rsplit_once('/')?;
 
     let is_host_member = cookie.is_none()
         && netpipe_plan::router::names::is_host_member_ifname(&link.name)
         && link.name == ifname;
-    let target = if is_host_member {
-        Target::Host
-    } else {
-        target.parse().ok()?
-    };
+    let target = if is_host_member { Target::Host } else { target.parse().ok()? };
     Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
 }
 
 fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
     let list = ctx.registry()?.attachments()?;
     let mut recorded = RecordedLinks::default();
-    recorded.unreadable_owners.extend(
-        list.unreadable
-            .into_iter()
-            .filter_map(|broken| broken.owner),
-    );
+    recorded
+        .unreadable_owners
+        .extend(list.unreadable.into_iter().filter_map(|broken| broken.owner));
     // A record also accounts for the other end of its veth pair, and for the link that it is
     // replacing.
     for record in &list.records {
@@ -205,8 +185,7 @@ impl RecordedLinks {
     fn add(&mut self, record: &AttachmentRecord) {
         let cookie = record.netns_cookie;
         self.marks.insert(record.owner_mark());
-        self.cookies_and_names
-            .insert((cookie, record.owner.ifname.to_string()));
+        self.cookies_and_names.insert((cookie, record.owner.ifname.to_string()));
         self.cookies_and_macs.insert((cookie, record.mac));
         if let Some(name) = &record.host_ifname {
             self.host_end_names.insert(name.to_string());
@@ -231,11 +210,8 @@ impl RecordedLinks {
         let Some(cookie) = candidate.cookie else {
             return self.host_end_names.contains(&link.name);
         };
-        self.cookies_and_names
-            .contains(&(cookie, link.name.clone()))
-            || link
-                .mac
-                .is_some_and(|mac| self.cookies_and_macs.contains(&(cookie, mac)))
+        self.cookies_and_names.contains(&(cookie, link.name.clone()))
+            || link.mac.is_some_and(|mac| self.cookies_and_macs.contains(&(cookie, mac)))
     }
 }
 
@@ -274,10 +250,7 @@ fn read_in_each_netns<T: Send>(
     read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync,
 ) -> Vec<T> {
     other_netns::run_on_helper_thread(|| {
-        paths
-            .iter()
-            .filter_map(|path| read_in_netns(path, &read))
-            .collect()
+        paths.iter().filter_map(|path| read_in_netns(path, &read)).collect()
     })
 }
 
@@ -312,11 +285,7 @@ pub fn refuse_network_removal_if_strays(
         let ports: HashSet<_> = router_state
             .routes
             .iter()
-            .filter(|route| {
-                spec.subnets
-                    .iter()
-                    .any(|subnet| subnet.contains(route.to.ip()))
-            })
+            .filter(|route| spec.subnets.iter().any(|subnet| subnet.contains(route.to.ip())))
             .filter_map(|route| router_state.links.get(&route.link?))
             .map(|port| port.name.as_str())
             .collect();
@@ -325,9 +294,7 @@ pub fn refuse_network_removal_if_strays(
         }
 
         let is_in_network = |stray: &StrayLink| {
-            stray
-                .router_port_name()
-                .is_some_and(|port| ports.contains(port.as_str()))
+            stray.router_port_name().is_some_and(|port| ports.contains(port.as_str()))
         };
         if let Some(stray) = find_all(ctx)?.into_iter().find(is_in_network) {
             return Err(Error::conflict(format!(

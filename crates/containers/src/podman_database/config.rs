@@ -172,29 +172,15 @@ mod tests {
         let (start, _) = SAMPLE_CONFIG_JSON.split_once(r#""newNetworks""#).unwrap();
         let ordered = format!(r#"{start}"orderedNetworks":[{{"name":"a"}},{{"name":"b"}}]}}"#);
         for text in [SAMPLE_CONFIG_JSON, &ordered] {
-            assert_eq!(
-                parse_own_and_netns_sharer_configs(text, "ab")[0].count_networks(),
-                2
-            );
+            assert_eq!(parse_own_and_netns_sharer_configs(text, "ab")[0].count_networks(), 2);
         }
     }
 
     #[test]
     fn a_document_with_a_renamed_field_is_not_read() {
-        for field in [
-            "spec",
-            "id",
-            "name",
-            "pause",
-            "rootfsImageID",
-            "labels",
-            "annotations",
-        ] {
+        for field in ["spec", "id", "name", "pause", "rootfsImageID", "labels", "annotations"] {
             let text = SAMPLE_CONFIG_JSON.replace(&format!(r#""{field}":"#), r#""renamed":"#);
-            assert!(
-                parse_own_and_netns_sharer_configs(&text, "ab").is_empty(),
-                "{field}"
-            );
+            assert!(parse_own_and_netns_sharer_configs(&text, "ab").is_empty(), "{field}");
         }
     }
 }

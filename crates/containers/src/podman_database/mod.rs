@@ -68,11 +68,7 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
     let parent = std::os::unix::process::parent_id();
     // Check the grandparent too, because Podman runs its plugins through netavark.
     let callers = Vec::from_iter(std::iter::once(parent).chain(find_parent_pid(parent)));
-    let roots = match callers
-        .iter()
-        .copied()
-        .find(|pid| is_podman_executable(*pid))
-    {
+    let roots = match callers.iter().copied().find(|pid| is_podman_executable(*pid)) {
         Some(podman) => find_storage_roots(podman),
         // No caller is named like Podman, but the executable may have been renamed. Let the
         // database decide.
@@ -96,10 +92,7 @@ fn find_roots_mentioning(id: &str, callers: &[u32]) -> Option<Vec<PathBuf>> {
     }
     let mut roots = Vec::from_iter(callers.iter().copied().flat_map(find_storage_roots));
     roots.dedup();
-    let mut search = ContainerSearch {
-        roots,
-        ..ContainerSearch::default()
-    };
+    let mut search = ContainerSearch { roots, ..ContainerSearch::default() };
     search.search_all_databases(id);
     search.is_mentioned.then_some(search.roots)
 }
@@ -148,9 +141,7 @@ pub(super) fn read_container_labels_and_dns(
 /// Finds the directory `DRIVER-containers` that has the container `id`.
 fn find_containers_dir(roots: &[PathBuf], id: &str) -> Option<PathBuf> {
     let entries = roots.iter().flat_map(fs::read_dir).flatten().flatten();
-    entries
-        .map(|entry| entry.path())
-        .find(|directory| directory.join(id).join("userdata").is_dir())
+    entries.map(|entry| entry.path()).find(|directory| directory.join(id).join("userdata").is_dir())
 }
 
 fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> Container {
@@ -161,10 +152,7 @@ fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> 
     Container {
         labels,
         hostname: config.spec.hostname.clone(),
-        health: config
-            .healthcheck
-            .as_ref()
-            .and_then(OnDiskHealthcheckConfig::initial_health),
+        health: config.healthcheck.as_ref().and_then(OnDiskHealthcheckConfig::initial_health),
         networks: networks.try_into().unwrap_or(u32::MAX),
         is_on_default_bridge: config.has_default_network(),
         dns: config.dns_servers.clone(),
@@ -180,11 +168,8 @@ fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> 
 
 impl ContainerSearch {
     fn search_with_retries(roots: Vec<PathBuf>, id: &str) -> Self {
-        let mut search = Self {
-            roots,
-            is_build_step: !is_full_container_id(id),
-            ..Self::default()
-        };
+        let mut search =
+            Self { roots, is_build_step: !is_full_container_id(id), ..Self::default() };
 
         // Retry, because another Podman process may be writing to the database.
         for delay_ms in [0, 20, 200] {
@@ -248,18 +233,12 @@ impl ContainerSearch {
         };
 
         let labels = self.effective_labels(&service_config, &ignore_warning)?;
-        Ok(Some(EngineLabels::from_container_labels(
-            labels,
-            PodmanLabels::new(),
-        )))
+        Ok(Some(EngineLabels::from_container_labels(labels, PodmanLabels::new())))
     }
 
     fn search_all_databases(&mut self, id: &str) {
-        let files: Vec<_> = self
-            .roots
-            .iter()
-            .flat_map(|root| DATABASE_FILES.map(|file| root.join(file)))
-            .collect();
+        let files: Vec<_> =
+            self.roots.iter().flat_map(|root| DATABASE_FILES.map(|file| root.join(file))).collect();
         for file in files {
             if self.config.is_none() {
                 self.search_database_file(&file, id);
@@ -301,9 +280,8 @@ impl ContainerSearch {
     /// Searches a row as plain text, which works even if its format is unknown.
     fn note_mentions(&mut self, text: &str, id: &str) {
         self.is_mentioned |= text.contains(id);
-        self.has_labels |= [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
-            .iter()
-            .any(|label| text.contains(label));
+        self.has_labels |=
+            [IN_LABEL, OUT_LABEL, SERVICE_LABEL].iter().any(|label| text.contains(label));
     }
 
     /// Fails if `config` is a pod's infra container, which holds the pod's network namespace, and a
@@ -406,10 +384,7 @@ impl ContainerSearch {
         };
 
         let read_json = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
-        Ok(list_directory(&image_dir)
-            .into_iter()
-            .filter_map(read_json)
-            .collect())
+        Ok(list_directory(&image_dir).into_iter().filter_map(read_json).collect())
     }
 }
 
@@ -422,9 +397,8 @@ fn is_essential_label(name: &str) -> bool {
 /// image's if one of `image_files` has the same name and value in the object at `json_pointer`.
 fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], json_pointer: &str) {
     strip_image_labels(entries, |name, label_value| {
-        let mut image_values = image_files
-            .iter()
-            .filter_map(|file| file.pointer(json_pointer)?.get(name));
+        let mut image_values =
+            image_files.iter().filter_map(|file| file.pointer(json_pointer)?.get(name));
         image_values.any(|value| value.as_str() == Some(label_value))
     });
 }
@@ -459,10 +433,7 @@ fn read_root_option(podman: u32) -> Option<PathBuf> {
     // The arguments are separated by NUL bytes. Rewrite `--root=<DIR>` as `--root <DIR>`, so that
     // one search handles both forms.
     let cmdline = String::from_utf8_lossy(&cmdline).replace("\0--root=", "\0--root\0");
-    let path = cmdline
-        .split('\0')
-        .skip_while(|word| *word != "--root")
-        .nth(1)?;
+    let path = cmdline.split('\0').skip_while(|word| *word != "--root").nth(1)?;
     // A relative path starts at Podman's working directory. `join` leaves an absolute path as it
     // is.
     Some(Path::new(&format!("/proc/{podman}/cwd")).join(path))

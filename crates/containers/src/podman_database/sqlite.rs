@@ -43,12 +43,8 @@ impl<'d> SqliteReader<'d> {
         };
 
         let usable_size = page_size - usize::from(*bytes.get(RESERVED_BYTES_OFFSET)?);
-        let pages = bytes
-            .chunks_exact(page_size)
-            .map(|page| &page[..usable_size]);
-        Some(Self {
-            pages: pages.collect(),
-        })
+        let pages = bytes.chunks_exact(page_size).map(|page| &page[..usable_size]);
+        Some(Self { pages: pages.collect() })
     }
 
     /// Iterates over the rows in the table leaf pages, starting at the last page. The first page,
@@ -110,11 +106,7 @@ impl<'d> SqliteReader<'d> {
         }
 
         let fitting = min_local + (length - min_local) % (usable - PAGE_NUMBER_BYTES);
-        Some(if fitting <= max_local {
-            fitting
-        } else {
-            min_local
-        })
+        Some(if fitting <= max_local { fitting } else { min_local })
     }
 }
 
@@ -127,9 +119,7 @@ fn cells_of_leaf_page(page: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn read_big_endian(bytes: &[u8]) -> usize {
-    bytes
-        .iter()
-        .fold(0, |value, byte| value << 8 | usize::from(*byte))
+    bytes.iter().fold(0, |value, byte| value << 8 | usize::from(*byte))
 }
 
 /// Parses a SQLite varint, and returns it with the remaining bytes. Only varints of up to four

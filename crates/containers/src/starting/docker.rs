@@ -145,9 +145,7 @@ fn labels_without_image(
     let has_netpipe_label = labels.keys().any(|name| is_netpipe_label(name));
     match read_and_cache_image_labels(config_file, containers_dir, bundle) {
         Ok(image_labels) => strip_image_labels(&mut labels, |name, value| {
-            image_labels
-                .get(name)
-                .is_some_and(|image_value| image_value == value)
+            image_labels.get(name).is_some_and(|image_value| image_value == value)
         }),
         // The image cannot be read, so a netpipe label may be the user's or the image's. Fail,
         // because neither obeying nor dropping the label is safe.
@@ -261,9 +259,7 @@ fn inherit_labels_for_pre_start_container(
     directory: &Path,
     read_labels: impl FnOnce(&Path) -> Result<BTreeMap<String, String>>,
 ) -> Result<()> {
-    let volumes_from = read_hostconfig_json(directory)
-        .volumes_from
-        .unwrap_or_default();
+    let volumes_from = read_hostconfig_json(directory).volumes_from.unwrap_or_default();
     let Some(service_id) = labels.find_hook_service_container(&volumes_from)? else {
         return Ok(());
     };
@@ -272,9 +268,7 @@ fn inherit_labels_for_pre_start_container(
     // Inherit the labels only if the service's container still exists. A container started with
     // `--volumes-from` may outlive the container that it names.
     if service_dir.exists() {
-        let annotations = read_hostconfig_json(&service_dir)
-            .annotations
-            .unwrap_or_default();
+        let annotations = read_hostconfig_json(&service_dir).annotations.unwrap_or_default();
         labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
             read_labels(&service_dir)?,
             annotations,
@@ -287,10 +281,7 @@ fn inherit_labels_for_pre_start_container(
 /// container has a freshly written /etc/hosts (`setupResolutionFiles` in moby's libnetwork), and no
 /// process yet.
 pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<EngineLabels>> {
-    let entries = fs::read_dir(data_root.join("containers"))
-        .into_iter()
-        .flatten()
-        .flatten();
+    let entries = fs::read_dir(data_root.join("containers")).into_iter().flatten().flatten();
 
     entries
         .map(|entry| entry.path())
@@ -306,9 +297,7 @@ fn may_be_connecting(directory: &Path) -> bool {
     let Some(hosts_time) = modified_at("hosts") else {
         return false;
     };
-    let is_fresh = hosts_time
-        .elapsed()
-        .is_ok_and(|age| age < MAX_HOSTS_FILE_AGE);
+    let is_fresh = hosts_time.elapsed().is_ok_and(|age| age < MAX_HOSTS_FILE_AGE);
     if !is_fresh {
         return false;
     }
@@ -370,9 +359,7 @@ fn read_and_cache_image_labels(
     containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
-    let cache_file = containers_dir
-        .join(&config_file.id)
-        .join(IMAGE_LABELS_CACHE_FILE);
+    let cache_file = containers_dir.join(&config_file.id).join(IMAGE_LABELS_CACHE_FILE);
     if let Ok(labels) = read_json(&cache_file) {
         return Ok(labels);
     }
@@ -394,10 +381,8 @@ fn read_and_cache_image_labels(
 /// Finds an image's metadata file in Docker's own image store, which has one directory per storage
 /// driver.
 fn find_docker_image_file(containers_dir: &Path, image: &str) -> Result<PathBuf> {
-    let stores = fs::read_dir(containers_dir.with_file_name("image"))
-        .into_iter()
-        .flatten()
-        .flatten();
+    let stores =
+        fs::read_dir(containers_dir.with_file_name("image")).into_iter().flatten().flatten();
     let hex = digest_to_hex(image)?;
 
     stores
@@ -429,9 +414,7 @@ fn read_containerd_image_config(bundle: &Path, manifest_digest: &str) -> Result<
 /// safe to use as a file name.
 fn digest_to_hex(digest: &str) -> Result<&str> {
     // A SHA-256 digest has the same form as a container id.
-    let hex = digest
-        .strip_prefix("sha256:")
-        .filter(|hex| is_full_container_id(hex));
+    let hex = digest.strip_prefix("sha256:").filter(|hex| is_full_container_id(hex));
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
@@ -446,14 +429,8 @@ mod tests {
         assert!(serde_json::from_str::<ConfigV2File>(SAMPLE_CONFIG_JSON).is_ok());
         for field in ["Config", "Labels"] {
             let text = SAMPLE_CONFIG_JSON.replace(field, "Renamed");
-            assert!(
-                serde_json::from_str::<ConfigV2File>(&text).is_err(),
-                "{field}"
-            );
-            assert!(
-                serde_json::from_str::<ConfigV2Summary>(&text).is_ok(),
-                "{field}"
-            );
+            assert!(serde_json::from_str::<ConfigV2File>(&text).is_err(), "{field}");
+            assert!(serde_json::from_str::<ConfigV2Summary>(&text).is_ok(), "{field}");
         }
     }
 }

@@ -286,10 +286,7 @@ impl OciMount {
     /// no `tmpfs`, and at a path that likely holds data.
     pub(super) fn is_writable_data_volume(&self) -> bool {
         // The option `rro` means recursively read-only.
-        let is_writable = !self
-            .options
-            .iter()
-            .any(|option| option == "ro" || option == "rro");
+        let is_writable = !self.options.iter().any(|option| option == "ro" || option == "rro");
         is_writable
             && self.source != Path::new("tmpfs")
             && mount_likely_holds_data(&self.source, &self.destination)
@@ -380,9 +377,8 @@ pub fn find_podman_resolv_conf(id: &str) -> Option<PathBuf> {
     }
 
     let stores = std::fs::read_dir("/run/containers/storage").ok()?;
-    let mut files = stores
-        .flatten()
-        .map(|store| store.path().join(id).join("userdata/resolv.conf"));
+    let mut files =
+        stores.flatten().map(|store| store.path().join(id).join("userdata/resolv.conf"));
     files.find(|file| file.exists())
 }
 
@@ -408,9 +404,8 @@ pub fn oci_bundle_grants_capability(bundle: &Path, capability: &str) -> bool {
         return false;
     }
 
-    let granted = read_json::<OciConfig>(&file)
-        .ok()
-        .and_then(|config| config.process.capabilities.bounding);
+    let granted =
+        read_json::<OciConfig>(&file).ok().and_then(|config| config.process.capabilities.bounding);
     granted.is_some_and(|capabilities| capabilities.iter().any(|name| name == capability))
 }
 
@@ -430,12 +425,8 @@ fn network_in_hook_args(hook: &OciHook) -> Option<String> {
 
 /// Reads one of an engine's JSON files. Fails if it exceeds `MAX_CONTAINER_JSON_BYTES`.
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let error_context = || {
-        format!(
-            "cannot read `{}`",
-            escape_and_truncate(&path.to_string_lossy())
-        )
-    };
+    let error_context =
+        || format!("cannot read `{}`", escape_and_truncate(&path.to_string_lossy()));
 
     // Read one byte more than the limit, to tell a file that is too long from one that just fits.
     let text =

@@ -18,10 +18,7 @@ impl NetworkAliases {
     /// Returns how many of the container's networks are user-defined, and so may be netpipe
     /// networks.
     pub fn user_defined_network_count(&self) -> usize {
-        self.networks
-            .keys()
-            .filter(|name| is_user_defined_network(name))
-            .count()
+        self.networks.keys().filter(|name| is_user_defined_network(name)).count()
     }
 
     pub fn has_only_network(&self, name: &str) -> bool {
@@ -89,31 +86,16 @@ mod tests {
             "shop": { "NetworkID": "", "Aliases": ["b"] },
             "shop2": { "Aliases": ["c"] },
         });
-        let mut aliases = NetworkAliases {
-            networks: serde_json::from_value(networks).unwrap(),
-        };
+        let mut aliases = NetworkAliases { networks: serde_json::from_value(networks).unwrap() };
 
-        assert_eq!(
-            aliases.aliases_in_network("1f", Some("shop"), || None),
-            ["a"]
-        );
-        assert_eq!(
-            aliases.aliases_in_network("2f", Some("shop"), || None),
-            ["b"]
-        );
-        assert_eq!(
-            aliases.aliases_in_network("3f", None, || Some("shop2".into())),
-            ["c"]
-        );
+        assert_eq!(aliases.aliases_in_network("1f", Some("shop"), || None), ["a"]);
+        assert_eq!(aliases.aliases_in_network("2f", Some("shop"), || None), ["b"]);
+        assert_eq!(aliases.aliases_in_network("3f", None, || Some("shop2".into())), ["c"]);
 
         // The only endpoint without an id needs no name. Once it is gone, nothing matches.
         aliases.networks.remove("shop");
         assert_eq!(aliases.aliases_in_network("3f", None, || None), ["c"]);
         aliases.networks.remove("shop2");
-        assert!(
-            aliases
-                .aliases_in_network("4f", Some("old"), || None)
-                .is_empty()
-        );
+        assert!(aliases.aliases_in_network("4f", Some("old"), || None).is_empty());
     }
 }

@@ -100,10 +100,8 @@ pub(super) fn read_starting_container(
 fn require_storage_entry(storage: &Path, id: &str) -> Result<ContainerStorageEntry> {
     find_container_storage_entry(storage, id)?.ok_or_else(|| {
         let id = escape_and_truncate(id);
-        Error::not_found(format!(
-            "no engine has a configuration for container `{id}`"
-        ))
-        .with_hint("netpipe's hook works with Docker and Podman")
+        Error::not_found(format!("no engine has a configuration for container `{id}`"))
+            .with_hint("netpipe's hook works with Docker and Podman")
     })
 }
 
@@ -118,11 +116,7 @@ fn reject_label_device_without_annotations(
     oci_config: &OciConfig,
     entry: &ContainerStorageEntry,
 ) -> Result<()> {
-    let has_label_device = oci_config
-        .hooks
-        .create_runtime
-        .iter()
-        .any(is_hook_of_label_cdi_device);
+    let has_label_device = oci_config.hooks.create_runtime.iter().any(is_hook_of_label_cdi_device);
     if !has_label_device || has_netpipe_annotations(state) {
         return Ok(());
     }
@@ -150,9 +144,7 @@ fn annotations_without_image(
     if has_netpipe_annotations(state) && !entry.image.is_empty() {
         let image_annotations = read_image_annotations(storage, oci_config, &entry.image)?;
         strip_image_labels(&mut annotations, |name, value| {
-            image_annotations
-                .get(name)
-                .is_some_and(|image_value| image_value == value)
+            image_annotations.get(name).is_some_and(|image_value| image_value == value)
         });
     }
     Ok(annotations)
@@ -164,12 +156,8 @@ fn candidate_roots(storage: &Path, oci_config: &OciConfig) -> Vec<PathBuf> {
     let above_storage = storage.parent();
     // The root file system is `<ROOT>/overlay/<LAYER>/merged`, three levels below the root.
     let above_rootfs = oci_config.root.path.ancestors().nth(3);
-    let mut roots = Vec::from_iter(
-        [above_storage, above_rootfs]
-            .into_iter()
-            .flatten()
-            .map(Path::to_owned),
-    );
+    let mut roots =
+        Vec::from_iter([above_storage, above_rootfs].into_iter().flatten().map(Path::to_owned));
     roots.dedup();
     roots
 }
@@ -210,17 +198,12 @@ fn read_image_annotations(
     // name `overlay-containers`.
     let storage_name = storage.file_name().and_then(|name| name.to_str());
     let images_dir_name = storage_name.map(|name| name.replace("-containers", "-images"));
-    let manifest_below_root = Path::new(&images_dir_name.unwrap_or_default())
-        .join(image)
-        .join("manifest");
+    let manifest_below_root =
+        Path::new(&images_dir_name.unwrap_or_default()).join(image).join("manifest");
 
-    let roots = storage
-        .parent()
-        .into_iter()
-        .chain(oci_config.mount_source_ancestors());
-    let manifest_path = roots
-        .map(|root| root.join(&manifest_below_root))
-        .find(|path| path.exists());
+    let roots = storage.parent().into_iter().chain(oci_config.mount_source_ancestors());
+    let manifest_path =
+        roots.map(|root| root.join(&manifest_below_root)).find(|path| path.exists());
     let manifest_path = manifest_path.ok_or_else(|| {
         Error::not_found(
             "its image is not in Podman's own store, so the image's annotations are not known",
@@ -237,9 +220,7 @@ fn read_image_annotations(
 /// Returns the container's resolv.conf, if it is the file that Podman generated.
 pub(super) fn find_resolv_conf(id: &str, oci_config: &OciConfig) -> Option<PathBuf> {
     let generated_path = Path::new(id).join("userdata/resolv.conf");
-    let mounted = oci_config
-        .resolv_conf_source()
-        .filter(|path| path.ends_with(generated_path));
+    let mounted = oci_config.resolv_conf_source().filter(|path| path.ends_with(generated_path));
     mounted.map(Path::to_owned)
 }
 
@@ -250,9 +231,7 @@ pub(super) fn read_oci_config(storage: &Path, id: &str) -> Result<OciConfig> {
 
 /// Returns whether `directory` is Podman's directory of containers rather than Docker's.
 pub(super) fn is_storage_dir(directory: &Path) -> bool {
-    CONTAINER_LIST_FILES
-        .iter()
-        .any(|list| directory.join(list).exists())
+    CONTAINER_LIST_FILES.iter().any(|list| directory.join(list).exists())
 }
 
 /// Finds a Podman container by name or id. Returns `None` if there is no such container.
@@ -267,11 +246,7 @@ pub(super) fn find_container_in_storage(
     let oci_config = read_oci_config(storage, &entry.id).ok();
     let pid = oci_config.and_then(|oci_config| read_container_pid(&entry.id, &oci_config));
     let no_process = 0;
-    Ok(Some(Container::new(
-        entry.id.clone(),
-        container_name(&entry),
-        pid.unwrap_or(no_process),
-    )))
+    Ok(Some(Container::new(entry.id.clone(), container_name(&entry), pid.unwrap_or(no_process))))
 }
 
 fn find_container_storage_entry(

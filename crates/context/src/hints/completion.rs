@@ -15,16 +15,9 @@ use netpipe_sys::ovsdb;
 pub fn list_container_and_netns_names(ctx: &Context) -> Vec<String> {
     let engine = ctx.connect_engine().ok();
     let containers = engine.and_then(|mut engine| engine.try_list_containers(&ctx.interrupt));
-    let mut names: Vec<_> = containers
-        .into_iter()
-        .flatten()
-        .map(|container| container.name)
-        .collect();
-    names.extend(
-        list_netns_names_except_routers(ctx)
-            .iter()
-            .map(|name| format!("netns:{name}")),
-    );
+    let mut names: Vec<_> =
+        containers.into_iter().flatten().map(|container| container.name).collect();
+    names.extend(list_netns_names_except_routers(ctx).iter().map(|name| format!("netns:{name}")));
 
     let attachments = ctx.registry().and_then(|registry| registry.attachments());
     let records = attachments.map_or_else(|_| Vec::new(), |attachments| attachments.records);
@@ -40,13 +33,7 @@ pub fn list_trace_endpoints(ctx: &Context) -> Vec<String> {
 }
 
 pub fn list_services(ctx: &Context) -> Vec<String> {
-    let read = || {
-        ctx.records
-            .kv()
-            .ok()?
-            .get_prefix(&keys::services_ports_and_drains_prefix())
-            .ok()
-    };
+    let read = || ctx.records.kv().ok()?.get_prefix(&keys::services_ports_and_drains_prefix()).ok();
     let pairs = read().unwrap_or_default().into_iter();
     let names = pairs.filter_map(|pair| keys::parse_tenant_and_service_name(&pair.key));
     sort_and_dedup(names.map(|(_, name)| name.to_string()).collect())
@@ -80,45 +67,25 @@ pub fn list_host_interfaces(ctx: &Context) -> Vec<String> {
 pub fn list_bridges(ctx: &Context) -> Vec<String> {
     let mut names = list_matching_link_names(ctx, Link::is_bridge);
     if ctx.has_ovs() {
-        let ovs_bridges = ctx
-            .connect_ovsdb()
-            .and_then(|mut client| ovsdb::list_bridges(&mut client));
+        let ovs_bridges =
+            ctx.connect_ovsdb().and_then(|mut client| ovsdb::list_bridges(&mut client));
         names.extend(ovs_bridges.into_iter().flatten().map(|bridge| bridge.name));
     }
     sort_and_dedup(names)
 }
 
 pub fn list_tunnels(ctx: &Context) -> Vec<String> {
-    let tunnels = ctx
-        .registry()
-        .and_then(|registry| registry.tunnels())
-        .unwrap_or_default();
-    sort_and_dedup(
-        tunnels
-            .into_iter()
-            .map(|tunnel| tunnel.name.to_string())
-            .collect(),
-    )
+    let tunnels = ctx.registry().and_then(|registry| registry.tunnels()).unwrap_or_default();
+    sort_and_dedup(tunnels.into_iter().map(|tunnel| tunnel.name.to_string()).collect())
 }
 
 pub fn list_networks(ctx: &Context) -> Vec<String> {
-    let networks = ctx
-        .registry()
-        .and_then(|registry| registry.networks())
-        .unwrap_or_default();
-    sort_and_dedup(
-        networks
-            .into_iter()
-            .map(|(name, _)| name.to_string())
-            .collect(),
-    )
+    let networks = ctx.registry().and_then(|registry| registry.networks()).unwrap_or_default();
+    sort_and_dedup(networks.into_iter().map(|(name, _)| name.to_string()).collect())
 }
 
 pub fn list_tenants(ctx: &Context) -> Vec<String> {
-    let networks = ctx
-        .registry()
-        .and_then(|registry| registry.networks())
-        .unwrap_or_default();
+    let networks = ctx.registry().and_then(|registry| registry.networks()).unwrap_or_default();
     sort_and_dedup(
         networks
             .into_iter()
@@ -131,14 +98,8 @@ pub fn list_tenants(ctx: &Context) -> Vec<String> {
 /// Lists the interface names that this host's attachments have in their targets.
 pub fn list_attached_ifnames(ctx: &Context) -> Vec<String> {
     let attachments = ctx.registry().and_then(|registry| registry.attachments());
-    let records = attachments
-        .into_iter()
-        .flat_map(|attachments| attachments.records);
-    sort_and_dedup(
-        records
-            .map(|record| record.owner.ifname.to_string())
-            .collect(),
-    )
+    let records = attachments.into_iter().flat_map(|attachments| attachments.records);
+    sort_and_dedup(records.map(|record| record.owner.ifname.to_string()).collect())
 }
 
 pub fn list_hosts(ctx: &Context) -> Vec<String> {
@@ -159,10 +120,8 @@ pub fn list_agent_pause_candidates(ctx: &Context) -> Vec<String> {
 }
 
 fn list_matching_link_names(ctx: &Context, is_wanted: impl Fn(&Link) -> bool) -> Vec<String> {
-    let host_links = ctx
-        .open_host_netlink()
-        .and_then(|mut host| links::list(&mut host))
-        .unwrap_or_default();
+    let host_links =
+        ctx.open_host_netlink().and_then(|mut host| links::list(&mut host)).unwrap_or_default();
     sort_and_dedup(
         host_links
             .into_iter()

@@ -67,11 +67,7 @@ fn suggest_swapping_arguments(
     container: &str,
 ) -> Option<String> {
     // A link with an explicit kind, such as `bridge:lan`, was clearly meant as a link.
-    let LinkSpec {
-        kind: None,
-        name: link_argument,
-    } = &request.link
-    else {
+    let LinkSpec { kind: None, name: link_argument } = &request.link else {
         return None;
     };
     let container_as_link: IfName = container.parse().ok()?;

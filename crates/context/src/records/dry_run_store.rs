@@ -19,10 +19,7 @@ impl Kv for DryRunStore {
             return self.0.txn(txn);
         }
 
-        Ok(TxnResponse {
-            succeeded: true,
-            ..TxnResponse::default()
-        })
+        Ok(TxnResponse { succeeded: true, ..TxnResponse::default() })
     }
 
     fn compact(&self, revision: Revision) -> KvResult<Revision> {

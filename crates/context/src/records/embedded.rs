@@ -60,17 +60,13 @@ impl RecordStore {
     /// Returns `None` after any error, or if another process holds the store's lock.
     fn try_open_embedded_without_waiting(&self) -> Option<Box<dyn Kv>> {
         self.check_embedded_store_allowed().ok()?;
-        let kv = LocalKv::open(&self.config.state_dir)
-            .ok()?
-            .with_lock_timeout(Duration::ZERO);
+        let kv = LocalKv::open(&self.config.state_dir).ok()?.with_lock_timeout(Duration::ZERO);
         self.save_host_name();
 
         // This read fails at once if the store is locked. Later accesses wait as usual.
         kv.get(b"/").ok()?;
         let kv = kv.with_lock_timeout(DEFAULT_LOCK_TIMEOUT);
-        let kv = self
-            .recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite)
-            .ok()?;
+        let kv = self.recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite).ok()?;
         self.run_pending_migration(&*kv).ok()?;
         Some(kv)
     }
@@ -166,11 +162,8 @@ fn has_returned_to_embedded_store(state_dir: &Path, copy: &LocalKv, host: &str) 
     let embedded = LocalKv::open_read_only(state_dir);
 
     let is_newer = modified_at(&state_dir.join(STORE_FILE_NAME)) > modified_at(copy.path());
-    let copy_has_host_records = || {
-        keys::host_record_prefixes(host)
-            .into_iter()
-            .any(|prefix| has_keys(copy, prefix))
-    };
+    let copy_has_host_records =
+        || keys::host_record_prefixes(host).into_iter().any(|prefix| has_keys(copy, prefix));
     let embedded_has_records = || {
         has_keys(&embedded, keys::networks_prefix())
             || host::list_host_names(&embedded).is_ok_and(|hosts| !hosts.is_empty())

@@ -145,9 +145,7 @@ impl FabricFileName {
             Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
             _ => fs::remove_file(&path),
         };
-        file::none_if_not_found(removed)
-            .map(drop)
-            .or_file_error("remove", &path)
+        file::none_if_not_found(removed).map(drop).or_file_error("remove", &path)
     }
 }
 
@@ -172,14 +170,9 @@ pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
 /// Lists the daily backups by name, which puts the oldest first. A backup modified more than a day
 /// in the future was made with a wrong clock, and counts as the oldest.
 pub fn list_daily_backups(state_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(backup_dir_path(state_dir))
-        .into_iter()
-        .flatten();
+    let entries = fs::read_dir(backup_dir_path(state_dir)).into_iter().flatten();
     let mut backups: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    backups.retain(|path| {
-        path.extension()
-            .is_some_and(|extension| extension == "backup")
-    });
+    backups.retain(|path| path.extension().is_some_and(|extension| extension == "backup"));
 
     let tomorrow = SystemTime::now() + Duration::from_hours(24);
     let modified_at = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());

@@ -96,10 +96,8 @@ fn subscribe_to_responses(
     subject: HostQueryKind,
     hosts: &BTreeSet<String>,
 ) -> mpsc::Receiver<ResponseWatchEvent> {
-    let host_by_response_key: BTreeMap<_, _> = hosts
-        .iter()
-        .map(|host| (subject.response_key(host), host.clone()))
-        .collect();
+    let host_by_response_key: BTreeMap<_, _> =
+        hosts.iter().map(|host| (subject.response_key(host), host.clone())).collect();
 
     let (sender, events) = mpsc::channel();
     cache.subscribe(move |change, _| match change {
@@ -123,9 +121,7 @@ fn is_any_response_due(
     responses: &BTreeMap<String, Vec<u8>>,
     is_lost: &dyn Fn(&str) -> bool,
 ) -> bool {
-    hosts
-        .iter()
-        .any(|host| !responses.contains_key(host) && !is_lost(host))
+    hosts.iter().any(|host| !responses.contains_key(host) && !is_lost(host))
 }
 
 impl RecordStore {
@@ -160,18 +156,12 @@ impl RecordStore {
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
-            [KeyRange::from_prefix(
-                keys::all_hosts_marks_and_queries_prefix(),
-            )],
+            [KeyRange::from_prefix(keys::all_hosts_marks_and_queries_prefix())],
         )?;
 
         let events = subscribe_to_responses(&cache, subject, hosts);
 
-        let query = encode(&HostQuery {
-            version: RECORD_VERSION,
-            subject,
-            hosts: hosts.clone(),
-        })?;
+        let query = encode(&HostQuery { version: RECORD_VERSION, subject, hosts: hosts.clone() })?;
         let mut unsent_query = Some(query);
         // The first deadline is for the watch, and the second for the responses.
         let mut deadline = Instant::now() + QUERY_TIMEOUT;

@@ -189,11 +189,7 @@ impl CommittedWritesJournal {
         let mut lines = text[..length].split(|byte| *byte == b'\n');
         let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
         let (header, rewritten_bytes) = serde_json::from_slice(lines.next()?).ok()?;
-        Some(JournalRevisionAndStoreId {
-            position,
-            header,
-            rewritten_bytes,
-        })
+        Some(JournalRevisionAndStoreId { position, header, rewritten_bytes })
     }
 
     /// Reads the journal's first two lines, waiting for a rewrite to end if necessary. The caller
@@ -235,9 +231,8 @@ impl CommittedWritesJournal {
             else {
                 continue;
             };
-            let is_newer = latest
-                .get(&key)
-                .is_none_or(|(known_revision, _)| revision > *known_revision);
+            let is_newer =
+                latest.get(&key).is_none_or(|(known_revision, _)| revision > *known_revision);
             if is_newer {
                 latest.insert(key, (revision, value));
             }
@@ -288,9 +283,7 @@ impl CommittedWritesJournal {
         let header_line = serde_json::to_string(&(header, changes.len()))?;
         let head = format!("{position:0POSITION_DIGITS$}\n{header_line}");
         self.0.set_len(0)?;
-        let written = self
-            .0
-            .write_all_at(&[head.into_bytes(), changes].concat(), 0);
+        let written = self.0.write_all_at(&[head.into_bytes(), changes].concat(), 0);
         written.inspect_err(|_| self.truncate())
     }
 
@@ -329,9 +322,7 @@ impl CommittedWritesJournal {
         }
 
         let _lock = self.lock()?;
-        let Some(head) = self
-            .read_head()
-            .filter(|head| head.header.is_same_boot_and_store(header))
+        let Some(head) = self.read_head().filter(|head| head.header.is_same_boot_and_store(header))
         else {
             return Ok(());
         };
@@ -376,10 +367,7 @@ pub(super) mod tests {
         let header = sample_header();
         let pairs = |entries: &[(&str, &str)]| -> KeyValueMap {
             let bytes = |text: &str| text.as_bytes().to_vec();
-            entries
-                .iter()
-                .map(|(key, value)| (bytes(key), bytes(value)))
-                .collect()
+            entries.iter().map(|(key, value)| (bytes(key), bytes(value))).collect()
         };
         let first = pairs(&[("gone", "1"), ("kept", "a\n\"b\"")]);
         journal.replace_contents(&header, 3, first).unwrap();
@@ -398,13 +386,7 @@ pub(super) mod tests {
         assert_eq!(journal.read_current_records().unwrap(), expected);
         let is_deletion =
             |(_, key, value): &super::JournalEntry<Vec<u8>>| key == b"early" && value.is_none();
-        assert!(
-            journal
-                .read_latest_entry_per_key()
-                .unwrap()
-                .iter()
-                .any(is_deletion)
-        );
+        assert!(journal.read_latest_entry_per_key().unwrap().iter().any(is_deletion));
         assert!(path.metadata().unwrap().len() < REWRITE_SLACK_BYTES + 10_000);
     }
 }

@@ -83,10 +83,8 @@ impl OfflineStoreWithJournal {
             return Ok(ops);
         }
 
-        let changes = self
-            .journal
-            .lock()
-            .and_then(|_lock| self.journal.read_latest_entry_per_key());
+        let changes =
+            self.journal.lock().and_then(|_lock| self.journal.read_latest_entry_per_key());
         for (revision, key, value) in changes.or_fail_with(|| "cannot read the journal".into())? {
             // Apply deletions from the last complete refresh onwards, because a later, partial
             // refresh of the local copy may have missed them.
@@ -141,20 +139,14 @@ fn plan_merging_store_value_into_copy(
         return Ok(vec![Op::delete(key), Op::delete(pre_outage_key)]);
     };
 
-    let change = OfflineChange {
-        key,
-        before: decode_pre_outage_value(&pre_outage.value),
-        now: copy_value,
-    };
+    let change =
+        OfflineChange { key, before: decode_pre_outage_value(&pre_outage.value), now: copy_value };
     let Some(merged) = merge_offline_change(&change, stored) else {
         return Ok(Vec::new());
     };
     // The store's value becomes the new pre-outage value, so that the replay sees just the offline
     // part as a change.
-    Ok(vec![
-        Op::put(change.key, merged),
-        Op::put(pre_outage_key, new_pre_outage_value),
-    ])
+    Ok(vec![Op::put(change.key, merged), Op::put(pre_outage_key, new_pre_outage_value)])
 }
 
 /// Returns the value that a key had before the outage, or `None` if it did not exist. A value is
@@ -234,17 +226,8 @@ mod tests {
                 state_dir: directory.path().into(),
                 members: String::new(),
             };
-            let request = OfflineStoreWithJournal {
-                store,
-                journal,
-                last_synced: Mutex::default(),
-            };
-            Self {
-                shared,
-                copy,
-                request,
-                _directory: directory,
-            }
+            let request = OfflineStoreWithJournal { store, journal, last_synced: Mutex::default() };
+            Self { shared, copy, request, _directory: directory }
         }
 
         fn write_to_store(&self, op: Op) {
@@ -270,10 +253,7 @@ mod tests {
     fn each_read_has_what_the_host_has_written_to_the_store() {
         let outage = OutageFixture::begin();
         outage.write_to_store(Op::put(host_key("c"), "new"));
-        outage.write_to_store(Op::put(
-            keys::host_record_prefixes("other")[1].clone(),
-            "foreign",
-        ));
+        outage.write_to_store(Op::put(keys::host_record_prefixes("other")[1].clone(), "foreign"));
         assert_eq!(outage.read_values(), ["old", "old", "new"]);
 
         outage.write_to_store(Op::delete(host_key("a")));
@@ -290,9 +270,7 @@ mod tests {
         assert_eq!(outage.read_values(), ["old", "new"]);
 
         let journal = &outage.request.journal;
-        journal
-            .append(&sample_header(), revision, revision, &late.success)
-            .unwrap();
+        journal.append(&sample_header(), revision, revision, &late.success).unwrap();
         assert_eq!(outage.read_values(), ["new"]);
     }
 
@@ -308,26 +286,17 @@ mod tests {
         outage.write_to_store(Op::delete(host_key("a")));
         outage.write_to_store(Op::put(host_key("b"), r#"{"w":2}"#));
         assert_eq!(outage.read_values(), [r#"{"w":2,"x":1}"#, r#"{"x":1}"#]);
-        assert_eq!(
-            outage.copy.replay_offline_changes(&outage.shared).unwrap(),
-            Some(0)
-        );
+        assert_eq!(outage.copy.replay_offline_changes(&outage.shared).unwrap(), Some(0));
     }
 
     #[test]
     fn an_offline_deletion_of_a_changed_record_is_left_to_the_replay() {
         let outage = OutageFixture::begin();
-        outage
-            .request
-            .txn(&Txn::unconditional([Op::delete(host_key("a"))]))
-            .unwrap();
+        outage.request.txn(&Txn::unconditional([Op::delete(host_key("a"))])).unwrap();
 
         outage.write_to_store(Op::put(host_key("a"), "new"));
         assert_eq!(outage.read_values(), ["old"]);
-        assert_eq!(
-            outage.copy.replay_offline_changes(&outage.shared).unwrap(),
-            Some(1)
-        );
+        assert_eq!(outage.copy.replay_offline_changes(&outage.shared).unwrap(), Some(1));
     }
 
     #[test]
@@ -335,14 +304,9 @@ mod tests {
         let outage = OutageFixture::begin();
         outage.write_to_store(Op::delete(host_key("a")));
         outage.write_to_store(Op::put(host_key("b"), "new"));
-        outage
-            .shared
-            .txn(&Txn::unconditional([Op::put(host_key("b"), "theirs")]))
-            .unwrap();
+        outage.shared.txn(&Txn::unconditional([Op::put(host_key("b"), "theirs")])).unwrap();
 
-        let missed = outage
-            .copy
-            .refresh_incrementally(&outage.shared, &BTreeSet::new());
+        let missed = outage.copy.refresh_incrementally(&outage.shared, &BTreeSet::new());
         assert_eq!(missed.unwrap(), Some([host_key("a")].into()));
         assert_eq!(outage.read_values(), ["theirs"]);
     }

@@ -74,10 +74,7 @@ impl MirroredStoreCursor {
     /// common server, or the same fabric, is enough.
     fn is_same_store(&self, other: &Self) -> bool {
         let is_same_fabric = self.fabric.is_some() && self.fabric == other.fabric;
-        let shares_member = self
-            .members
-            .iter()
-            .any(|member| other.members.contains(member));
+        let shares_member = self.members.iter().any(|member| other.members.contains(member));
         self.prefix == other.prefix && self.host == other.host && (is_same_fabric || shares_member)
     }
 }
@@ -229,10 +226,7 @@ impl LocalStoreCopy {
             }
         };
 
-        let DeltaWrites {
-            ops,
-            key_count_changes,
-        } = DeltaWrites::plan(&copy, &delta);
+        let DeltaWrites { ops, key_count_changes } = DeltaWrites::plan(&copy, &delta);
         let Ok(mismatched_ranges) = delta.find_key_count_mismatches(&copy, &key_count_changes)
         else {
             return Ok(needs_full_refresh);
@@ -240,10 +234,7 @@ impl LocalStoreCopy {
         // If the key counts differ, the copy has missed deletions, so mark it as incomplete. Should
         // the store become unreachable now, those deletions can then be taken from the journal.
         let complete_at = (!mismatched_ranges.is_empty()).then(|| cursor.last_complete_revision());
-        if self
-            .write_changes(&copy, ops, delta.revision, complete_at)
-            .is_err()
-        {
+        if self.write_changes(&copy, ops, delta.revision, complete_at).is_err() {
             return Ok(needs_full_refresh);
         }
         drop(lock);
@@ -335,8 +326,7 @@ impl LocalStoreCopy {
     fn shows_unhandled_restore(&self, records: &KeyValueMap) -> bool {
         let restored_at =
             restore_record::decode_restore_time(records.get(&keys::last_restore_key()));
-        self.republished_restore_time
-            .is_some_and(|time| time != restored_at)
+        self.republished_restore_time.is_some_and(|time| time != restored_at)
     }
 
     /// Rereads the address reservations that this process changed. Needed if another process has
@@ -352,9 +342,7 @@ impl LocalStoreCopy {
             host_records::read_address_records_held_on_host(shared, &self.source.host, touched)?;
         // An address that this host no longer holds is missing from the store's answer, and is
         // deleted from the copy.
-        let addresses = touched
-            .iter()
-            .filter(|key| keys::parse_network_and_ip(key).is_some());
+        let addresses = touched.iter().filter(|key| keys::parse_network_and_ip(key).is_some());
         let ops = addresses.map(|key| put_or_delete_op(key, held_addresses.remove(key).as_deref()));
         write_in_batches(copy, &Vec::from_iter(ops))
     }
@@ -374,11 +362,7 @@ impl LocalStoreCopy {
             return Ok(());
         }
 
-        let cursor = MirroredStoreCursor {
-            revision,
-            complete_at,
-            ..self.source.clone()
-        };
+        let cursor = MirroredStoreCursor { revision, complete_at, ..self.source.clone() };
         // Write the cursor last, because the update may take several transactions.
         ops.push(Op::put(COPY_SOURCE_KEY, encode(&cursor)?));
         write_in_batches(copy, &ops)
@@ -415,17 +399,12 @@ impl<'a> DeltaWrites<'a> {
             let count_change = i64::from(value.is_some()) - i64::from(copied.is_some());
             key_count_changes.push((&**key, count_change));
         }
-        Self {
-            ops,
-            key_count_changes,
-        }
+        Self { ops, key_count_changes }
     }
 }
 
 fn list_address_keys_to_read(copy: &LocalKv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
-    let copied_addresses = copy
-        .get_prefix(&keys::all_addresses_prefix())
-        .unwrap_or_default();
+    let copied_addresses = copy.get_prefix(&keys::all_addresses_prefix()).unwrap_or_default();
     let mut address_keys = touched.clone();
     address_keys.extend(copied_addresses.into_iter().map(|pair| pair.key));
     address_keys
@@ -496,8 +475,7 @@ impl LocalCopySnapshot {
         if self.revision < position || self.has_offline_changes {
             let networks = keys::networks_prefix();
             let services = keys::services_ports_and_drains_prefix();
-            self.pairs
-                .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
+            self.pairs.retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
         }
 
         journal.extend(self.pairs);
@@ -556,8 +534,7 @@ pub(super) fn read_mirrored_store_cursor(copy: &LocalKv) -> Result<Option<Mirror
 
 /// Returns whether the copy has offline changes to replay. An unreadable copy has none.
 pub(super) fn has_offline_changes(copy: &LocalKv) -> bool {
-    copy.get_prefix(PRE_OUTAGE_VALUE_PREFIX)
-        .is_ok_and(|saved_values| !saved_values.is_empty())
+    copy.get_prefix(PRE_OUTAGE_VALUE_PREFIX).is_ok_and(|saved_values| !saved_values.is_empty())
 }
 
 fn diff_to_ops(current: Vec<KeyValue>, mut desired: KeyValueMap) -> Vec<Op> {
@@ -607,18 +584,10 @@ pub(super) mod tests {
         shared.txn(&Txn::unconditional(puts)).unwrap();
         copy.refresh(&shared, &no_keys).unwrap();
 
-        shared
-            .txn(&Txn::unconditional([Op::delete(deleted.clone())]))
-            .unwrap();
-        let missed = copy
-            .refresh_incrementally(&shared, &no_keys)
-            .unwrap()
-            .unwrap();
+        shared.txn(&Txn::unconditional([Op::delete(deleted.clone())])).unwrap();
+        let missed = copy.refresh_incrementally(&shared, &no_keys).unwrap().unwrap();
         assert_eq!(missed, [deleted].into());
-        assert_eq!(
-            copy.refresh_incrementally(&shared, &missed).unwrap(),
-            Some(no_keys)
-        );
+        assert_eq!(copy.refresh_incrementally(&shared, &missed).unwrap(), Some(no_keys));
         assert!(copy.read_all().unwrap().pairs.keys().eq([&kept]));
     }
 

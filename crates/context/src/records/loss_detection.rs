@@ -127,10 +127,7 @@ fn find_unhandled_restore(
     let latest_progress = copy_progress.max(journal_progress);
     let is_outdated =
         latest_progress.is_some_and(|progress| restore.backup_is_older_than(progress));
-    Some(UnhandledRestore {
-        revision: restore.written,
-        backup: BackupFreshness { is_outdated },
-    })
+    Some(UnhandledRestore { revision: restore.written, backup: BackupFreshness { is_outdated } })
 }
 
 impl LossDetector {
@@ -203,10 +200,7 @@ impl LossDetector {
         let head = self.read_journal_head();
         // The store has everything after all, perhaps because another command has recovered the
         // loss while this one waited for the lock.
-        if head
-            .as_ref()
-            .is_some_and(|head| !head.store_lacks_changes(&registration))
-        {
+        if head.as_ref().is_some_and(|head| !head.store_lacks_changes(&registration)) {
             return claim_host();
         }
 
@@ -242,11 +236,9 @@ impl LossDetector {
         let Some(head) = head else {
             let header = self.header.clone();
             return Ok(match local_copy {
-                Some(copy) => LocalKnowledge {
-                    header,
-                    last_position: copy.position,
-                    pairs: copy.pairs,
-                },
+                Some(copy) => {
+                    LocalKnowledge { header, last_position: copy.position, pairs: copy.pairs }
+                }
                 None => LocalKnowledge {
                     header,
                     last_position: UNKNOWN_POSITION,
@@ -262,16 +254,9 @@ impl LossDetector {
         if let Some(local_copy) = local_copy {
             pairs = local_copy.merge_over_journal(pairs, head.position);
         }
-        let last_position = if head.position == CHANGES_LOST_POSITION {
-            UNKNOWN_POSITION
-        } else {
-            head.position
-        };
-        Ok(LocalKnowledge {
-            header: head.header,
-            last_position,
-            pairs,
-        })
+        let last_position =
+            if head.position == CHANGES_LOST_POSITION { UNKNOWN_POSITION } else { head.position };
+        Ok(LocalKnowledge { header: head.header, last_position, pairs })
     }
 
     /// Notes the loss in `local` and in the journal, so that another command resumes the recovery if
@@ -286,11 +271,8 @@ impl LossDetector {
         local.header.lost_when = unix_now_secs();
         // Remember the highest revision that the store has lost. Reset it after `fabric restore`,
         // because the new store's revisions are unrelated to the earlier ones.
-        local.header.lost_at = if restore.is_some() {
-            0
-        } else {
-            local.header.lost_at.max(local.last_position)
-        };
+        local.header.lost_at =
+            if restore.is_some() { 0 } else { local.header.lost_at.max(local.last_position) };
         add_journal_error_context(self.journal.replace_contents(
             &local.header,
             CHANGES_LOST_POSITION,
@@ -309,9 +291,7 @@ impl LossDetector {
         // own. The host's records then do not count as complete, unless the store was restored.
         let journal_members = &local.header.members;
         let has_known_url = journal_members.is_empty()
-            || journal_members
-                .iter()
-                .any(|member| self.header.members.contains(member));
+            || journal_members.iter().any(|member| self.header.members.contains(member));
         let snapshot = LocalRecordSnapshot {
             host: &self.host,
             pairs: &local.pairs,
@@ -337,10 +317,8 @@ impl LossDetector {
 
         // Of a shared store, read only the addresses that the host knows. For the embedded store,
         // which has no prefix, `None` reads all of them.
-        let known_addresses = local
-            .pairs
-            .into_keys()
-            .filter(|key| keys::parse_network_and_ip(key).is_some());
+        let known_addresses =
+            local.pairs.into_keys().filter(|key| keys::parse_network_and_ip(key).is_some());
         let addresses = header.prefix.is_some().then(|| known_addresses.collect());
         let position = self.read_store_position(kv)?.position;
         let pairs = host_republish::read_records_to_republish(kv, &self.host, addresses)?;
@@ -356,8 +334,7 @@ impl LossDetector {
             let Some(head) = self.read_journal_head() else {
                 return false;
             };
-            self.read_store_position(kv)
-                .is_ok_and(|store| head.store_lacks_changes(&store))
+            self.read_store_position(kv).is_ok_and(|store| head.store_lacks_changes(&store))
         };
         if !store_lacks_changes() {
             return false;
@@ -375,9 +352,7 @@ impl LossDetector {
     fn advance_store_revision(&self, kv: &dyn Kv, lost_at: Revision) -> Result<()> {
         let key = keys::revision_bump_key(&self.host);
         loop {
-            let StoredHostRegistration {
-                position, revision, ..
-            } = self.read_store_position(kv)?;
+            let StoredHostRegistration { position, revision, .. } = self.read_store_position(kv)?;
             if position >= lost_at || lost_at - revision > MAX_SKIPPED_REVISIONS {
                 return Ok(());
             }
@@ -418,16 +393,14 @@ impl LossDetector {
 
         let mut last_check = lock_ignoring_poison(&self.last_check);
         if last_check.elapsed() > RECHECK_INTERVAL {
-            self.detect_and_recover(kv)
-                .map_err(netpipe_store::KvError::from_storage_error)?;
+            self.detect_and_recover(kv).map_err(netpipe_store::KvError::from_storage_error)?;
             *last_check = Instant::now();
         }
 
         // While the store reuses revisions, hold the journal's lock until the change is appended.
         // Otherwise another process would mistake the change for a loss.
-        let reuses_revisions = self
-            .read_journal_head()
-            .is_some_and(|head| head.store_reuses_revisions());
+        let reuses_revisions =
+            self.read_journal_head().is_some_and(|head| head.store_reuses_revisions());
         let _lock = reuses_revisions.then(|| self.journal.lock());
         let response = run()?;
 
@@ -436,11 +409,7 @@ impl LossDetector {
         // for that update.
         let updates_position = !self.is_store_shared() || txn.success.len() < MAX_TXN_OPS;
         let revision = response.revision;
-        let position = if updates_position {
-            revision
-        } else {
-            UNKNOWN_POSITION
-        };
+        let position = if updates_position { revision } else { UNKNOWN_POSITION };
         let journal = &self.journal;
         let header = &self.header;
         if response.succeeded
@@ -490,10 +459,7 @@ impl RecordStore {
                 boot: self.boot_id()?.to_owned(),
                 id: self.store_id()?,
                 prefix: remote.map(|remote| remote.prefix.clone()),
-                members: members
-                    .take(MAX_HEADER_MEMBER_URLS)
-                    .map(ToString::to_string)
-                    .collect(),
+                members: members.take(MAX_HEADER_MEMBER_URLS).map(ToString::to_string).collect(),
                 lost_at: 0,
                 lost_when: 0,
                 restored: 0,
@@ -509,8 +475,7 @@ impl RecordStore {
     /// Builds a detector for inspecting the journal. Returns `None` if there is no journal, and
     /// never creates one.
     fn read_only_loss_detector(&self) -> Option<LossDetector> {
-        self.build_loss_detector(CommittedWritesJournal::open(&self.journal_path()))
-            .ok()?
+        self.build_loss_detector(CommittedWritesJournal::open(&self.journal_path())).ok()?
     }
 
     /// Checks that this host may use a newly opened store, and republishes any of its changes that
@@ -661,9 +626,7 @@ impl RecordStore {
     pub(super) fn open_journal(&self) -> Option<CommittedWritesJournal> {
         let detector = self.read_only_loss_detector()?;
         let header = detector.journal.read_head_blocking()?.header;
-        header
-            .is_same_boot_and_store(&detector.header)
-            .then_some(detector.journal)
+        header.is_same_boot_and_store(&detector.header).then_some(detector.journal)
     }
 
     /// Returns the journal's head, which is saved with each refresh of the local copy.
@@ -683,9 +646,8 @@ impl RecordStore {
         if self.config.fabric.is_none() {
             return Ok(false);
         }
-        let recovery_end = self
-            .last_handled_restore_time()
-            .saturating_add(LOSS_RECOVERY_PERIOD_SECS);
+        let recovery_end =
+            self.last_handled_restore_time().saturating_add(LOSS_RECOVERY_PERIOD_SECS);
         if unix_now_secs() > recovery_end {
             return Ok(false);
         }
@@ -699,10 +661,7 @@ impl RecordStore {
     /// Returns the store ID in the owner marks of this boot's links, as the journal has it. Used if
     /// the state directory has lost the ID.
     pub(super) fn journal_store_id(&self) -> Option<StoreId> {
-        let header = CommittedWritesJournal::open(&self.journal_path())
-            .ok()?
-            .read_head()?
-            .header;
+        let header = CommittedWritesJournal::open(&self.journal_path()).ok()?.read_head()?.header;
         (header.boot == self.boot_id().ok()?).then_some(header.id)
     }
 }

@@ -267,11 +267,7 @@ impl FabricMembership {
     }
 
     pub fn other_manager_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.fabric
-            .managers
-            .iter()
-            .copied()
-            .filter(|ip| *ip != self.address)
+        self.fabric.managers.iter().copied().filter(|ip| *ip != self.address)
     }
 
     /// Returns whether the store member at `ip` serves a linearizable read of the fabric's record.
@@ -317,11 +313,7 @@ impl FabricMembership {
             // Start all threads before joining the first. A probe that panics counts as no
             // response.
             let threads: Vec<_> = addresses.iter().map(spawn_probe).collect();
-            Vec::from_iter(
-                threads
-                    .into_iter()
-                    .map(|thread| thread.join().unwrap_or(false)),
-            )
+            Vec::from_iter(threads.into_iter().map(|thread| thread.join().unwrap_or(false)))
         })
     }
 
@@ -357,10 +349,7 @@ impl FabricMembership {
         mut configured: SharedStoreConfig,
     ) -> Result<SharedStoreConfig> {
         if let Some(etcd) = &self.etcd
-            && configured
-                .urls()
-                .iter()
-                .any(|url| self.replaced_urls.contains(url))
+            && configured.urls().iter().any(|url| self.replaced_urls.contains(url))
         {
             configured.access.endpoints = etcd.to_location()?.access.endpoints;
         }
@@ -392,11 +381,7 @@ impl FabricMembership {
     ) -> Result<SharedStoreConfig> {
         let manager_url =
             |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
-        let urls: Vec<_> = self
-            .manager_addresses()
-            .into_iter()
-            .map(manager_url)
-            .collect();
+        let urls: Vec<_> = self.manager_addresses().into_iter().map(manager_url).collect();
         let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
         access.tls = ClientTlsFiles {
             ca: Some(FabricFileName::Ca.path(state_dir)),
@@ -404,10 +389,7 @@ impl FabricMembership {
             key: Some(FabricFileName::Key.path(state_dir)),
             server_name: Some(MANAGER_TLS_NAME.into()),
         };
-        Ok(SharedStoreConfig {
-            access,
-            prefix: String::new(),
-        })
+        Ok(SharedStoreConfig { access, prefix: String::new() })
     }
 }
 
@@ -476,16 +458,11 @@ mod tests {
             (&[(Wireguard, Some(2)), (Gre, Some(1))], Wireguard),
             // A manager with 0.6.0 has rewritten the record.
             (&[(Vxlan, Some(1)), (Wireguard, None)], Wireguard),
-            (
-                &[(Wireguard, Some(2)), (Wireguard, None), (Vxlan, None)],
-                Wireguard,
-            ),
+            (&[(Wireguard, Some(2)), (Wireguard, None), (Vxlan, None)], Wireguard),
         ] {
-            let mut numbered = (10..)
-                .zip(records)
-                .map(|(generation, &(transport, chosen))| {
-                    build_record(transport, chosen, generation)
-                });
+            let mut numbered = (10..).zip(records).map(|(generation, &(transport, chosen))| {
+                build_record(transport, chosen, generation)
+            });
             let local = Ipv4Addr::LOCALHOST.into();
             let mut membership = FabricMembership::new(numbered.next().unwrap(), "h1", local, 1500);
             for record in numbered {

@@ -94,11 +94,7 @@ impl StoreAccessMode {
 
     /// Returns `Read` for a command that only shows something, and `Claim` for one that changes it.
     pub fn from_read_only_flag(is_read_only: bool) -> Self {
-        if is_read_only {
-            Self::Read
-        } else {
-            Self::Claim
-        }
+        if is_read_only { Self::Read } else { Self::Claim }
     }
 
     pub fn is_read_only(self) -> bool {
@@ -423,10 +419,7 @@ impl RecordStore {
 
         result
             .or_fail_with(|| {
-                format!(
-                    "cannot read `{}`",
-                    state_dir.join(store_id::SYMLINK_NAME).display()
-                )
+                format!("cannot read `{}`", state_dir.join(store_id::SYMLINK_NAME).display())
             })
             .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))
     }

@@ -113,9 +113,7 @@ fn is_key_writable_offline(key: &[u8], is_new: bool) -> bool {
 /// Returns the pre-outage values, which the shared store still has, of the changed keys under
 /// `prefix`.
 pub fn read_pre_outage_values(copy: &dyn Kv, prefix: &[u8]) -> KvResult<KeyValueMap> {
-    let entries = copy
-        .get_prefix(&[PRE_OUTAGE_VALUE_PREFIX, prefix].concat())?
-        .into_iter();
+    let entries = copy.get_prefix(&[PRE_OUTAGE_VALUE_PREFIX, prefix].concat())?.into_iter();
     let pairs = entries.filter_map(|entry| {
         let value = entry.value.strip_prefix(EXISTED_PREFIX)?.to_vec();
         Some((entry.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec(), value))
@@ -156,12 +154,7 @@ impl Kv for OfflineStore {
 }
 
 pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
-    lock::acquire_exclusive(
-        state_dir,
-        "copy",
-        "the copy of the store",
-        &Interrupt::default(),
-    )
+    lock::acquire_exclusive(state_dir, "copy", "the copy of the store", &Interrupt::default())
 }
 
 pub fn build_pre_outage_value_entry(key: &[u8], previous: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {

@@ -28,17 +28,12 @@ impl RecordStore {
         let remote = self
             .shared_store_config()
             .ok_or_else(|| Error::failed("this host has no shared store"))?;
-        let kv = remote.access.open_store(
-            &remote.prefix,
-            keys::agent_last_write_key(&self.config.host),
-        )?;
+        let kv = remote
+            .access
+            .open_store(&remote.prefix, keys::agent_last_write_key(&self.config.host))?;
         // `kv` already adds netpipe's prefix to each key.
         let key_prefix = "";
-        Ok(RemovalFence::wrap_store(
-            self.removal_fence(),
-            kv,
-            key_prefix,
-        ))
+        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, key_prefix))
     }
 
     /// Returns those of `hosts` that have not yet applied the network definitions as of `revision`.
@@ -59,11 +54,8 @@ impl RecordStore {
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
-            [
-                keys::all_hosts_marks_and_queries_prefix(),
-                keys::running_agents_prefix(),
-            ]
-            .map(KeyRange::from_prefix),
+            [keys::all_hosts_marks_and_queries_prefix(), keys::running_agents_prefix()]
+                .map(KeyRange::from_prefix),
         )?;
 
         wait_for_agents(&cache, hosts, revision, interrupt)

@@ -29,9 +29,7 @@ pub fn host_removed_error() -> Error {
 }
 
 pub fn read_removed_hosts_file(state_dir: &Path) -> Result<RemovedHosts> {
-    Ok(FabricFileName::Removed
-        .read_json(state_dir)?
-        .unwrap_or_default())
+    Ok(FabricFileName::Removed.read_json(state_dir)?.unwrap_or_default())
 }
 
 /// Adds removals to the local file, and evicts the oldest entries if it is full. An entry is not
@@ -72,11 +70,8 @@ pub fn read_own_public_key_digest(state_dir: &Path) -> Option<HexBytes32> {
     use base64::Engine as _;
     let pem = FabricFileName::Key.read(state_dir).ok()?;
     let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
-    let der = base64::engine::general_purpose::STANDARD
-        .decode(body)
-        .ok()?;
-    der.last_chunk::<65>()
-        .map(|point| HexBytes32::sha256(point))
+    let der = base64::engine::general_purpose::STANDARD.decode(body).ok()?;
+    der.last_chunk::<65>().map(|point| HexBytes32::sha256(point))
 }
 
 /// Returns `None`, because a build without the etcd client cannot be in a fabric.
@@ -104,10 +99,7 @@ impl RecordStore {
         let _fabric_id = self.config.fabric?;
         let state_dir = self.config.state_dir.clone();
         let key_digest = read_own_public_key_digest(&state_dir)?;
-        Some(RemovalFence {
-            state_dir,
-            key_digest,
-        })
+        Some(RemovalFence { state_dir, key_digest })
     }
 }
 
@@ -119,11 +111,7 @@ impl RemovalFence {
             return kv;
         };
         let removal_key = [prefix.as_bytes(), &keys::removed_host_key(fence.key_digest)].concat();
-        Box::new(FencedStore {
-            kv,
-            fence,
-            removal_key,
-        })
+        Box::new(FencedStore { kv, fence, removal_key })
     }
 }
 
@@ -152,9 +140,7 @@ impl FencedStore {
             let _ = add_to_removed_hosts_file(&self.fence.state_dir, &removal);
         }
 
-        Err(KvError::from_storage_error(
-            host_removed_error().into_generic_failure(),
-        ))
+        Err(KvError::from_storage_error(host_removed_error().into_generic_failure()))
     }
 }
 
@@ -178,9 +164,7 @@ impl Kv for FencedStore {
         }
 
         let mut fenced = txn.clone();
-        fenced
-            .compares
-            .push(Compare::key_missing(self.removal_key.clone()));
+        fenced.compares.push(Compare::key_missing(self.removal_key.clone()));
         let response = self.kv.txn(&fenced)?;
         // Either one of the caller's conditions has failed or the fence's has. A read of the
         // removal record tells which.

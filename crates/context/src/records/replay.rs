@@ -72,9 +72,8 @@ impl LocalStoreCopy {
             }
 
             // Forget the saved values even after a conflict, so that each change is replayed once.
-            let clear_pre_outage_values = changes
-                .iter()
-                .map(|change| Op::delete(change.pre_outage_key()));
+            let clear_pre_outage_values =
+                changes.iter().map(|change| Op::delete(change.pre_outage_key()));
             copy.txn_unsynced(&Txn::unconditional(clear_pre_outage_values))?;
         }
         Ok(Some(conflicts))
@@ -111,20 +110,16 @@ fn build_freed_address_record_ops(
 ) -> Result<Vec<Op>> {
     // Find the attachment's own record among the changes, as it was before the outage. Without one,
     // as for a bridge or a new attachment, there is nothing to record.
-    let previous_record = changes
-        .iter()
-        .filter(|change| keys::parse_attachment_id(&change.key).is_some())
-        .find_map(|change| {
-            attachment_list::decode_attachment(&change.key, change.before.as_ref()?).ok()
-        });
+    let previous_record =
+        changes.iter().filter(|change| keys::parse_attachment_id(&change.key).is_some()).find_map(
+            |change| attachment_list::decode_attachment(&change.key, change.before.as_ref()?).ok(),
+        );
     let Some(record) = previous_record else {
         return Ok(Vec::new());
     };
 
-    let changed_keys = changes
-        .iter()
-        .filter(|change| change.is_effective())
-        .map(|change| &change.key);
+    let changed_keys =
+        changes.iter().filter(|change| change.is_effective()).map(|change| &change.key);
     registry.freed_address_put_ops(&record, changed_keys)
 }
 
@@ -135,10 +130,7 @@ fn replay_batch(
     changes: &[OfflineChange],
     freed_address_ops: Vec<Op>,
 ) -> Result<bool> {
-    let effective: Vec<_> = changes
-        .iter()
-        .filter(|change| change.is_effective())
-        .collect();
+    let effective: Vec<_> = changes.iter().filter(|change| change.is_effective()).collect();
     // There is nothing to write if each key is back at its value from before the outage.
     if effective.is_empty() || try_replay_atomically(shared, &effective, &freed_address_ops)? {
         return Ok(true);
@@ -280,16 +272,11 @@ mod tests {
             let before = Some(record.to_string().into_bytes());
             let now = None;
             let key = keys::attachment_key(&serde_json::from_value(record).unwrap());
-            shared
-                .txn(&Txn::unconditional([Op::put(key.clone(), "changed")]))
-                .unwrap();
+            shared.txn(&Txn::unconditional([Op::put(key.clone(), "changed")])).unwrap();
 
             let changes = [OfflineChange { key, before, now }];
             replay_batch(&shared, &changes, Vec::new()).unwrap();
-            assert_eq!(
-                shared.get(&changes[0].key).unwrap().is_some(),
-                sandbox.is_some()
-            );
+            assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), sandbox.is_some());
         }
     }
 
@@ -310,12 +297,7 @@ mod tests {
             let before = Some(pending.to_string().into_bytes());
             let now = None;
             let key = keys::attachment_key(&serde_json::from_value(pending).unwrap());
-            shared
-                .txn(&Txn::unconditional([Op::put(
-                    key.clone(),
-                    stored.to_string(),
-                )]))
-                .unwrap();
+            shared.txn(&Txn::unconditional([Op::put(key.clone(), stored.to_string())])).unwrap();
 
             let changes = [OfflineChange { key, before, now }];
             replay_batch(&shared, &changes, Vec::new()).unwrap();
@@ -324,11 +306,8 @@ mod tests {
     }
 
     fn merge_json(before: &str, now: &str, stored: &str) -> Option<String> {
-        let change = OfflineChange {
-            key: Vec::new(),
-            before: Some(before.into()),
-            now: Some(now.into()),
-        };
+        let change =
+            OfflineChange { key: Vec::new(), before: Some(before.into()), now: Some(now.into()) };
         let merged = three_way_merge(&change, stored.as_bytes())?;
         Some(String::from_utf8(merged).unwrap())
     }

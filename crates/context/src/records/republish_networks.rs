@@ -96,10 +96,8 @@ impl RepublishPlan {
             .filter(|network| should_republish_network(local, network, stored))
             .cloned()
             .collect();
-        let StoredNetworks {
-            current: mut networks,
-            removed,
-        } = StoredNetworks::classify(local, stored, &to_republish);
+        let StoredNetworks { current: mut networks, removed } =
+            StoredNetworks::classify(local, stored, &to_republish);
         let numbers = TenantNumbers::collect(local, stored);
 
         // `networks` starts with the store's current networks, and grows to the final list. This
@@ -161,8 +159,7 @@ impl RepublishPlan {
             let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
             if is_same_tenant {
                 // `router` is the tenant's number.
-                self.renumbering
-                    .extend(local_record.router.zip(stored_record.router));
+                self.renumbering.extend(local_record.router.zip(stored_record.router));
             } else {
                 self.foreign_networks.insert(name.clone());
             }
@@ -284,10 +281,7 @@ impl TenantNumbers {
         let decode_numbers = |value: &[u8]| decode::<UsedOrRetiredTenantNumbers>(&key, value).ok();
         let stored_pair = stored.iter().find(|pair| pair.key == key);
         let stored_numbers = stored_pair.and_then(|pair| decode_numbers(&pair.value));
-        let local_numbers = local
-            .pairs
-            .get(&key)
-            .and_then(|value| decode_numbers(value));
+        let local_numbers = local.pairs.get(&key).and_then(|value| decode_numbers(value));
 
         // Combine both lists of numbers, and add the number of each network that either side has,
         // in case a list lacks it.
@@ -295,19 +289,12 @@ impl TenantNumbers {
         if let Some(local_numbers) = &local_numbers {
             used.merge(local_numbers);
         }
-        let all_pairs = stored
-            .iter()
-            .map(|pair| (&pair.key, &pair.value))
-            .chain(local.pairs);
+        let all_pairs = stored.iter().map(|pair| (&pair.key, &pair.value)).chain(local.pairs);
         let all_networks =
             all_pairs.filter_map(|(key, value)| NetworkRecord::from_key_value(key, value));
         used.mark_used(all_networks.filter_map(|(_, record)| record.router));
 
-        Self {
-            stored: stored_numbers,
-            has_local_record: local_numbers.is_some(),
-            used,
-        }
+        Self { stored: stored_numbers, has_local_record: local_numbers.is_some(), used }
     }
 
     /// Plans bringing the store's record up to date with the final `networks`. Creates no record if
@@ -317,8 +304,7 @@ impl TenantNumbers {
             return Ok(None);
         }
 
-        self.used
-            .mark_used(networks.iter().filter_map(|(_, record)| record.router));
+        self.used.mark_used(networks.iter().filter_map(|(_, record)| record.router));
         let put = Op::put(keys::tenant_numbers_key(), encode(&self.used)?);
         let has_changed = self.used != self.stored.unwrap_or_default();
         Ok(has_changed.then_some(put))
@@ -385,12 +371,9 @@ fn should_restore_unused_network(
 
     // Do not restore the network if another one, unknown to this host, now has a subnet within it.
     // The network may have been deleted to free that subnet.
-    let unknown_pairs = stored
-        .iter()
-        .filter(|pair| !local.pairs.contains_key(&pair.key));
-    let mut unknown_subnets = unknown_pairs
-        .filter_map(decode_network)
-        .flat_map(|other| other.spec.subnets);
+    let unknown_pairs = stored.iter().filter(|pair| !local.pairs.contains_key(&pair.key));
+    let mut unknown_subnets =
+        unknown_pairs.filter_map(decode_network).flat_map(|other| other.spec.subnets);
     !unknown_subnets.any(|subnet| contains_ip(record, subnet.network()))
 }
 
@@ -464,9 +447,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(directory.path()).unwrap();
         let put = |text| {
-            let ops = parse_test_records(text)
-                .into_iter()
-                .map(|(key, value)| Op::put(key, value));
+            let ops = parse_test_records(text).into_iter().map(|(key, value)| Op::put(key, value));
             let ops = ops.chain([Op::put("revision", "")]);
             kv.txn(&Txn::unconditional(ops)).unwrap().revision
         };
@@ -490,12 +471,7 @@ mod tests {
             assert!(!is_used || kv.get(user.as_bytes()).unwrap().is_some());
             format!("{name}:{tenant}:{number}{}", if is_used { "+" } else { "" })
         };
-        let networks = registry
-            .networks_with_revision()
-            .unwrap()
-            .1
-            .into_iter()
-            .map(format_network);
+        let networks = registry.networks_with_revision().unwrap().1.into_iter().map(format_network);
         (Vec::from_iter(networks).join(" "), conflicts.len())
     }
 
@@ -515,11 +491,7 @@ mod tests {
             ("", "a1:t:7", "a2:t:1", "a1:t:7", 1),
         ] {
             let result = run_republish([backup, since, local], true);
-            assert_eq!(
-                result,
-                (expected.into(), conflicts),
-                "{backup}|{since}|{local}"
-            );
+            assert_eq!(result, (expected.into(), conflicts), "{backup}|{since}|{local}");
         }
     }
 

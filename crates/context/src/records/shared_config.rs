@@ -80,11 +80,9 @@ impl SharedStoreConfig {
         let user = &self.access.user;
         let mut args: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
         let absolute_path = |path: &Path| absolute(path).or_file_error("find", path);
-        for (name, path) in [
-            ("--kv-cacert", &tls.ca),
-            ("--kv-cert", &tls.cert),
-            ("--kv-key", &tls.key),
-        ] {
+        for (name, path) in
+            [("--kv-cacert", &tls.ca), ("--kv-cert", &tls.cert), ("--kv-key", &tls.key)]
+        {
             if let Some(path) = path {
                 args.extend([name.into(), absolute_path(path)?.into()]);
             }
@@ -114,20 +112,16 @@ impl SharedStoreConfig {
     pub fn hash_credentials(&self) -> HexBytes32 {
         let tls = &self.access.tls;
         let user = self.access.user.as_ref();
-        let texts = [
-            user.map(|user| user.name.as_str()),
-            self.password(),
-            tls.server_name.as_deref(),
-        ];
+        let texts =
+            [user.map(|user| user.name.as_str()), self.password(), tls.server_name.as_deref()];
 
         let mut digests = Vec::new();
         for text in texts {
             digests.extend(HexBytes32::sha256(text.unwrap_or_default().as_bytes()).0);
         }
         for path in [&tls.ca, &tls.cert, &tls.key] {
-            let contents = path
-                .as_ref()
-                .and_then(|path| netpipe_base::file::read_key_file(path).ok());
+            let contents =
+                path.as_ref().and_then(|path| netpipe_base::file::read_key_file(path).ok());
             digests.extend(HexBytes32::sha256(&contents.unwrap_or_default()).0);
         }
         HexBytes32::sha256(&digests)

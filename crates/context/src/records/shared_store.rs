@@ -59,21 +59,14 @@ fn choose_connect_timeout(
     is_known_outage: impl FnOnce() -> bool,
 ) -> Option<Duration> {
     // The caller has chosen a timeout. Use it, but always allow a short attempt.
-    if let StoreAccessMode::Restore {
-        timeout: Some(timeout),
-    } = access_mode
-    {
+    if let StoreAccessMode::Restore { timeout: Some(timeout) } = access_mode {
         return Some(timeout.max(OUTAGE_CONNECT_TIMEOUT));
     }
     let is_outage = is_known_outage();
     // Work that can fall back to the local copy gives up soon. Other work has no alternative, so
     // its wait is shortened only during a known outage.
     if access_mode.allows_local_copy() {
-        return Some(if is_outage {
-            OUTAGE_CONNECT_TIMEOUT
-        } else {
-            ELECTION_TIMEOUT
-        });
+        return Some(if is_outage { OUTAGE_CONNECT_TIMEOUT } else { ELECTION_TIMEOUT });
     }
     is_outage.then_some(OUTAGE_TIMEOUT_WITHOUT_COPY)
 }
@@ -92,27 +85,17 @@ impl LocalCopyReader for RecordStore {
     /// Returns this host's attachment records from the local copy, with the revision of its last
     /// refresh. Returns `None` if there is no copy, or it has offline changes.
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)> {
-        let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?)
-            .open()
-            .ok()?;
+        let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?).open().ok()?;
         let (kv, revision) = copy.filter(|(kv, _)| !has_offline_changes(kv))?;
-        Some((
-            revision,
-            kv.get_prefix(&keys::one_host_attachments_prefix(&self.config.host))
-                .ok()?,
-        ))
+        Some((revision, kv.get_prefix(&keys::one_host_attachments_prefix(&self.config.host)).ok()?))
     }
 }
 
 impl SharedStoreConfig {
     /// Returns whether the agent has found this store unreachable.
     pub fn has_known_outage(&self, state_dir: &std::path::Path) -> bool {
-        lock::read_pid_lock_holder(
-            state_dir,
-            OUTAGE_LOCK,
-            &outage_lock_name_from_store_urls(self),
-        )
-        .is_some()
+        lock::read_pid_lock_holder(state_dir, OUTAGE_LOCK, &outage_lock_name_from_store_urls(self))
+            .is_some()
     }
 }
 
@@ -237,11 +220,7 @@ impl RecordStore {
         let kv = kv.map_err(|error| self.explain_connect_error(error))?;
         // `kv` already adds netpipe's prefix to each key.
         let key_prefix = "";
-        Ok(RemovalFence::wrap_store(
-            self.removal_fence(),
-            kv,
-            key_prefix,
-        ))
+        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, key_prefix))
     }
 
     fn connect_and_save_result(
@@ -279,11 +258,7 @@ impl RecordStore {
     /// `answered`. Returns `None` without a shared store.
     fn last_contact_file_path(&self) -> Option<PathBuf> {
         let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
-        Some(lock::pid_lock_path(
-            &self.config.state_dir,
-            "answered",
-            &name,
-        ))
+        Some(lock::pid_lock_path(&self.config.state_dir, "answered", &name))
     }
 
     /// Records in the last-contact file whether the store has answered, if that has changed. Does so
@@ -325,9 +300,7 @@ impl RecordStore {
     /// others' changes.
     pub fn store_may_be_restarting(&self) -> bool {
         self.config.fabric.is_some()
-            && self
-                .outage_duration()
-                .is_none_or(|age| age < RESTART_GRACE_PERIOD)
+            && self.outage_duration().is_none_or(|age| age < RESTART_GRACE_PERIOD)
     }
 
     /// Waits for the shared store until its outage has lasted for `limit`. Returns whether the
@@ -338,17 +311,11 @@ impl RecordStore {
             && !self.is_host_removed()
         {
             // The outage counts from its recorded start, but at least from the start of this wait.
-            let outage_age = self
-                .outage_duration()
-                .unwrap_or_default()
-                .max(started.elapsed());
+            let outage_age = self.outage_duration().unwrap_or_default().max(started.elapsed());
             if outage_age > limit || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
                 break;
             }
-            if remote
-                .connect(&self.config.host, Some(ELECTION_TIMEOUT))
-                .is_ok()
-            {
+            if remote.connect(&self.config.host, Some(ELECTION_TIMEOUT)).is_ok() {
                 return true;
             }
         }
@@ -378,24 +345,19 @@ impl RecordStore {
         };
         let _ = std::thread::Builder::new().spawn(sync);
         if synced.recv_timeout(ELECTION_TIMEOUT) != Ok(true) {
-            let members = self
-                .shared_store_config()
-                .map(SharedStoreConfig::format_member_urls);
+            let members = self.shared_store_config().map(SharedStoreConfig::format_member_urls);
             let _ = self.unreachable_members.set(members.unwrap_or_default());
         }
     }
 
     fn local_copy_has_offline_changes(&self) -> bool {
-        self.open_local_copy()
-            .is_some_and(|kv| has_offline_changes(&kv))
+        self.open_local_copy().is_some_and(|kv| has_offline_changes(&kv))
     }
 
     /// Opens the local copy of this host's records in the shared store, for reading only. Returns
     /// `None` if there is no copy, or if it cannot be opened.
     pub fn open_local_copy(&self) -> Option<LocalKv> {
-        let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?)
-            .open()
-            .ok()?;
+        let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?).open().ok()?;
         copy.map(|(kv, _)| kv)
     }
 
@@ -411,9 +373,7 @@ impl RecordStore {
         }
 
         let copy = LocalStoreCopy::new(&self.config, remote).read_all();
-        Ok(copy
-            .map(|copy| copy.position)
-            .filter(|position| *position > 0))
+        Ok(copy.map(|copy| copy.position).filter(|position| *position > 0))
     }
 
     /// Returns the keys under `prefix` that were changed or deleted during the outage, with the
@@ -444,10 +404,8 @@ impl RecordStore {
             .into_iter()
             .map(|pair| (pair.key, pair.value))
             .collect();
-        let mut stale_keys: BTreeSet<_> = reservation_keys
-            .into_iter()
-            .chain(copied.keys().cloned())
-            .collect();
+        let mut stale_keys: BTreeSet<_> =
+            reservation_keys.into_iter().chain(copied.keys().cloned()).collect();
         cache.read_contents(|cached| {
             stale_keys
                 .retain(|key| cached.get(key).as_deref() != copied.get(key).map(Vec::as_slice));
@@ -524,8 +482,7 @@ impl RecordStore {
             return Ok(0);
         };
         let touched_keys = BTreeSet::new();
-        copy.with_journal_head(self.journal_head())
-            .refresh_fully(shared, &touched_keys)?;
+        copy.with_journal_head(self.journal_head()).refresh_fully(shared, &touched_keys)?;
         Ok(conflict_count)
     }
 
@@ -579,14 +536,8 @@ mod tests {
         assert_eq!(millis(StoreAccessMode::Read), [None, Some(500)]);
         assert_eq!(millis(StoreAccessMode::Report), [Some(3000), Some(100)]);
         assert_eq!(millis(StoreAccessMode::RESTORE), [Some(3000), Some(100)]);
-        let with_timeout = |wait| {
-            millis(StoreAccessMode::restore_with_timeout(
-                Duration::from_millis(wait),
-            ))
-        };
-        assert_eq!(
-            [with_timeout(300), with_timeout(0)],
-            [[Some(300); 2], [Some(100); 2]]
-        );
+        let with_timeout =
+            |wait| millis(StoreAccessMode::restore_with_timeout(Duration::from_millis(wait)));
+        assert_eq!([with_timeout(300), with_timeout(0)], [[Some(300); 2], [Some(100); 2]]);
     }
 }

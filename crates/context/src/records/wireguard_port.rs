@@ -10,9 +10,7 @@ const MAX_ATTEMPTS: usize = 64;
 
 /// Returns the first of `candidates` that neither a socket nor a `published` port uses.
 pub fn find_free(candidates: RangeInclusive<u16>, published: &[&PortMapping]) -> Option<u16> {
-    candidates
-        .take(MAX_ATTEMPTS)
-        .find(|&port| !is_udp_port_taken(port, published))
+    candidates.take(MAX_ATTEMPTS).find(|&port| !is_udp_port_taken(port, published))
 }
 
 fn is_udp_port_taken(port: u16, published: &[&PortMapping]) -> bool {

@@ -32,9 +32,7 @@ fn file_parses_or_error_names_a_valid_line() {
             Err(error) => {
                 assert_error_printable(&error);
                 let message = error.to_string();
-                assert!(is_valid_line(
-                    message.strip_prefix("`/a/b.toml`, line ").unwrap()
-                ));
+                assert!(is_valid_line(message.strip_prefix("`/a/b.toml`, line ").unwrap()));
             }
         }
     });

@@ -30,11 +30,8 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
 fn has_dns_name(record: &AttachmentRecord, name: &str) -> bool {
     // A Compose job shares the names of its service only for the purpose of access lists, so those
     // names must not find it here.
-    let names = if record.is_compose_job() {
-        record.dns_names()
-    } else {
-        record.access_list_names()
-    };
+    let names =
+        if record.is_compose_job() { record.dns_names() } else { record.access_list_names() };
     if names.contains(&name.to_ascii_lowercase()) {
         return true;
     }
@@ -66,10 +63,7 @@ impl Context {
         let wait_timeout = None;
         let is_absent =
             |error: Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-        if self
-            .resolve_target(target, wait_timeout)
-            .is_err_and(is_absent)
-        {
+        if self.resolve_target(target, wait_timeout).is_err_and(is_absent) {
             self.find_attachments_by_alias(target)
         } else {
             Ok(Vec::new())
@@ -79,18 +73,11 @@ impl Context {
     /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
     /// nothing if a local target with that name has attachments.
     pub fn find_attachments_by_alias(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
-        if self
-            .registry()?
-            .target_has_attachments(&self.recorded_target_name(target)?)?
-        {
+        if self.registry()?.target_has_attachments(&self.recorded_target_name(target)?)? {
             return Ok(Vec::new());
         }
 
-        let mut records = self
-            .registry()?
-            .read_all_hosts_records()?
-            .attachments
-            .records;
+        let mut records = self.registry()?.read_all_hosts_records()?.attachments.records;
         records.retain(|record| matches_name_or_alias(record, target));
         records.sort_by_key(|record| record.owner.host != self.host);
         Ok(records)
@@ -127,9 +114,7 @@ impl Context {
     /// Resolves a name to one local target, for a command that can use any replica of a service.
     pub fn resolve_any_local_replica(&self, target: &Target) -> Result<Target> {
         let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
-        let mut local_records = records
-            .iter()
-            .filter(|record| record.owner.host == self.host);
+        let mut local_records = records.iter().filter(|record| record.owner.host == self.host);
         if let Some(first) = local_records.next()
             && local_records.all(|other| are_replicas(first, other))
         {

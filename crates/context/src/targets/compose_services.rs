@@ -14,10 +14,7 @@ pub type ContainerNamesByService = BTreeMap<String, Vec<String>>;
 impl Context {
     #[must_use]
     pub fn with_compose_services(&self, services: ContainerNamesByService) -> Self {
-        Self {
-            services: Rc::new(services),
-            ..self.clone()
-        }
+        Self { services: Rc::new(services), ..self.clone() }
     }
 
     /// Returns the containers of the Compose service that `target` names, or `None` if it names no
@@ -26,14 +23,7 @@ impl Context {
         let Target::Container(name) = target else {
             return None;
         };
-        Some(
-            self.services
-                .get(name)?
-                .iter()
-                .cloned()
-                .map(Target::Container)
-                .collect(),
-        )
+        Some(self.services.get(name)?.iter().cloned().map(Target::Container).collect())
     }
 
     /// Resolves a Compose service to its only container. Any other target is returned unchanged.
@@ -41,17 +31,11 @@ impl Context {
         match self.compose_service_containers(target).as_deref() {
             None => Ok(target.clone()),
             Some([only]) => Ok(only.clone()),
-            Some([]) => Err(
-                Error::not_found(format!("service `{target}` has no container")).with_hint(
-                    format!("start it: {}", command!("docker compose up -d", target)),
-                ),
-            ),
+            Some([]) => Err(Error::not_found(format!("service `{target}` has no container"))
+                .with_hint(format!("start it: {}", command!("docker compose up -d", target)))),
             Some(several) => {
-                Err(
-                    Error::usage(format!("service `{target}` has several containers")).with_hint(
-                        format!("specify one of them: {}", join_with_commas(several)),
-                    ),
-                )
+                Err(Error::usage(format!("service `{target}` has several containers"))
+                    .with_hint(format!("specify one of them: {}", join_with_commas(several))))
             }
         }
     }

@@ -35,11 +35,7 @@ pub fn wait_until_any_ready<'n>(
     timeout: Option<Duration>,
     interrupt: &Interrupt,
 ) -> Result<&'n IfName> {
-    let names_text = names
-        .iter()
-        .map(|name| format!("`{name}`"))
-        .collect::<Vec<_>>()
-        .join(" or ");
+    let names_text = names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(" or ");
     let error_message = || format!("cannot wait for {names_text}");
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
 
@@ -56,16 +52,10 @@ pub fn wait_until_any_ready<'n>(
             };
 
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            return Err(not_ready_error(
-                &names_text,
-                timeout.unwrap_or_default(),
-                most_advanced,
-            ));
+            return Err(not_ready_error(&names_text, timeout.unwrap_or_default(), most_advanced));
         }
         tracing::debug!(named = %names_text, nearest = ?most_advanced, "waiting");
-        events
-            .wait_for_change(interrupt, deadline)
-            .or_fail_with(error_message)?;
+        events.wait_for_change(interrupt, deadline).or_fail_with(error_message)?;
     }
 }
 
@@ -125,10 +115,9 @@ fn not_ready_error(
             "on the host: {}",
             command!("netpipe attach CONTAINER LINK --ifname", ifname)
         )),
-        NotReadyReason::Down => error.with_hint(format!(
-            "bring it up: {}",
-            command!("ip link set", ifname, "up")
-        )),
+        NotReadyReason::Down => {
+            error.with_hint(format!("bring it up: {}", command!("ip link set", ifname, "up")))
+        }
         NotReadyReason::NoCarrier => error.with_hint("its other end, or the host's link, is down"),
     }
 }
@@ -139,37 +128,18 @@ mod tests {
     use netpipe_sys::link::Link;
 
     fn up_link_with_carrier() -> Link {
-        Link {
-            up: true,
-            running: true,
-            carrier: true,
-            ..Link::default()
-        }
+        Link { up: true, running: true, carrier: true, ..Link::default() }
     }
 
     #[test]
     fn only_a_link_with_carrier_is_ready() {
         let ready = up_link_with_carrier();
-        let down = Link {
-            up: false,
-            running: false,
-            carrier: false,
-            ..Link::default()
-        };
-        let fresh = Link {
-            carrier: false,
-            ..up_link_with_carrier()
-        };
-        let dormant = Link {
-            running: false,
-            ..up_link_with_carrier()
-        };
+        let down = Link { up: false, running: false, carrier: false, ..Link::default() };
+        let fresh = Link { carrier: false, ..up_link_with_carrier() };
+        let dormant = Link { running: false, ..up_link_with_carrier() };
 
         assert_eq!(find_not_ready_reason(None), Some(NotReadyReason::Missing));
-        assert_eq!(
-            find_not_ready_reason(Some(&down)),
-            Some(NotReadyReason::Down)
-        );
+        assert_eq!(find_not_ready_reason(Some(&down)), Some(NotReadyReason::Down));
         assert_eq!(
             find_not_ready_reason(Some(&fresh)),
             Some(NotReadyReason::NoCarrier),

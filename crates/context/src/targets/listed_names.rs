@@ -29,11 +29,7 @@ impl Context {
         &self,
         term: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
-        let mut records = self
-            .registry()?
-            .read_all_hosts_records()?
-            .attachments
-            .records;
+        let mut records = self.registry()?.read_all_hosts_records()?.attachments.records;
         records.retain(|record| record.owner.host != self.host);
 
         let mut interfaces = add_peer_views(records);
@@ -50,9 +46,8 @@ impl Context {
         let Some(term) = AttachmentSearchTerm::from_target(target) else {
             return Ok(None);
         };
-        let has_attachments = self
-            .registry()?
-            .target_has_attachments(&self.recorded_target_name(target)?)?;
+        let has_attachments =
+            self.registry()?.target_has_attachments(&self.recorded_target_name(target)?)?;
         if has_attachments {
             return Ok(None);
         }
@@ -72,9 +67,8 @@ impl Context {
         }
 
         match self.find_owner_of_name(target) {
-            Some(owner) if owner != *target => error.with_hint(format!(
-                "`{target}` belongs to `{owner}`: specify that as the target"
-            )),
+            Some(owner) if owner != *target => error
+                .with_hint(format!("`{target}` belongs to `{owner}`: specify that as the target")),
             _ => error,
         }
     }
@@ -149,10 +143,7 @@ pub fn identifies_one_interface(record: &AttachmentRecord, term: &AttachmentSear
 fn matches_across_hosts(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
     let text = term.as_str();
     let network_name = text.trim_prefix("net:");
-    let is_network = record
-        .network
-        .iter()
-        .any(|network| network.as_str() == network_name);
+    let is_network = record.network.iter().any(|network| network.as_str() == network_name);
     let is_tenant = record.tenant.iter().any(|tenant| tenant.as_str() == text);
 
     matches_ip(record, term) || is_network || is_tenant

@@ -27,10 +27,7 @@ impl Context {
         target: &Target,
         timeout: Option<Duration>,
     ) -> Result<ResolvedTarget> {
-        let wait = ContainerWaitOptions {
-            timeout,
-            interrupt: self.interrupt.clone(),
-        };
+        let wait = ContainerWaitOptions { timeout, interrupt: self.interrupt.clone() };
 
         // In a network driver call, use the namespace that the engine passed. If it passed none,
         // use the host's namespace: the link stays there for the engine to move.
@@ -81,9 +78,8 @@ impl Context {
             return default_engine;
         }
 
-        let is_default_engine = default_engine
-            .as_ref()
-            .is_ok_and(|engine| engine.is_at_socket(socket));
+        let is_default_engine =
+            default_engine.as_ref().is_ok_and(|engine| engine.is_at_socket(socket));
         if is_default_engine {
             return default_engine;
         }
@@ -223,23 +219,15 @@ impl Context {
             return Ok(None);
         };
 
-        let is_one_container = records
-            .iter()
-            .all(|record| record.container == last.container);
+        let is_one_container = records.iter().all(|record| record.container == last.container);
         if !is_one_container {
-            return Err(
-                Error::usage(format!("`{prefix}` matches the ids of several containers"))
-                    .with_hint("specify a longer prefix, or a name"),
-            );
+            return Err(Error::usage(format!("`{prefix}` matches the ids of several containers"))
+                .with_hint("specify a longer prefix, or a name"));
         }
         Ok(Some(last.owner.target))
     }
 
     pub fn attachment_id(&self, target: &Target, ifname: &IfName) -> AttachmentId {
-        AttachmentId {
-            host: self.host.clone(),
-            target: target.clone(),
-            ifname: ifname.clone(),
-        }
+        AttachmentId { host: self.host.clone(), target: target.clone(), ifname: ifname.clone() }
     }
 }

@@ -57,10 +57,7 @@ pub fn run_program_in_netns(
     let enter_and_run = || -> Result<_> {
         let warnings = enter_resolved_netns(resolved_target)?;
         let status = Command::new(program).args(arguments).status();
-        Ok((
-            warnings,
-            status.map_err(|error| not_run_error(program, error))?,
-        ))
+        Ok((warnings, status.map_err(|error| not_run_error(program, error))?))
     };
 
     let joined = thread::scope(|scope| {
@@ -96,11 +93,9 @@ fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedT
 /// pass `--wait`, which `netpipe exec` does not have.
 fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> Error {
     match error.kind() {
-        ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => error
-            .replace_hints(format!(
-                "start it first: {}",
-                command!("docker start", target)
-            )),
+        ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
+            error.replace_hints(format!("start it first: {}", command!("docker start", target)))
+        }
         _ => spelling::add_similar_netns_hint(ctx, target, error),
     }
 }

@@ -38,9 +38,8 @@ pub fn find_netns_with_stale_link(
         return Ok(None);
     };
 
-    let mut netlink = netns
-        .run_inside(NetlinkSocket::open)?
-        .or_fail_with(inspection_error_message)?;
+    let mut netlink =
+        netns.run_inside(NetlinkSocket::open)?.or_fail_with(inspection_error_message)?;
     if !has_recorded_link(&mut netlink, record)? {
         return Ok(None);
     }
@@ -88,9 +87,7 @@ fn has_recorded_link(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> 
     let mark = record.owner_mark();
 
     let links = link::list(netlink).or_fail_with(inspection_error_message)?;
-    Ok(links
-        .iter()
-        .any(|link| link.matches_mac_or_owner_mark(mac, Some(&mark))))
+    Ok(links.iter().any(|link| link.matches_mac_or_owner_mark(mac, Some(&mark))))
 }
 
 fn inspection_error_message() -> String {

@@ -46,10 +46,7 @@ impl<'a> OpenTarget<'a> {
         sysctl_keys: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
         let (mut netns_state, target_netlink) = if ctx.origin.leaves_link_on_host() {
-            (
-                build_placeholder_netns_snapshot(ctx, sysctl_keys)?,
-                ctx.open_host_netlink()?,
-            )
+            (build_placeholder_netns_snapshot(ctx, sysctl_keys)?, ctx.open_host_netlink()?)
         } else {
             NetnsSnapshot::read(&resolved_target.netns, sysctl_keys)?
         };
@@ -82,10 +79,7 @@ impl<'a> OpenTarget<'a> {
 
     /// Returns an executor for steps in this target, on the host and in the veth peer's target.
     pub fn executor<'s>(&'s mut self, ctx: &'s Context) -> Executor<'s> {
-        let peer = self
-            .peer
-            .as_mut()
-            .map(|peer| (&peer.resolved_target.netns, &mut peer.netlink));
+        let peer = self.peer.as_mut().map(|peer| (&peer.resolved_target.netns, &mut peer.netlink));
         let target = Some((&self.resolved_target.netns, &mut self.target_netlink));
         Executor::new(&mut self.host_netlink, target, &ctx.interrupt).with_peer_netns(peer)
     }
@@ -153,10 +147,8 @@ impl OpenVethPeerTarget {
                 .with_hint("start it"));
             }
             TargetState::Gone(reason) => {
-                return Err(
-                    Error::failed(format!("the other end does not exist: {reason}"))
-                        .with_hint("`netpipe gc` removes what was recorded"),
-                );
+                return Err(Error::failed(format!("the other end does not exist: {reason}"))
+                    .with_hint("`netpipe gc` removes what was recorded"));
             }
         };
 
@@ -167,10 +159,7 @@ impl OpenVethPeerTarget {
     }
 
     pub fn as_peer_end(&self) -> VethPeerTarget<'_> {
-        VethPeerTarget {
-            enter: &self.exec_prefix,
-            netns_state: &self.netns_state,
-        }
+        VethPeerTarget { enter: &self.exec_prefix, netns_state: &self.netns_state }
     }
 }
 
@@ -180,15 +169,10 @@ fn build_placeholder_netns_snapshot(
     sysctl_keys: impl FnOnce(&NetnsSnapshot) -> Vec<String>,
 ) -> Result<NetnsSnapshot> {
     let lo = links::find(&mut ctx.open_host_netlink()?, &"lo".parse()?)?;
-    let mut netns_state = NetnsSnapshot {
-        links: Vec::from_iter(lo),
-        ..NetnsSnapshot::default()
-    };
+    let mut netns_state = NetnsSnapshot { links: Vec::from_iter(lo), ..NetnsSnapshot::default() };
 
     // Use the host's sysctls, which at least show which keys exist.
     let keys = sysctl_keys(&netns_state).into_iter();
-    netns_state.sysctls = keys
-        .filter_map(|key| Some((key.clone(), sysctl::get(&key)?)))
-        .collect();
+    netns_state.sysctls = keys.filter_map(|key| Some((key.clone(), sysctl::get(&key)?))).collect();
     Ok(netns_state)
 }

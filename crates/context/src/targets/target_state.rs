@@ -159,9 +159,7 @@ fn query_by_sandbox_netns(
     if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
         Ok(TargetState::Here(Box::new(resolved_target)))
     } else {
-        Ok(TargetState::Gone(format!(
-            "`{sandbox}` is now a different namespace"
-        )))
+        Ok(TargetState::Gone(format!("`{sandbox}` is now a different namespace")))
     }
 }
 
@@ -174,9 +172,7 @@ fn reject_if_netns_exists_elsewhere(
 ) -> Result<()> {
     let is_from_this_boot = record.boot_id == ctx.boot_id()?;
     if is_from_this_boot && ctx.find_netns_path(record.netns_cookie).is_some() {
-        return Err(Error::failed(format!(
-            "its network namespace exists, but not at `{sandbox}`"
-        )));
+        return Err(Error::failed(format!("its network namespace exists, but not at `{sandbox}`")));
     }
     Ok(())
 }
@@ -265,9 +261,7 @@ fn inspect_container_cached(
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         result => Some(result?),
     };
-    ctx.engine_answers
-        .borrow_mut()
-        .insert(cache_key, container.clone());
+    ctx.engine_answers.borrow_mut().insert(cache_key, container.clone());
     Ok(container)
 }
 
@@ -345,9 +339,7 @@ fn classify_replacement(
         return Ok(TargetState::Gone(reason.into()));
     }
 
-    resolved_target
-        .described_in
-        .clone_from(&record.described_in);
+    resolved_target.described_in.clone_from(&record.described_in);
     Ok(TargetState::Recreated(Box::new(resolved_target)))
 }
 
@@ -372,10 +364,7 @@ fn has_recorded_name(record: &AttachmentRecord, container: &Container) -> bool {
 
 /// Returns whether `error` says nothing about the container, because the query did not complete.
 fn leaves_state_unknown(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::Interrupted(_) | ErrorKind::Unreachable
-    )
+    matches!(error.kind(), ErrorKind::Interrupted(_) | ErrorKind::Unreachable)
 }
 
 /// Fails if an engine's "no such container" answer cannot be trusted, because it is not the
@@ -421,9 +410,7 @@ fn reject_if_engine_lost_data(
     let reason = if is_container_evidently_running(ctx, record)? {
         "its processes still run"
     } else if !ctx.origin.blocks_engine_api()
-        && engine
-            .query_info(&ctx.interrupt)
-            .is_ok_and(|info| info.has_no_images_or_containers())
+        && engine.query_info(&ctx.interrupt).is_ok_and(|info| info.has_no_images_or_containers())
     {
         "it has no images and no containers at all, as with an empty data directory"
     } else {
@@ -432,13 +419,11 @@ fn reject_if_engine_lost_data(
 
     let address = engine.canonical_socket_path();
     let target = &record.owner.target;
-    Err(Error::failed(format!(
-        "the engine at {address} has no container `{target}`, but {reason}"
-    ))
-    .with_hint(format!(
-        "start it with its data; if the container no longer exists: {}",
-        command!("netpipe detach", target, "--all")
-    )))
+    Err(Error::failed(format!("the engine at {address} has no container `{target}`, but {reason}"))
+        .with_hint(format!(
+            "start it with its data; if the container no longer exists: {}",
+            command!("netpipe detach", target, "--all")
+        )))
 }
 
 /// Returns whether the kernel shows that the record's container still runs: the attachment's host
@@ -516,10 +501,7 @@ fn proves_target_gone(record: &AttachmentRecord, error: &Error) -> Result<bool> 
         // record was created.
         return Ok(record.owner.target.is_pid_based() && record.host_cookie != UNKNOWN_COOKIE);
     }
-    Ok(matches!(
-        error.kind(),
-        ErrorKind::NotFound | ErrorKind::Usage
-    ))
+    Ok(matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage))
 }
 
 fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
@@ -544,8 +526,5 @@ pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> R
     Err(Error::conflict(format!(
         "`{target}` is recorded for container {id}, which still exists under another name"
     ))
-    .with_hint(format!(
-        "detach that one first: {}",
-        command!("netpipe detach", id, "--all")
-    )))
+    .with_hint(format!("detach that one first: {}", command!("netpipe detach", id, "--all"))))
 }

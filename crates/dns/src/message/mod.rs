@@ -200,11 +200,7 @@ fn wire_name_to_text(mut rest: &[u8]) -> Option<String> {
     let mut labels = Vec::new();
     while let [length @ 1..=u8::MAX, tail @ ..] = rest {
         let (label, after_label) = tail.split_at_checked(usize::from(*length))?;
-        labels.push(
-            str::from_utf8(label)
-                .ok()
-                .filter(|label| !label.contains('.'))?,
-        );
+        labels.push(str::from_utf8(label).ok().filter(|label| !label.contains('.'))?);
         rest = after_label;
     }
     Some(labels.join("."))
@@ -273,12 +269,7 @@ impl<'m> DnsMessage<'m> {
             return None;
         }
 
-        let mut message = Self {
-            bytes,
-            question_end,
-            records: Vec::new(),
-            is_complete: false,
-        };
+        let mut message = Self { bytes, question_end, records: Vec::new(), is_complete: false };
         message.is_complete = message.parse_records().is_some();
         Some(message)
     }
@@ -307,9 +298,7 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn end_offset(&self) -> usize {
-        self.records
-            .last()
-            .map_or(self.question_end, |last| last.span.end)
+        self.records.last().map_or(self.question_end, |last| last.span.end)
     }
 
     /// Returns the message's bytes, without anything that follows its last complete record.
@@ -380,9 +369,7 @@ impl<'m> DnsMessage<'m> {
         let targets = Vec::from_iter(final_records().filter_map(|record| self.target_name(record)));
 
         // A server puts the addresses of those hosts in the additional section.
-        let target_records = additional
-            .iter()
-            .filter(|record| targets.contains(&record.owner));
+        let target_records = additional.iter().filter(|record| targets.contains(&record.owner));
         let data = final_records()
             .chain(target_records)
             .filter(|record| record.kind == kind)
@@ -408,20 +395,15 @@ impl<'m> DnsMessage<'m> {
                 data: fixed_fields_start + RECORD_FIXED_BYTES..record.span.end,
             })
         };
-        self.records
-            .iter()
-            .filter(|record| record.section == section)
-            .filter_map(decode)
-            .collect()
+        self.records.iter().filter(|record| record.section == section).filter_map(decode).collect()
     }
 
     fn follow_cnames(&self, start: &[u8], answers: &[DecodedRecord]) -> Vec<Vec<u8>> {
         let mut chain: Vec<Vec<u8>> = Vec::new();
         while chain.len() < MAX_CNAME_CHAIN {
             let name = chain.last().map_or(start, Vec::as_slice);
-            let alias = answers
-                .iter()
-                .find(|record| record.kind == TYPE_CNAME && record.owner == name);
+            let alias =
+                answers.iter().find(|record| record.kind == TYPE_CNAME && record.owner == name);
             match alias.and_then(|record| decompress_name(self.bytes, record.data.start)) {
                 Some(next) => chain.push(next),
                 None => break,
@@ -436,9 +418,8 @@ impl<'m> DnsMessage<'m> {
         if record.kind != self.qtype() {
             return None;
         }
-        let (_, offset) = RDATA_TARGET_NAME_OFFSETS
-            .into_iter()
-            .find(|(kind, _)| *kind == record.kind)?;
+        let (_, offset) =
+            RDATA_TARGET_NAME_OFFSETS.into_iter().find(|(kind, _)| *kind == record.kind)?;
         decompress_name(self.bytes, record.data.start + offset)
     }
 
@@ -527,11 +508,8 @@ impl<'m> DnsMessage<'m> {
             .map(|query_opt| build_response_opt_record(query_opt, code));
 
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
-        let mut bytes = encode_header(
-            self.id(),
-            response_flags(self.flags(), code) | extra_flags,
-            counts,
-        );
+        let mut bytes =
+            encode_header(self.id(), response_flags(self.flags(), code) | extra_flags, counts);
         bytes.extend(self.question_bytes());
         bytes.extend(answers.iter().chain(authority).flatten());
         bytes.extend(opt.iter().flatten());
@@ -647,11 +625,7 @@ impl<'m> DnsMessage<'m> {
             kept_end = record.span.end;
         }
 
-        let flags = if is_truncated {
-            self.flags() | flag::TRUNCATED
-        } else {
-            self.flags()
-        };
+        let flags = if is_truncated { self.flags() | flag::TRUNCATED } else { self.flags() };
         let counts = [1, answer_count, authority_count, opt.iter().len()];
         let mut bytes = encode_header(self.id(), flags, counts);
         bytes.extend(&self.bytes[HEADER_BYTES..kept_end]);

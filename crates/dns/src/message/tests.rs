@@ -39,9 +39,7 @@ fn only_records_that_the_question_leads_to_are_answers() {
 
     let sent = DnsMessage::parse(&bytes).unwrap();
     let response = sent.build_response(rcode::NOERROR, 0, &records, &[]);
-    let (names, addresses) = DnsMessage::parse(&response)
-        .unwrap()
-        .answer_targets_and_rdata(1);
+    let (names, addresses) = DnsMessage::parse(&response).unwrap().answer_targets_and_rdata(1);
 
     assert_eq!(addresses, [[192, 0, 2, 1]]);
     assert!(names.len() == 1 && names[0].starts_with("edge."));
@@ -52,13 +50,7 @@ fn only_records_that_the_question_leads_to_are_answers() {
 fn labels_and_names_have_their_limits() {
     let label = "a".repeat(63);
     let longest = format!("{label}.{label}.{label}.{}", "a".repeat(61));
-    for bad in [
-        &format!("{label}a"),
-        &format!("{longest}a"),
-        "a..b",
-        "a.",
-        "",
-    ] {
+    for bad in [&format!("{label}a"), &format!("{longest}a"), "a..b", "a.", ""] {
         assert_eq!(encode_name(bad), None, "{bad}");
     }
 
@@ -85,11 +77,7 @@ fn only_the_answer_to_the_question_is_accepted() {
         sent.validate_response(&other).map(|(verdict, _)| verdict)
     };
 
-    assert_eq!(
-        changed(HEADER_BYTES + 1, 0x20),
-        Some(UpstreamResponseQuality::Found),
-        "case"
-    );
+    assert_eq!(changed(HEADER_BYTES + 1, 0x20), Some(UpstreamResponseQuality::Found), "case");
 
     let end = bytes.len();
     // Flip a bit in the ID, the response flag, the opcode, the question count, the name, the
@@ -100,29 +88,19 @@ fn only_the_answer_to_the_question_is_accepted() {
     }
 
     let verdict = |received: &[u8]| sent.validate_response(received).map(|(verdict, _)| verdict);
-    assert_eq!(
-        verdict(&valid[..valid.len() - 1]),
-        Some(UpstreamResponseQuality::Truncated)
-    );
+    assert_eq!(verdict(&valid[..valid.len() - 1]), Some(UpstreamResponseQuality::Truncated));
 
     // Only a failure may leave out the question.
     let bare = |code| verdict(&encode_header(7, flag::RESPONSE | code, [0; 4]));
     assert_eq!(bare(rcode::REFUSED), Some(UpstreamResponseQuality::Failed));
-    assert_eq!(
-        bare(rcode::FORMERR),
-        Some(UpstreamResponseQuality::NotUnderstood)
-    );
+    assert_eq!(bare(rcode::FORMERR), Some(UpstreamResponseQuality::NotUnderstood));
     assert_eq!(bare(rcode::NXDOMAIN), None);
 
     let mut empty = sent.build_response(rcode::NOERROR, 0, &[], &[]);
     assert_eq!(verdict(&empty), Some(UpstreamResponseQuality::Absent));
     // Clear the flag "recursion available".
     empty[3] = 0;
-    assert_eq!(
-        verdict(&empty),
-        Some(UpstreamResponseQuality::Failed),
-        "a referral"
-    );
+    assert_eq!(verdict(&empty), Some(UpstreamResponseQuality::Failed), "a referral");
 }
 
 #[test]

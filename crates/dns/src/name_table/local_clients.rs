@@ -49,10 +49,7 @@ pub(super) struct LocalClient {
 fn engine_and_netpipe_network_names(record: &AttachmentRecord) -> Option<(String, String)> {
     let (_, engine_name) = record.engine_network.as_ref()?.engine_and_name()?;
     let netpipe_name = record.network.as_ref()?.as_str();
-    Some((
-        engine_name.to_ascii_lowercase(),
-        netpipe_name.to_ascii_lowercase(),
-    ))
+    Some((engine_name.to_ascii_lowercase(), netpipe_name.to_ascii_lowercase()))
 }
 
 impl NameTable {
@@ -62,8 +59,7 @@ impl NameTable {
         record: &AttachmentRecord,
     ) {
         if let Some((engine_name, netpipe_name)) = engine_and_netpipe_network_names(record) {
-            self.networks_by_engine_name
-                .add_or_remove(edit, &engine_name, netpipe_name);
+            self.networks_by_engine_name.add_or_remove(edit, &engine_name, netpipe_name);
         }
         let segment = SegmentId::from_record(record);
         if let Some(segment) = &segment {
@@ -78,15 +74,11 @@ impl NameTable {
             is_internal: engine_network.is_some_and(|network| network.internal),
             cookie: (!record.awaits_engine_move()).then_some(record.netns_cookie),
             endpoint: engine_network.map(|network| network.container.clone()),
-            attachment: self
-                .tenant
-                .is_some()
-                .then(|| Arc::new(DnsAttachment::from_record(record))),
+            attachment: self.tenant.is_some().then(|| Arc::new(DnsAttachment::from_record(record))),
         };
 
         for address in record.static_and_leased_addresses() {
-            self.clients
-                .add_or_remove(edit, &address.ip(), client.clone());
+            self.clients.add_or_remove(edit, &address.ip(), client.clone());
         }
     }
 
@@ -110,11 +102,7 @@ impl NameTable {
     }
 
     pub fn quota_key_for(&self, address: IpAddr) -> ClientQuotaKey {
-        if self
-            .servers
-            .iter()
-            .any(|(_, server)| server.ip() == address)
-        {
+        if self.servers.iter().any(|(_, server)| server.ip() == address) {
             return ClientQuotaKey::Host;
         }
 
@@ -127,8 +115,7 @@ impl NameTable {
     }
 
     pub fn is_client_on_internal_network(&self, address: IpAddr) -> bool {
-        self.local_client_by_address(address)
-            .is_some_and(|client| client.is_internal)
+        self.local_client_by_address(address).is_some_and(|client| client.is_internal)
     }
 
     pub(crate) fn local_attachment_by_address(&self, address: IpAddr) -> Option<&DnsAttachment> {
@@ -143,9 +130,7 @@ impl NameTable {
         joined: &JoinedDockerEndpoints,
     ) -> Option<u64> {
         let client = self.local_client_by_address(address)?;
-        client
-            .cookie
-            .or_else(|| joined.netns_cookie(client.endpoint.as_ref()?))
+        client.cookie.or_else(|| joined.netns_cookie(client.endpoint.as_ref()?))
     }
 
     /// Returns the addresses of the local containers. Outside a tenant, only those that can reach

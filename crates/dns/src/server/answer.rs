@@ -63,10 +63,7 @@ impl DnsServer {
         listener: &ListenerNetnsAndAddress,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
-        if !self
-            .is_client_served(query_bytes, client_info.address, listener)
-            .await
-        {
+        if !self.is_client_served(query_bytes, client_info.address, listener).await {
             return None;
         }
 
@@ -78,9 +75,7 @@ impl DnsServer {
             action = self.choose_query_action(query_bytes, client_info, listener)?;
         }
 
-        let answer = self
-            .run_query_action(action, query_bytes, client_info)
-            .await;
+        let answer = self.run_query_action(action, query_bytes, client_info).await;
         answer.or_else(|| crate::build_servfail_response(query_bytes))
     }
 
@@ -99,9 +94,7 @@ impl DnsServer {
             return true;
         }
 
-        self.names
-            .refresh_and_check_client_known(listener.tenant(), address)
-            .await
+        self.names.refresh_and_check_client_known(listener.tenant(), address).await
     }
 
     /// Returns `None` if the query gets no response.
@@ -140,11 +133,7 @@ impl DnsServer {
         // A tenant's looped-back query seems to come from the host. Answering it from the host's
         // view would show the tenant names from outside the tenant, so forward it again.
         let is_from_host = lookup.client.quota_key == ClientQuotaKey::Host;
-        if is_from_host
-            && self
-                .forwarder
-                .is_looped_back_tenant_query(lookup.query_bytes)
-        {
+        if is_from_host && self.forwarder.is_looped_back_tenant_query(lookup.query_bytes) {
             return AnswerOrForwardDecision::Forward;
         }
 
@@ -210,10 +199,7 @@ impl DnsServer {
         let is_any_container_starting = lookup.state.starting > 0;
         let include_netpipe_subnets = is_any_container_starting
             && !name.starts_with("tasks.")
-            && !lookup
-                .view
-                .name_tables()
-                .any(|names| names.is_withheld(name));
+            && !lookup.view.name_tables().any(|names| names.is_withheld(name));
         let subnets = container.read_connected_subnets(include_netpipe_subnets);
         if subnets.is_empty() {
             AnswerOrForwardDecision::Answer(local_answer)
@@ -228,8 +214,7 @@ impl DnsServer {
         if has_outbound_list(policy) {
             let name = crate::lowercase_qname(lookup.query_bytes);
             let is_refused = false;
-            self.histories
-                .record_query(lookup.state, policy, &name, is_refused);
+            self.histories.record_query(lookup.state, policy, &name, is_refused);
         }
     }
 
@@ -275,19 +260,13 @@ impl DnsServer {
         // Fail instead of forwarding: the client's record has not arrived yet, and may have an
         // outbound list.
         let address = lookup.client_info.address;
-        if lookup
-            .state
-            .is_client_record_missing(lookup.tenant, address)
-        {
+        if lookup.state.is_client_record_missing(lookup.tenant, address) {
             return crate::build_servfail_response(lookup.query_bytes).map(QueryAction::Send);
         }
 
         let route = self.build_upstream_route(lookup, &policy);
         if !has_outbound_list(&policy) {
-            return Some(QueryAction::Forward {
-                route,
-                local_answer: None,
-            });
+            return Some(QueryAction::Forward { route, local_answer: None });
         }
 
         let name = crate::lowercase_qname(lookup.query_bytes);
@@ -316,18 +295,13 @@ impl DnsServer {
         // The route lists the places that may be asked: `netns_upstreams` from inside the
         // container's namespace, and the host's own servers if `uses_host_servers` is set. The
         // host's servers are ruled out for an internal network, and by `--dns` servers.
-        let network_upstreams = if has_custom_servers {
-            None
-        } else {
-            self.find_network_upstreams(lookup)
-        };
+        let network_upstreams =
+            if has_custom_servers { None } else { self.find_network_upstreams(lookup) };
         let route = ClientUpstreamRoute {
             address,
             quota_key: lookup.client.quota_key,
             netns_upstreams: container.and_then(ContainerDnsAttachments::netns_upstreams),
-            server: view
-                .bridge_listen_address()
-                .filter(|_| network_upstreams.is_none()),
+            server: view.bridge_listen_address().filter(|_| network_upstreams.is_none()),
             is_in_tenant: view.has_tenant_network(),
             uses_host_servers: (view.may_use_host_resolvers() || network_upstreams.is_some())
                 && !is_internal_non_container
@@ -342,18 +316,12 @@ impl DnsServer {
     }
 
     fn find_network_upstreams(&self, lookup: &LocalLookup<'_>) -> Option<NetworkUpstreams> {
-        let listed = lookup
-            .view
-            .find_network_servers(lookup.client_info.address)?;
+        let listed = lookup.view.find_network_servers(lookup.client_info.address)?;
         let find_netns = || {
             let container = lookup.client.container.as_ref();
             container
                 .and_then(ContainerDnsAttachments::find_netns)
-                .or_else(|| {
-                    lock_ignoring_poison(&self.routers)
-                        .get(lookup.tenant?)
-                        .cloned()
-                })
+                .or_else(|| lock_ignoring_poison(&self.routers).get(lookup.tenant?).cloned())
         };
         let netns = (!listed.near.is_empty()).then(find_netns).flatten();
         Some(NetworkUpstreams::new(listed, netns))
@@ -388,29 +356,19 @@ impl DnsServer {
     ) -> Option<Vec<u8>> {
         match action {
             QueryAction::Send(answer) => Some(answer),
-            QueryAction::Forward {
-                route,
-                local_answer,
-            } => {
+            QueryAction::Forward { route, local_answer } => {
                 let query = DnsMessage::parse(query_bytes)?;
                 self.resolve_via_etc_hosts_or_upstream(&query, client_info, &route, local_answer)
                     .await
             }
             QueryAction::CheckOutboundLists(filtered) => {
                 let query = DnsMessage::parse(query_bytes)?;
-                self.resolve_and_allow_ips(&filtered, &query, client_info)
-                    .await
+                self.resolve_and_allow_ips(&filtered, &query, client_info).await
             }
-            QueryAction::CompareWithDocker {
-                route,
-                local_answer,
-                subnets,
-            } => {
+            QueryAction::CompareWithDocker { route, local_answer, subnets } => {
                 let query = DnsMessage::parse(query_bytes)?;
-                let docker_answer = self
-                    .forwarder
-                    .query_docker_dns_within_subnets(&subnets, &query, &route)
-                    .await;
+                let docker_answer =
+                    self.forwarder.query_docker_dns_within_subnets(&subnets, &query, &route).await;
                 adapt_to_client(docker_answer, &query, client_info).or(Some(local_answer))
             }
         }
@@ -480,10 +438,7 @@ impl IdentifiedClient {
         }
 
         let container = find_container_by_address(state, names, address, listener.tenant());
-        Self {
-            quota_key: names.quota_key_for(address),
-            container,
-        }
+        Self { quota_key: names.quota_key_for(address), container }
     }
 
     fn outbound_policy(
@@ -533,11 +488,7 @@ fn find_container_by_address(
     let is_address_verified = names
         .network_containing(address)
         .is_some_and(|network| network.vlan.is_none() && !network.layer2);
-    if is_address_verified {
-        Some(container)
-    } else {
-        Some(container.restricted_to_tenant(tenant))
-    }
+    if is_address_verified { Some(container) } else { Some(container.restricted_to_tenant(tenant)) }
 }
 
 /// For a container in a tenant, lets Docker override a local answer only with an address in the

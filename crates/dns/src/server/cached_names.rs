@@ -70,14 +70,7 @@ impl CachedNamesAndAttachments {
     ) -> Self {
         let mut names = NameTablesByTenant::default();
         names.excluded_hosts = excluded_hosts;
-        Self {
-            names,
-            liveness: HostLiveness::new(&host),
-            joined,
-            host,
-            boot,
-            ..Self::default()
-        }
+        Self { names, liveness: HostLiveness::new(&host), joined, host, boot, ..Self::default() }
     }
 
     pub fn container_by_netns_cookie(&self, cookie: u64) -> ContainerDnsAttachments {
@@ -121,8 +114,7 @@ impl CachedNamesAndAttachments {
                 }
             }
             RecordChange::Agent(host, agent) => {
-                self.liveness
-                    .set_agent_present(host, agent.now.exists(), Instant::now());
+                self.liveness.set_agent_present(host, agent.now.exists(), Instant::now());
             }
             _ => {}
         }
@@ -162,8 +154,7 @@ impl CachedNamesAndAttachments {
     /// `apply_local_attachment_change` first.
     fn apply_attachment_change(&mut self, change: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         for (edit, record) in remove_old_then_add_new_edits(change) {
-            self.names
-                .add_or_remove_attachment(edit, record, &self.host);
+            self.names.add_or_remove_attachment(edit, record, &self.host);
             self.owners.record_attachment_names(edit, record);
             self.update_last_owners(edit, record);
             if self.is_from_this_host_and_boot(record) {
@@ -188,8 +179,7 @@ impl CachedNamesAndAttachments {
             let is_freed =
                 is_local_removal && self.names.is_client_record_missing(Some(tenant), ip);
             if is_freed {
-                self.last_owners
-                    .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
+                self.last_owners.insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
             } else {
                 self.last_owners.remove(&key);
             }
@@ -226,17 +216,13 @@ impl CachedNamesAndAttachments {
                         self.joined.notify_container_changed(cookie);
                     }
                 }
-                self.names
-                    .add_or_remove_network(edit, name.clone(), spec.clone());
+                self.names.add_or_remove_network(edit, name.clone(), spec.clone());
             }
         }
     }
 
     pub(super) fn replace_local_attachments(&mut self, records: &BTreeMap<Vec<u8>, Vec<u8>>) {
-        let removed = self
-            .local_records
-            .keys()
-            .filter(|key| !records.contains_key(*key));
+        let removed = self.local_records.keys().filter(|key| !records.contains_key(*key));
         for key in removed.cloned().collect::<Vec<_>>() {
             // The previous value is taken from `local_records`, so the change needs none.
             let no_value = None;
@@ -260,9 +246,7 @@ impl CachedNamesAndAttachments {
 
         let mut state = write_lock(locked_state);
         new_state.carry_over_from(&mut state);
-        new_state
-            .liveness
-            .set_present_agents(&agent_hosts.collect(), Instant::now());
+        new_state.liveness.set_present_agents(&agent_hosts.collect(), Instant::now());
         new_state.report_everything_changed(&state);
         *state = new_state;
     }
@@ -329,9 +313,7 @@ impl CachedNamesAndAttachments {
 fn remove_old_then_add_new_edits<'v, T>(
     record: &'v RecordBeforeAndAfter<'_, T>,
 ) -> impl Iterator<Item = (MapEditKind, &'v T)> {
-    let edits = [MapEditKind::Remove, MapEditKind::Add]
-        .into_iter()
-        .zip(record.before_and_after());
+    let edits = [MapEditKind::Remove, MapEditKind::Add].into_iter().zip(record.before_and_after());
     edits.filter_map(|(edit, record)| Some((edit, record?)))
 }
 
@@ -358,9 +340,7 @@ mod tests {
         let record: AttachmentRecord = serde_json::from_str(text).unwrap();
         let key = (record.tenant.clone().unwrap(), IpAddr::from([10, 0, 0, 5]));
         let shared = RwLock::new(CachedNamesAndAttachments::default());
-        write_lock(&shared)
-            .last_owners
-            .insert(key.clone(), record.clone(), MAX_REMEMBERED_STOPPED);
+        write_lock(&shared).last_owners.insert(key.clone(), record.clone(), MAX_REMEMBERED_STOPPED);
 
         CachedNamesAndAttachments::replace_all_records(&shared, &CacheContents::default());
 

@@ -158,13 +158,7 @@ async fn remove_pending_nat_rules(
 
 async fn wait_for_next_attempt(cookie: u64, retry_count: u32) -> Attempt {
     tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << retry_count)).await;
-    Attempt {
-        notice: ContainerChangeNotice {
-            cookie,
-            reply: None,
-        },
-        retry_count: retry_count + 1,
-    }
+    Attempt { notice: ContainerChangeNotice { cookie, reply: None }, retry_count: retry_count + 1 }
 }
 
 async fn handle_notice(
@@ -193,14 +187,9 @@ async fn handle_notice(
 
     // Hide the other name servers only if netpipe does not listen inside the container. `None`
     // restores any that were hidden before.
-    let resolv_conf_to_restrict = if is_listening {
-        None
-    } else {
-        find_resolv_conf_to_restrict(server, &container)
-    };
-    server
-        .fallbacks
-        .set_other_nameservers_hidden(cookie, resolv_conf_to_restrict.as_deref());
+    let resolv_conf_to_restrict =
+        if is_listening { None } else { find_resolv_conf_to_restrict(server, &container) };
+    server.fallbacks.set_other_nameservers_hidden(cookie, resolv_conf_to_restrict.as_deref());
     if let Some(reply) = reply {
         let _ = reply.send(is_listening);
     }
@@ -264,12 +253,7 @@ fn describe_listen_failure(
     let name = &container.links.first()?.target;
     let hint = "remove the cause, and restart the container";
     let detail = format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
-    Some(UnrepairedProblemReport::new(
-        "container",
-        name,
-        detail,
-        hint,
-    ))
+    Some(UnrepairedProblemReport::new("container", name, detail, hint))
 }
 
 /// Starts listening in a container's namespace if `upstream_to_replace`, which is Docker's DNS
@@ -379,23 +363,14 @@ async fn listen_and_divert_docker_dns(
     let Some(open_result) = open_task.await.or_fail_with(listen_error_context)? else {
         return Ok(None);
     };
-    let ListenerDescriptors {
-        sockets,
-        divert_table,
-    } = open_result?;
+    let ListenerDescriptors { sockets, divert_table } = open_result?;
 
     let location = ListenerNetnsAndAddress {
         netns: ListenerNetns::Container(cookie),
         address: DOCKER_DNS_IP.into(),
     };
-    let handle = server
-        .spawn_listener(sockets, location)
-        .or_fail_with(listen_error_context)?;
-    Ok(Some(ContainerListener {
-        divert_table,
-        handle,
-        watched_pid: None,
-    }))
+    let handle = server.spawn_listener(sockets, location).or_fail_with(listen_error_context)?;
+    Ok(Some(ContainerListener { divert_table, handle, watched_pid: None }))
 }
 
 struct ListenerDescriptors {
@@ -424,13 +399,7 @@ fn open_descriptors(
     };
     let (socket, store_guard) =
         fd_store::claim_or_create_fd(&fd_name, create_table_and_block_docker_dns)?;
-    Ok(ListenerDescriptors {
-        sockets,
-        divert_table: DivertTable {
-            socket,
-            store_guard,
-        },
-    })
+    Ok(ListenerDescriptors { sockets, divert_table: DivertTable { socket, store_guard } })
 }
 
 async fn stop_listener(
@@ -446,11 +415,7 @@ async fn stop_listener(
 
     // If the namespace is gone, close the table's socket only after systemd has had time to close
     // its own copy.
-    let delay = if netns_still_exists {
-        Duration::ZERO
-    } else {
-        SYSTEMD_FD_CLOSE_DELAY
-    };
+    let delay = if netns_still_exists { Duration::ZERO } else { SYSTEMD_FD_CLOSE_DELAY };
     let listener = listeners.active.remove(&cookie);
     if let Some(divert_table) = listener.map(|listener| listener.divert_table) {
         divert_table.close_after(delay);

@@ -59,10 +59,7 @@ impl Reply {
 
 async fn handle_connection(server: Arc<DnsServer>, mut stream: UnixStream) -> io::Result<()> {
     let mut request_bytes = Vec::new();
-    (&mut stream)
-        .take(MAX_REQUEST_BYTES)
-        .read_to_end(&mut request_bytes)
-        .await?;
+    (&mut stream).take(MAX_REQUEST_BYTES).read_to_end(&mut request_bytes).await?;
     let request = serde_json::from_slice(&request_bytes)?;
 
     match run_request(&server, request).await? {
@@ -87,11 +84,7 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
         DnsControlRequest::Identity => Ok(Reply::Send(server.identity.clone())),
         // `clients` are about to get the outbound list `list`. Add the addresses that they have
         // already resolved, and that the list allows, to the tenant's firewall.
-        DnsControlRequest::Prepare {
-            tenant,
-            clients,
-            list,
-        } => {
+        DnsControlRequest::Prepare { tenant, clients, list } => {
             let histories = &server.histories;
             let writer = &server.resolved_ips_writer;
             for entries in histories.build_resolved_ip_entries(&tenant, &clients, &list) {
@@ -114,9 +107,7 @@ async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Resu
         }
         DnsControlRequest::Claim(project, service) => {
             let state = server.names.read_lock();
-            state
-                .owners
-                .record_compose_service(project.as_str(), service.as_str());
+            state.owners.record_compose_service(project.as_str(), service.as_str());
             Reply::json(&())
         }
         // Each of these ends the process. `Retire` also returns the containers to their engines'

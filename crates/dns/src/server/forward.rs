@@ -165,9 +165,7 @@ impl DnsForwarder {
         let Some(same_question) = in_flight.get(&query.deduplication_key()) else {
             return false;
         };
-        same_question
-            .iter()
-            .any(|pending| predicate(pending) && pending.id == query.id())
+        same_question.iter().any(|pending| predicate(pending) && pending.id == query.id())
     }
 
     async fn query_netns_servers(
@@ -190,11 +188,7 @@ impl DnsForwarder {
         let waiter = self.join_or_add_in_flight_query(query, route, selection)?;
         let in_flight_query = &waiter.query;
         let send_query = || self.query_upstreams(query, route, in_flight_query);
-        in_flight_query
-            .response
-            .get_or_init(send_query)
-            .await
-            .clone()
+        in_flight_query.response.get_or_init(send_query).await.clone()
     }
 
     /// Joins the in-flight query with the same question, client and servers, or adds a new one.
@@ -227,17 +221,10 @@ impl DnsForwarder {
             Arc::clone(identical)
         } else {
             let added = Arc::new(InFlightQuery::new(route, selection));
-            in_flight
-                .entry(key.clone())
-                .or_default()
-                .push(Arc::clone(&added));
+            in_flight.entry(key.clone()).or_default().push(Arc::clone(&added));
             added
         };
-        Some(InFlightWaiter {
-            in_flight: &self.in_flight,
-            key,
-            query: in_flight_query,
-        })
+        Some(InFlightWaiter { in_flight: &self.in_flight, key, query: in_flight_query })
     }
 
     async fn query_upstreams(
@@ -272,9 +259,7 @@ impl DnsForwarder {
         // bridge, and know names that the host's servers do not.
         let may_fall_back = selection.has_host_servers && route.quota_key != ClientQuotaKey::Host;
         if may_fall_back && let Some(bridge_address) = route.server {
-            return attempt
-                .fall_back_to_colocated_server(response, bridge_address)
-                .await;
+            return attempt.fall_back_to_colocated_server(response, bridge_address).await;
         }
         response
     }
@@ -294,9 +279,7 @@ fn read_config_for_network(network: &NetworkUpstreams, has_exit: bool) -> Upstre
 
 fn has_address_in_subnets(answer: &[u8], subnets: &[IpNetwork]) -> bool {
     let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
-    crate::extract_answer_addresses(answer)
-        .iter()
-        .any(is_inside)
+    crate::extract_answer_addresses(answer).iter().any(is_inside)
 }
 
 /// Returns the time at which 90% of the host's resolver timeout will have passed. A client that
@@ -320,10 +303,7 @@ impl ServerSelection {
     }
 
     fn netns_only(route: &ClientUpstreamRoute) -> Self {
-        Self {
-            has_netns_servers: route.netns_upstreams.is_some(),
-            has_host_servers: false,
-        }
+        Self { has_netns_servers: route.netns_upstreams.is_some(), has_host_servers: false }
     }
 
     fn is_empty(self) -> bool {
@@ -336,16 +316,10 @@ impl ServerSelection {
         if original.has_netns_servers {
             // Docker may have passed the query back because netpipe is its upstream. The host's
             // servers can still answer.
-            Self {
-                has_netns_servers: false,
-                ..self
-            }
+            Self { has_netns_servers: false, ..self }
         } else {
             // The host lists netpipe as a DNS server, so the query would loop again.
-            Self {
-                has_netns_servers: false,
-                has_host_servers: false,
-            }
+            Self { has_netns_servers: false, has_host_servers: false }
         }
     }
 
@@ -370,10 +344,7 @@ impl ServerSelection {
             for &address in &options.servers {
                 let network = route.network_upstreams.as_ref();
                 let near = network.and_then(|network| network.find_near_netns(address.ip()));
-                servers.push(UpstreamServer {
-                    address,
-                    netns: near.or(route.router.as_ref()),
-                });
+                servers.push(UpstreamServer { address, netns: near.or(route.router.as_ref()) });
             }
         }
         servers
@@ -389,10 +360,7 @@ struct ClientIdentity {
 
 impl ClientIdentity {
     fn from_route(route: &ClientUpstreamRoute) -> Self {
-        Self {
-            quota_key: route.quota_key,
-            address: route.address,
-        }
+        Self { quota_key: route.quota_key, address: route.address }
     }
 }
 
@@ -430,10 +398,7 @@ impl InFlightQuery {
         if !self.is_from_tenant || !has_both_groups {
             return false;
         }
-        options
-            .servers
-            .first()
-            .is_some_and(is_unreachable_from_tenants)
+        options.servers.first().is_some_and(is_unreachable_from_tenants)
     }
 }
 

@@ -79,10 +79,8 @@ impl HostListeners {
     }
 
     async fn stop_listeners_except(&mut self, addresses: &[IpNetwork]) {
-        let obsolete: Vec<_> = self
-            .active
-            .extract_if(|address, _| !addresses.contains(address))
-            .collect();
+        let obsolete: Vec<_> =
+            self.active.extract_if(|address, _| !addresses.contains(address)).collect();
         for (_, BridgeListener { mut handle, .. }) in obsolete {
             // Wait until the sockets are closed, here and in systemd: the address may come back at
             // once with another prefix length.
@@ -196,8 +194,5 @@ fn port_53_address(address: IpNetwork) -> SocketAddr {
 /// Inherits or binds the sockets for one address. Their name in systemd's file descriptor store
 /// starts with `h`, for host.
 fn bind_sockets(address: IpAddr, port: u16) -> io::Result<UdpAndTcpSockets> {
-    UdpAndTcpSockets::inherit_or_bind(
-        &format!("h{address}/{port}"),
-        SocketAddr::new(address, port),
-    )
+    UdpAndTcpSockets::inherit_or_bind(&format!("h{address}/{port}"), SocketAddr::new(address, port))
 }

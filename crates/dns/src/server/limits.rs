@@ -56,10 +56,7 @@ pub struct FairDatagramQueue<T> {
 
 impl<T> FairDatagramQueue<T> {
     pub fn new() -> Self {
-        Self {
-            by_client: HashMap::new(),
-            count: 0,
-        }
+        Self { by_client: HashMap::new(), count: 0 }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -107,10 +104,7 @@ mod tests {
             }
         }
         // Eight full queues reach the total limit, so the last two flooders get one batch each.
-        assert_eq!(
-            backlog.count,
-            8 * MAX_QUERIES_PER_CLIENT + 2 * QUERIES_PER_CLIENT_BATCH
-        );
+        assert_eq!(backlog.count, 8 * MAX_QUERIES_PER_CLIENT + 2 * QUERIES_PER_CLIENT_BATCH);
 
         backlog.push(ClientQuotaKey::Host, || ());
         let batch = backlog.pop_batch();

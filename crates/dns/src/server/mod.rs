@@ -140,21 +140,11 @@ pub fn run_dns_server(
     let names = start_name_cache(&mut settings, &ctx, endpoints, bridge_change_sender.clone())?;
     spawn_link_change_forwarder(link_monitor, bridge_change_sender);
 
-    let server = Arc::new(DnsServer::new(
-        settings,
-        names,
-        fallbacks,
-        identity,
-        shutdown_sender,
-    ));
+    let server = Arc::new(DnsServer::new(settings, names, fallbacks, identity, shutdown_sender));
     let shutdown = server.wait_for_shutdown(&mut shutdown_requests, clone_signal_fd(interrupt));
     drop(runtime_guard);
-    let serving = server.serve_until_shutdown(
-        shutdown,
-        bridge_changes,
-        container_changes,
-        control_listener,
-    );
+    let serving =
+        server.serve_until_shutdown(shutdown, bridge_changes, container_changes, control_listener);
     // The result is `None` if the thread did not finish normally.
     let result = lifecycle::run_on_thread_with_heartbeats(runtime, serving);
     drop(pid_lock);
@@ -216,12 +206,7 @@ fn start_name_cache(
     state.owners = NameOwnerHistory::load(settings.state_dir.join("dns-owners"));
 
     let cache = settings.start_cache()?;
-    Ok(NameCache::subscribe_to_records(
-        cache,
-        settings.clone(),
-        state,
-        bridges_changed,
-    ))
+    Ok(NameCache::subscribe_to_records(cache, settings.clone(), state, bridges_changed))
 }
 
 fn clone_signal_fd(interrupt: &Interrupt) -> Option<OwnedFd> {
@@ -409,10 +394,8 @@ impl DnsServer {
             }
         };
 
-        let addresses: Vec<_> = bridge_addresses
-            .iter()
-            .map(|(_bridge, address)| *address)
-            .collect();
+        let addresses: Vec<_> =
+            bridge_addresses.iter().map(|(_bridge, address)| *address).collect();
         self.names.set_listen_addresses(bridge_addresses.clone());
         self.names.reload_local_copy_if_offline().await;
         let mut listeners = listeners.lock().await;
@@ -427,11 +410,7 @@ impl DnsServer {
             tokio::task::spawn_blocking(move || server.update_resolv_confs());
         }
 
-        if listeners.needs_retry() {
-            ListenOutcome::NeedsRetry
-        } else {
-            ListenOutcome::Complete
-        }
+        if listeners.needs_retry() { ListenOutcome::NeedsRetry } else { ListenOutcome::Complete }
     }
 
     async fn read_bridge_addresses(&self) -> Result<Vec<(IfName, IpNetwork)>> {

@@ -80,11 +80,8 @@ impl NameCache {
         let names_for_callback = Arc::clone(&names);
 
         let link_users_prefix = keys::host_link_users_prefix(&host);
-        let uplink_users_prefix = [
-            &link_users_prefix,
-            UPLINK_IFNAME_PATTERN.trim_end_matches('*').as_bytes(),
-        ]
-        .concat();
+        let uplink_users_prefix =
+            [&link_users_prefix, UPLINK_IFNAME_PATTERN.trim_end_matches('*').as_bytes()].concat();
 
         // Match the store keys that record a link's users, because they show which bridges are in
         // use. Leave out the routers' uplinks, which are not bridges.
@@ -154,8 +151,7 @@ impl NameCache {
     /// Reloads this host's names: from the local copy while the store is unreachable, and from the
     /// cache otherwise. Does not wait for the store, so it can be called for every query.
     pub async fn reload_local_copy_if_offline(&self) {
-        self.reload_local_attachments(LOCAL_COPY_READ_INTERVAL)
-            .await;
+        self.reload_local_attachments(LOCAL_COPY_READ_INTERVAL).await;
     }
 
     /// Waits until the names include the records that have just been written, but for at most
@@ -163,8 +159,7 @@ impl NameCache {
     pub async fn wait_for_latest_records(&self) {
         self.reload_local_attachments(FORCE_READ).await;
         if !self.cache.is_store_unresponsive() {
-            self.sync_with_store(FORCE_READ, STORE_CATCH_UP_TIMEOUT)
-                .await;
+            self.sync_with_store(FORCE_READ, STORE_CATCH_UP_TIMEOUT).await;
         }
     }
 
@@ -189,9 +184,7 @@ impl NameCache {
             LocalAttachmentSource::LocalCopy { read_at } => read_at + max_age < requested_at,
         };
         if needs_read {
-            *source = LocalAttachmentSource::LocalCopy {
-                read_at: Instant::now(),
-            };
+            *source = LocalAttachmentSource::LocalCopy { read_at: Instant::now() };
             self.load_local_copy().await;
         }
     }
@@ -216,9 +209,8 @@ impl NameCache {
         self.cache.read_contents(|contents| {
             let mut state = write_lock(&self.names);
             let prefix = keys::one_host_attachments_prefix(&state.host);
-            let local_records = contents
-                .iter_prefix(&prefix)
-                .map(|(key, value)| (key.to_vec(), value.to_vec()));
+            let local_records =
+                contents.iter_prefix(&prefix).map(|(key, value)| (key.to_vec(), value.to_vec()));
             state.replace_local_attachments(&local_records.collect());
         });
     }
@@ -254,17 +246,12 @@ impl NameCache {
         tenant: Option<&TenantName>,
         client: IpAddr,
     ) -> bool {
-        let quota_key = || {
-            self.read_lock()
-                .names_for_tenant(tenant)
-                .map(|names| names.quota_key_for(client))
-        };
+        let quota_key =
+            || self.read_lock().names_for_tenant(tenant).map(|names| names.quota_key_for(client));
 
         // These two quota keys mean that no attachment has the client's address.
-        let has_no_attachment = matches!(
-            quota_key(),
-            Some(ClientQuotaKey::Unknown | ClientQuotaKey::Tenant(_))
-        );
+        let has_no_attachment =
+            matches!(quota_key(), Some(ClientQuotaKey::Unknown | ClientQuotaKey::Tenant(_)));
         if has_no_attachment {
             self.refresh().await;
         }
@@ -277,8 +264,7 @@ impl NameCache {
     }
 
     pub async fn refresh(&self) {
-        self.sync_with_store(MIN_REFRESH_INTERVAL, QUERY_STORE_SYNC_TIMEOUT)
-            .await;
+        self.sync_with_store(MIN_REFRESH_INTERVAL, QUERY_STORE_SYNC_TIMEOUT).await;
     }
 
     /// Waits until the names are no older than `max_age`, but for at most `timeout`. While the
@@ -321,9 +307,7 @@ struct SavedRecords {
 impl SavedRecords {
     /// Reads the records from the disk. Returns `None` if the local copy cannot be read.
     fn read(settings: &ResolvedHostOptions, include_shared: bool) -> Option<Self> {
-        let ctx = settings
-            .build_context(StoreAccessMode::Claim, Interrupt::default())
-            .ok()?;
+        let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default()).ok()?;
         let copy = ctx.records.open_local_copy()?;
         let read_prefix = |prefix: &[u8]| {
             let entries = copy.get_prefix(prefix).ok()?;
@@ -342,9 +326,6 @@ impl SavedRecords {
                 shared.push((key.into_bytes(), value.into_bytes()));
             }
         }
-        Some(Self {
-            local_attachments,
-            shared,
-        })
+        Some(Self { local_attachments, shared })
     }
 }

@@ -144,11 +144,7 @@ impl AttachmentKey {
             return Some(OutboundDnsPolicy::for_removed_attachment(state, record));
         }
         let address = *self.addresses.first()?;
-        Some(OutboundDnsPolicy::for_client_address(
-            state,
-            Some(&self.tenant),
-            address,
-        ))
+        Some(OutboundDnsPolicy::for_client_address(state, Some(&self.tenant), address))
     }
 }
 
@@ -182,15 +178,9 @@ fn build_allowed_answers(
 ) -> Vec<AllowedDnsAnswer> {
     let mut entries = Vec::new();
     for ((address, name), ()) in history.resolved.iter() {
-        let domains = list
-            .domains()
-            .filter(|domain| domain_matches_query(domain, name.as_str()));
+        let domains = list.domains().filter(|domain| domain_matches_query(domain, name.as_str()));
         let answers = [ResolvedIpOrCnameTarget::Address(*address)];
-        entries.extend(build_allowed_answer_set_elements(
-            domains,
-            &key.addresses,
-            &answers,
-        ));
+        entries.extend(build_allowed_answer_set_elements(domains, &key.addresses, &answers));
     }
     entries
 }
@@ -230,7 +220,5 @@ fn build_report(
 pub(super) fn read_host_search_domains() -> Vec<String> {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let domains = resolv_conf::parse_search_domains(&text).into_iter();
-    domains
-        .map(|domain| domain.trim_end_matches('.').to_ascii_lowercase())
-        .collect()
+    domains.map(|domain| domain.trim_end_matches('.').to_ascii_lowercase()).collect()
 }

@@ -50,9 +50,8 @@ impl ResolvConfUpdater {
 
         let mut restored_cookies = Vec::new();
         for (cookie, container) in containers {
-            let managed_file = container
-                .managed_resolv_conf()
-                .and_then(EngineDnsServerLocator::find_path);
+            let managed_file =
+                container.managed_resolv_conf().and_then(EngineDnsServerLocator::find_path);
             let Some(file) = managed_file else {
                 self.update_podman_file(container, addresses);
                 continue;
@@ -77,8 +76,7 @@ impl ResolvConfUpdater {
         for (_bridge, address) in previous.unwrap_or_default() {
             self.abandoned_ips.insert(address.ip());
         }
-        self.abandoned_ips
-            .retain(|ip| !is_listen_address(addresses, *ip));
+        self.abandoned_ips.retain(|ip| !is_listen_address(addresses, *ip));
     }
 
     fn forget_removed_containers(&mut self, containers: &[(u64, ContainerDnsAttachments)]) {
@@ -156,17 +154,12 @@ impl ResolvConfUpdater {
 }
 
 fn find_podman_file(container: &ContainerDnsAttachments) -> Option<PathBuf> {
-    let container_id = container
-        .links
-        .iter()
-        .find_map(|link| link.plugin_id.as_ref())?;
+    let container_id = container.links.iter().find_map(|link| link.plugin_id.as_ref())?;
     starting::find_podman_resolv_conf(container_id)
 }
 
 fn is_listen_address(addresses: &BridgeListenAddresses, ip: IpAddr) -> bool {
-    addresses
-        .iter()
-        .any(|(_bridge, address)| address.ip() == ip)
+    addresses.iter().any(|(_bridge, address)| address.ip() == ip)
 }
 
 fn is_on_subnet_outside_tenants(container: &ContainerDnsAttachments, ip: IpAddr) -> bool {

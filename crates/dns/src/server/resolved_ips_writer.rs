@@ -45,15 +45,10 @@ impl ResolvedIpsLru {
         // Insert in reverse, so that an answer's first addresses, which clients try first, are
         // evicted last.
         for entry in entries.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
-            let key = (
-                tenant.clone(),
-                has_record.then_some(entry.client),
-                entry.domain.clone(),
-            );
+            let key = (tenant.clone(), has_record.then_some(entry.client), entry.domain.clone());
             // Before adding a client or domain, forget those whose addresses have all expired.
             if !self.0.contains_key(&key) {
-                self.0
-                    .retain(|_, (last_answer, _)| last_answer.elapsed() < RESOLVED_IP_TIMEOUT);
+                self.0.retain(|_, (last_answer, _)| last_answer.elapsed() < RESOLVED_IP_TIMEOUT);
             }
 
             let empty = || (Instant::now(), BoundedMap::default());
@@ -188,11 +183,7 @@ mod tests {
         };
 
         assert_eq!(evicted_by(1, 0), []);
-        assert!(
-            (0..MAX_ADDRESSES_PER_DOMAIN)
-                .chain([0])
-                .all(|nth| evicted_by(2, nth).is_empty())
-        );
+        assert!((0..MAX_ADDRESSES_PER_DOMAIN).chain([0]).all(|nth| evicted_by(2, nth).is_empty()));
         assert_eq!(evicted_by(2, MAX_ADDRESSES_PER_DOMAIN), [entry(2, 1)]);
     }
 }

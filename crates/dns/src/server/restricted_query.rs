@@ -40,12 +40,7 @@ impl OutboundFilteredQuery {
         container: Option<&ContainerDnsAttachments>,
     ) -> Self {
         let routes = choose_routes(&policy, &name, usual_route, container);
-        Self {
-            verdict: policy.verdict_for_name(&name),
-            policy,
-            name,
-            routes,
-        }
+        Self { verdict: policy.verdict_for_name(&name), policy, name, routes }
     }
 }
 
@@ -77,10 +72,7 @@ fn choose_routes(
         && policy.may_filter_docker_dns_traffic()
         && is_outside_docker_networks(name, container)
     {
-        let docker_only_route = ClientUpstreamRoute {
-            uses_host_servers: false,
-            ..usual_route
-        };
+        let docker_only_route = ClientUpstreamRoute { uses_host_servers: false, ..usual_route };
         return vec![route_without_docker, docker_only_route];
     }
     vec![usual_route]
@@ -105,22 +97,16 @@ impl DnsServer {
     ) -> Option<Vec<u8>> {
         let query_kind = crate::classify_query_by_record_type(query);
         // A referral is allowed even if no list has the name.
-        let allowing_by_list = self
-            .find_allowing_domains(&filtered_query.policy, &filtered_query.name)
-            .await;
+        let allowing_by_list =
+            self.find_allowing_domains(&filtered_query.policy, &filtered_query.name).await;
         let has_referral = allowing_by_list.iter().any(|list| list.has_referral);
-        let verdict = if has_referral {
-            NamePolicyVerdict::Yes
-        } else {
-            filtered_query.verdict
-        };
+        let verdict = if has_referral { NamePolicyVerdict::Yes } else { filtered_query.verdict };
         if let Some(refusal) = refusal_before_resolving(verdict, query_kind) {
             return Some(self.refuse_query(filtered_query, query, refusal));
         }
 
-        let answer = self
-            .resolve_by_first_working_route(filtered_query, query, client_info)
-            .await?;
+        let answer =
+            self.resolve_by_first_working_route(filtered_query, query, client_info).await?;
         let contents = AnswerContents::extract(&answer);
         if verdict == NamePolicyVerdict::InLan && contents.has_non_lan_address() {
             let refusal = Refusal::for_lan_only_name(query_kind);
@@ -137,8 +123,7 @@ impl DnsServer {
             // permission, so that a client that queries only this name can keep resolving it.
             permissions.push(ResolvedIpOrCnameTarget::Name(filtered_query.name.clone()));
         }
-        self.allow_in_routers(&allowing_by_list, &permissions)
-            .await?;
+        self.allow_in_routers(&allowing_by_list, &permissions).await?;
 
         self.record_answered_query(filtered_query, &answer, &contents);
         Some(answer)
@@ -151,10 +136,8 @@ impl DnsServer {
     ) -> Vec<AllowingDomains<'p>> {
         let mut allowing = Vec::new();
         for attachment in &policy.attachments {
-            let (matching_domains, other_domains): (Vec<_>, Vec<_>) = attachment
-                .list
-                .domains()
-                .partition(|domain| domain_matches_query(domain, name));
+            let (matching_domains, other_domains): (Vec<_>, Vec<_>) =
+                attachment.list.domains().partition(|domain| domain_matches_query(domain, name));
             // A listed domain that does not match the name may still have had an answer that
             // pointed to it, such as a CNAME. The router's set has an entry for the name in that
             // case.
@@ -171,11 +154,7 @@ impl DnsServer {
             let has_referral = !referrals.is_empty();
             let mut domains: Vec<_> = matching_domains.into_iter().cloned().collect();
             domains.extend(referrals.into_iter().map(|entry| entry.domain));
-            allowing.push(AllowingDomains {
-                attachment,
-                domains,
-                has_referral,
-            });
+            allowing.push(AllowingDomains { attachment, domains, has_referral });
         }
         allowing
     }
@@ -188,8 +167,7 @@ impl DnsServer {
     ) -> Vec<u8> {
         let OutboundFilteredQuery { policy, name, .. } = filtered;
         let logs_as_refused = refusal == Refusal::NoSuchName;
-        self.histories
-            .record_query(&self.names.read_lock(), policy, name, logs_as_refused);
+        self.histories.record_query(&self.names.read_lock(), policy, name, logs_as_refused);
 
         let may_exist = refusal == Refusal::EmptyAnswer;
         crate::build_blocked_name_response(query, may_exist)
@@ -224,12 +202,10 @@ impl DnsServer {
         // program may need to resolve a name to which it never connects.
         let logs_as_refused = policy.has_watch_mode_list()
             && DnsMessage::parse(answer).is_some_and(|message| message.is_noerror());
-        self.histories
-            .record_query(&state, policy, name, logs_as_refused);
-        self.histories
-            .update_client_histories(&state, policy, |history| {
-                history.record_response(name, &contents.targets, &contents.addresses);
-            });
+        self.histories.record_query(&state, policy, name, logs_as_refused);
+        self.histories.update_client_histories(&state, policy, |history| {
+            history.record_response(name, &contents.targets, &contents.addresses);
+        });
     }
 
     /// Tries the query's routes in order until one gives an answer that is not a failure. If there
@@ -307,16 +283,8 @@ impl AnswerContents {
     }
 
     fn list_permissions(&self) -> Vec<ResolvedIpOrCnameTarget> {
-        let addresses = self
-            .addresses
-            .iter()
-            .copied()
-            .map(ResolvedIpOrCnameTarget::Address);
-        let names = self
-            .targets
-            .iter()
-            .cloned()
-            .map(ResolvedIpOrCnameTarget::Name);
+        let addresses = self.addresses.iter().copied().map(ResolvedIpOrCnameTarget::Address);
+        let names = self.targets.iter().cloned().map(ResolvedIpOrCnameTarget::Name);
         addresses.chain(names).collect()
     }
 }

@@ -73,15 +73,10 @@ enum WakeReason {
 pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
     let tenants_changed = Arc::clone(&server.names.read_lock().tenants_changed);
     let mut routers = RouterListeners::default();
-    let mut pending = PendingTenants {
-        tenants: BTreeSet::new(),
-        retry_delay: INITIAL_RETRY_DELAY,
-    };
+    let mut pending = PendingTenants { tenants: BTreeSet::new(), retry_delay: INITIAL_RETRY_DELAY };
 
     loop {
-        pending
-            .tenants
-            .append(&mut server.names.take_changed_tenants());
+        pending.tenants.append(&mut server.names.take_changed_tenants());
         routers.sync_pending_tenants(server, &mut pending);
         if server.names.read_lock().has_networks {
             // Close the previous server's router sockets that were not taken over. That must wait
@@ -129,9 +124,7 @@ async fn wait_for_work(
 impl PendingTenants {
     fn add_every_tenant(&mut self, server: &DnsServer) {
         let state = server.names.read_lock();
-        let tenants = state
-            .all_name_tables()
-            .filter_map(|names| names.tenant().cloned());
+        let tenants = state.all_name_tables().filter_map(|names| names.tenant().cloned());
         self.tenants.extend(tenants);
     }
 }
@@ -172,16 +165,12 @@ impl RouterListeners {
         let Some(netns) = open_and_register_router(server, tenant, store_id)? else {
             return Ok(());
         };
-        let inode = fstat(&netns)
-            .or_fail_with(|| "cannot inspect the router".into())?
-            .st_ino;
+        let inode = fstat(&netns).or_fail_with(|| "cannot inspect the router".into())?.st_ino;
 
         // Keep the previous listeners only if the router is still the same namespace.
         let same_router = previous.filter(|router| router.inode == inode);
-        let mut router = same_router.unwrap_or_else(|| RouterListener {
-            inode,
-            gateways: BTreeMap::new(),
-        });
+        let mut router =
+            same_router.unwrap_or_else(|| RouterListener { inode, gateways: BTreeMap::new() });
         let outcome = router.sync_gateways(server, tenant, &netns, &desired_gateways);
         self.active.insert(tenant.clone(), router);
         outcome
@@ -235,8 +224,7 @@ impl RouterListener {
         netns: &Netns,
         desired_gateways: &[IpAddr],
     ) -> Result<()> {
-        self.gateways
-            .retain(|gateway, _| desired_gateways.contains(gateway));
+        self.gateways.retain(|gateway, _| desired_gateways.contains(gateway));
 
         let mut outcome = Ok(());
         for &gateway in desired_gateways {
@@ -299,11 +287,7 @@ impl NetnsDirWatcher {
     fn open(store_id: StoreId) -> io::Result<Self> {
         let inotify = watch::open_directory_watch(Path::new(NETNS_DIR))?;
         let readable = watch::register_async_fd(inotify.as_fd().try_clone_to_owned()?)?;
-        Ok(Self {
-            store: store_id,
-            inotify,
-            readable,
-        })
+        Ok(Self { store: store_id, inotify, readable })
     }
 
     /// Waits for a change in /run/netns. Returns `RoutersChanged` or `WatchBroken`.
@@ -320,10 +304,7 @@ impl NetnsDirWatcher {
             // `IN_Q_OVERFLOW` means that the kernel has dropped events, and `IN_IGNORED` that the
             // watch has ended.
             let watch_broken_flags = AddWatchFlags::IN_Q_OVERFLOW | AddWatchFlags::IN_IGNORED;
-            if events
-                .iter()
-                .any(|event| event.mask.intersects(watch_broken_flags))
-            {
+            if events.iter().any(|event| event.mask.intersects(watch_broken_flags)) {
                 return WakeReason::WatchBroken;
             }
 

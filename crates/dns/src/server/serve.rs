@@ -48,15 +48,9 @@ const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// unread.
 const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
-const RESET_ON_CLOSE: linger = linger {
-    l_onoff: 1,
-    l_linger: 0,
-};
+const RESET_ON_CLOSE: linger = linger { l_onoff: 1, l_linger: 0 };
 
-const ORDERLY_CLOSE: linger = linger {
-    l_onoff: 0,
-    l_linger: 0,
-};
+const ORDERLY_CLOSE: linger = linger { l_onoff: 0, l_linger: 0 };
 
 pub(super) struct ListenerNetnsAndAddress {
     pub(super) netns: ListenerNetns,
@@ -120,10 +114,7 @@ impl DnsServer {
                 server.serve_tcp(tcp_socket, &listener)
             );
         });
-        Ok(ListenerHandle {
-            _stored_fds: stored_fds,
-            tasks,
-        })
+        Ok(ListenerHandle { _stored_fds: stored_fds, tasks })
     }
 
     async fn serve_udp(
@@ -146,10 +137,7 @@ impl DnsServer {
             // load.
             while tasks.try_join_next().is_some() {}
 
-            if self
-                .refill_backlog(&socket, listener, &mut backlog)
-                .is_break()
-            {
+            if self.refill_backlog(&socket, listener, &mut backlog).is_break() {
                 break;
             }
             // Start a batch of answers, and let them run before more datagrams are read.
@@ -195,10 +183,7 @@ impl DnsServer {
                 Err(_) => continue,
             };
             if let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) {
-                backlog.push(quota_key, || UdpQuery {
-                    from,
-                    question: buffer[..length].to_vec(),
-                });
+                backlog.push(quota_key, || UdpQuery { from, question: buffer[..length].to_vec() });
             }
         }
     }
@@ -211,10 +196,7 @@ impl DnsServer {
         quota_key: ClientQuotaKey,
         query: UdpQuery,
     ) {
-        let UdpQuery {
-            from,
-            question: query_bytes,
-        } = query;
+        let UdpQuery { from, question: query_bytes } = query;
         let server = Arc::clone(self);
         let socket = Arc::clone(socket);
         let listener = Arc::clone(listener);
@@ -229,9 +211,7 @@ impl DnsServer {
             let _shutdown_guard = shutdown_guard;
             let permit = server.query_quota.acquire(quota_key).await;
             let answer_and_send = async {
-                let answer = server
-                    .answer_query(&query_bytes, addresses, &listener)
-                    .await?;
+                let answer = server.answer_query(&query_bytes, addresses, &listener).await?;
                 socket.send_to(&answer, from).await.ok()
             };
             permit.run_until_evicted(answer_and_send).await;
@@ -268,11 +248,7 @@ impl DnsServer {
 
             let shutdown_guard = self.new_shutdown_guard();
             let permit = self.connection_quota.acquire(quota_key).await;
-            let client = TcpClient {
-                addresses,
-                quota_key,
-                listener: Arc::clone(listener),
-            };
+            let client = TcpClient { addresses, quota_key, listener: Arc::clone(listener) };
             let serve_connection =
                 permit.run_until_evicted(Arc::clone(self).serve_tcp_connection(stream, client));
             tasks.spawn(async move {
@@ -331,9 +307,7 @@ impl DnsServer {
             let client = client.clone();
             let responses = responses.clone();
             tokio::spawn(async move {
-                server
-                    .answer_tcp_query(&query_bytes, &client, &responses)
-                    .await;
+                server.answer_tcp_query(&query_bytes, &client, &responses).await;
                 drop(slot);
             });
             yield_now().await;
@@ -348,9 +322,7 @@ impl DnsServer {
     ) {
         let permit = self.query_quota.acquire(client.quota_key).await;
         let answer_and_queue = async {
-            let answer = self
-                .answer_query(query_bytes, client.addresses, &client.listener)
-                .await?;
+            let answer = self.answer_query(query_bytes, client.addresses, &client.listener).await?;
             responses.send(answer).await.ok()
         };
         permit.run_until_evicted(answer_and_queue).await;

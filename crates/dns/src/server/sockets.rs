@@ -37,11 +37,7 @@ impl UdpAndTcpSockets {
         };
         let (udp, udp_guard) = open('u', SockType::Datagram)?;
         let (tcp, tcp_guard) = open('t', SockType::Stream)?;
-        Ok(Self {
-            udp,
-            tcp,
-            stored_fds: [udp_guard, tcp_guard],
-        })
+        Ok(Self { udp, tcp, stored_fds: [udp_guard, tcp_guard] })
     }
 
     pub(super) fn into_tokio_sockets(

@@ -47,16 +47,12 @@ impl UpstreamServer<'_> {
             if *quality == UpstreamResponseQuality::NotUnderstood
                 && let Some(plain) = query.copy_without_edns()
             {
-                return self
-                    .query_with_tcp_fallback(&DnsMessage::parse(&plain)?, options)
-                    .await;
+                return self.query_with_tcp_fallback(&DnsMessage::parse(&plain)?, options).await;
             }
             Some(response)
         };
 
-        timeout(options.timeout.max(MIN_RESPONSE_TIMEOUT), exchange)
-            .await
-            .ok()?
+        timeout(options.timeout.max(MIN_RESPONSE_TIMEOUT), exchange).await.ok()?
     }
 
     /// Queries the server as the host would, whichever transport the client used: over UDP, and
@@ -112,9 +108,7 @@ impl UpstreamServer<'_> {
         let docker_netns = self.netns.filter(|_| self.address.ip() == DOCKER_DNS_IP);
         let ports =
             docker_netns.and_then(ServersQueriedInsideNetns::repair_nat_or_get_docker_ports);
-        ports.map_or(self.address, |ports| {
-            (DOCKER_DNS_IP, ports[usize::from(by_tcp)]).into()
-        })
+        ports.map_or(self.address, |ports| (DOCKER_DNS_IP, ports[usize::from(by_tcp)]).into())
     }
 
     /// Sends the query from a new connected UDP socket, which has a random source port and receives

@@ -63,21 +63,14 @@ pub(super) fn delete_dns_conntrack_flows() {
 
 /// Builds the rule that lets netpipe's own queries reach Docker's DNS server.
 pub(super) fn build_forwarder_accept_rule() -> Vec<NftExpr> {
-    vec![
-        NftExpr::Within(PacketSide::Source, FORWARDER_SOURCE_IP.into()),
-        NftExpr::Accept,
-    ]
+    vec![NftExpr::Within(PacketSide::Source, FORWARDER_SOURCE_IP.into()), NftExpr::Accept]
 }
 
 /// Builds a NAT chain that applies `action` to the container's DNS queries.
 pub(super) fn build_query_nat_chain(priority: i32, action: &NftExpr) -> NftChain {
     let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
         let port = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
-        vec![
-            NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into()),
-            port,
-            action.clone(),
-        ]
+        vec![NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into()), port, action.clone()]
     });
     NftChain {
         is_nat: true,
@@ -142,8 +135,5 @@ fn build_input_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
 
 /// Builds the match for packets that have the address of Docker's DNS server and `port` on `side`.
 fn match_docker_dns_ip(transport: L4Protocol, side: PacketSide, port: u16) -> Vec<NftExpr> {
-    vec![
-        NftExpr::Within(side, DOCKER_DNS_IP.into()),
-        NftExpr::Port(transport, side, port),
-    ]
+    vec![NftExpr::Within(side, DOCKER_DNS_IP.into()), NftExpr::Port(transport, side, port)]
 }

@@ -32,11 +32,7 @@ const DNS_GUARD_TABLE: &str = "netpipe-dns-guard";
 const GUARDED_LINKS_SET: &str = "links";
 
 fn link_to_set_element(port_name: &IfName) -> SetElement {
-    SetElement::new(
-        GUARDED_LINKS_SET,
-        &[NftValue::Link(port_name.to_string())],
-        &[],
-    )
+    SetElement::new(GUARDED_LINKS_SET, &[NftValue::Link(port_name.to_string())], &[])
 }
 
 fn build_server_rule(
@@ -57,23 +53,15 @@ fn build_server_rule(
 /// and rejects all other UDP and TCP packets to that address.
 fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
     let mut rules = Vec::new();
-    for (transport, refusal) in [
-        (L4Protocol::Udp, NftExpr::Prohibit),
-        (L4Protocol::Tcp, NftExpr::Reset),
-    ] {
+    for (transport, refusal) in
+        [(L4Protocol::Udp, NftExpr::Prohibit), (L4Protocol::Tcp, NftExpr::Reset)]
+    {
         let rule = |description, rest: &[NftExpr]| build_server_rule(transport, description, rest);
-        let to_port = |port| {
-            [
-                NftExpr::Port(transport, PacketSide::Destination, port),
-                NftExpr::Accept,
-            ]
-        };
+        let to_port =
+            |port| [NftExpr::Port(transport, PacketSide::Destination, port), NftExpr::Accept];
 
         if transport == L4Protocol::Tcp {
-            rules.push(rule(
-                "requests for discovery",
-                &to_port(DISCOVERY_API_ADDR.port()),
-            ));
+            rules.push(rule("requests for discovery", &to_port(DISCOVERY_API_ADDR.port())));
         }
         // The second rule is for user namespaces, where netpipe's DNAT rule has already changed
         // port 53 to `NETPIPE_DNS_PORT`. The last rule takes effect if the kernel cannot send a
@@ -86,12 +74,7 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
         ]);
     }
 
-    let chain = NftChain {
-        name: "queries",
-        hook: Some((NfHook::Input, 0)),
-        is_nat: false,
-        rules,
-    };
+    let chain = NftChain { name: "queries", hook: Some((NfHook::Input, 0)), is_nat: false, rules };
     NftTable {
         sets: vec![NftSet::new(GUARDED_LINKS_SET, &[NftDataType::Link], &[])],
         elements,
@@ -109,11 +92,7 @@ pub struct DockerDnsRejectTableState {
 impl DockerDnsRejectTableState {
     pub fn read(netns: &Netns) -> Result<Self> {
         let table = netns.run_inside(|| {
-            NftTableSnapshot::read(
-                NftFamily::Inet,
-                DNS_GUARD_TABLE,
-                NftReadScope::ChainsAndSets,
-            )
+            NftTableSnapshot::read(NftFamily::Inet, DNS_GUARD_TABLE, NftReadScope::ChainsAndSets)
         })?;
         let table =
             table.or_fail_with(|| format!("cannot read the nftables table `{DNS_GUARD_TABLE}`"))?;
@@ -132,11 +111,7 @@ impl DockerDnsRejectTableState {
     /// listing the link if `is_needed`, and otherwise not listing it.
     pub fn is_correct_for_link(&self, port_name: &IfName, is_needed: bool) -> bool {
         let is_listed = self.links.contains(&link_to_set_element(port_name));
-        if is_needed {
-            is_listed && self.is_intact == Some(true)
-        } else {
-            !is_listed
-        }
+        if is_needed { is_listed && self.is_intact == Some(true) } else { !is_listed }
     }
 
     /// Returns whether the kernel already has what `links` need: an intact table that lists them, or

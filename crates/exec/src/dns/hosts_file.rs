@@ -31,9 +31,7 @@ fn replace_addresses_in_text(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
         Some(format!("{new}\t{names}"))
     };
     let lines = text.split_inclusive('\n');
-    lines
-        .map(|line| rewrite_line(line).unwrap_or_else(|| line.into()))
-        .collect()
+    lines.map(|line| rewrite_line(line).unwrap_or_else(|| line.into())).collect()
 }
 
 #[cfg(test)]

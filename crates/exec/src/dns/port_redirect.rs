@@ -94,19 +94,14 @@ impl DnsRedirectTable {
                 &[],
             )
         };
-        let mut elements = Vec::from_iter(
-            desired
-                .servers
-                .iter()
-                .map(|ip| element(SERVERS_SET, &[*ip])),
-        );
+        let mut elements =
+            Vec::from_iter(desired.servers.iter().map(|ip| element(SERVERS_SET, &[*ip])));
         for (client, server) in &desired.clients {
             elements.push(element(CLIENTS_SET, &[*client, *server]));
         }
 
-        let result = self
-            .table
-            .replace_set_elements(&build_server_and_client_nft_sets(), &elements);
+        let result =
+            self.table.replace_set_elements(&build_server_and_client_nft_sets(), &elements);
         result.or_fail_with(|| "cannot change the nftables table `netpipe-dns`".into())?;
         self.current = desired;
         Ok(())
@@ -119,20 +114,14 @@ fn build_server_and_client_nft_sets() -> Vec<NftSet> {
             NftSet::new(NftSet::name_with_family_suffix(set_name, family), key, &[])
         };
         let address = NftDataType::Address(family);
-        [
-            set(SERVERS_SET, &[address]),
-            set(CLIENTS_SET, &[address, address]),
-        ]
+        [set(SERVERS_SET, &[address]), set(CLIENTS_SET, &[address, address])]
     };
     IpFamily::ALL.into_iter().flat_map(sets_of_family).collect()
 }
 
 fn build_set_match(set_name: &str, family: IpFamily, sides: &[PacketSide]) -> NftExpr {
     let key = sides.iter().map(|side| SetKeyField::Address(family, *side));
-    NftExpr::In(
-        NftSet::name_with_family_suffix(set_name, family),
-        key.collect(),
-    )
+    NftExpr::In(NftSet::name_with_family_suffix(set_name, family), key.collect())
 }
 
 #[derive(Default)]
@@ -165,34 +154,25 @@ impl RedirectRules {
                 &[to_dns_port.clone(), to_server.clone(), has_probe_payload],
             );
         }
-        self.fallback
-            .extend(redirect_to_netpipe(transport, &[to_dns_port, to_server]));
+        self.fallback.extend(redirect_to_netpipe(transport, &[to_dns_port, to_server]));
 
         let answer = [
             NftExpr::Port(transport, Source, NETPIPE_DNS_PORT),
             build_set_match(SERVERS_SET, family, &[Source]),
         ];
-        self.answers.extend(build_port_rewrite_nft_rules(
-            &answer, transport, Source, DNS_PORT,
-        ));
+        self.answers.extend(build_port_rewrite_nft_rules(&answer, transport, Source, DNS_PORT));
     }
 
     /// Sends the queries that `matches` selects to netpipe, whatever else uses port 53.
     fn claim_queries(&mut self, transport: L4Protocol, family: IpFamily, matches: &[NftExpr]) {
         let keep_destination = NftExpr::KeepDestination(family);
-        self.nat_exemptions
-            .push(concat_matches_and_final_expr(matches, keep_destination));
+        self.nat_exemptions.push(concat_matches_and_final_expr(matches, keep_destination));
         self.queries.extend(redirect_to_netpipe(transport, matches));
     }
 }
 
 fn redirect_to_netpipe(transport: L4Protocol, matches: &[NftExpr]) -> Vec<RuleExprs> {
-    build_port_rewrite_nft_rules(
-        matches,
-        transport,
-        PacketSide::Destination,
-        NETPIPE_DNS_PORT,
-    )
+    build_port_rewrite_nft_rules(matches, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
 }
 
 fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {

@@ -132,9 +132,8 @@ impl ResolvConf {
             }
         }
 
-        let is_only_server = text
-            .lines()
-            .any(|line| line.starts_with(HIDDEN_BY_ACCESS_LIST_PREFIX));
+        let is_only_server =
+            text.lines().any(|line| line.starts_with(HIDDEN_BY_ACCESS_LIST_PREFIX));
         Self {
             netpipe_server,
             is_only_server,
@@ -151,10 +150,7 @@ impl ResolvConf {
         for line in engine_lines.split_inclusive('\n') {
             let is_nameserver = !parse_nameservers(line).is_empty();
             for (is_hidden, prefix) in [
-                (
-                    lists_netpipe && self.is_only_server,
-                    HIDDEN_BY_ACCESS_LIST_PREFIX,
-                ),
+                (lists_netpipe && self.is_only_server, HIDDEN_BY_ACCESS_LIST_PREFIX),
                 (lists_netpipe && self.hides_fallback, HIDDEN_FALLBACK_PREFIX),
                 (!self.network_servers.is_empty(), HIDDEN_BY_NETWORK_PREFIX),
             ] {
@@ -183,20 +179,14 @@ impl ResolvConf {
         let mut lines = Vec::new();
         if let Some(NetpipeNameserver { server, process }) = self.netpipe_server {
             let pid_comment = process.map_or_default(|pid| format!("{PID_COMMENT_PREFIX}{pid}"));
-            lines.push(format!(
-                "{NETPIPE_MARKER_COMMENT}{pid_comment}\nnameserver {server}\n"
-            ));
+            lines.push(format!("{NETPIPE_MARKER_COMMENT}{pid_comment}\nnameserver {server}\n"));
         }
         let servers = Vec::from_iter(self.network_servers.iter().map(IpAddr::to_string));
         if !servers.is_empty() {
             lines.push(format!("{NETWORK_MARKER_COMMENT} {}\n", servers.join(" ")));
         }
         if self.netpipe_server.is_none() {
-            lines.extend(
-                servers
-                    .iter()
-                    .map(|server| format!("nameserver {server}\n")),
-            );
+            lines.extend(servers.iter().map(|server| format!("nameserver {server}\n")));
         }
         lines.concat()
     }
@@ -241,10 +231,7 @@ fn parse_directive_args<'t>(text: &'t str, keywords: &[&str]) -> Vec<Vec<&'t str
     let mut directives = Vec::new();
     for line in text.lines() {
         let mut words = line.split_whitespace();
-        if words
-            .next()
-            .is_some_and(|keyword| keywords.contains(&keyword))
-        {
+        if words.next().is_some_and(|keyword| keywords.contains(&keyword)) {
             directives.push(words.collect());
         }
     }
@@ -273,9 +260,7 @@ pub fn parse_search_domains(text: &str) -> Vec<&str> {
 /// domains or has `ndots:0`, because short names are then queried unchanged first. netpipe does not
 /// set `ndots:0` itself, because that makes musl ignore the search list.
 pub fn search_list_with_netpipe_domain_first(text: &str) -> Vec<&str> {
-    let mut options = parse_directive_args(text, &["options"])
-        .into_iter()
-        .flatten();
+    let mut options = parse_directive_args(text, &["options"]).into_iter().flatten();
     let has_ndots_zero = options.rfind(|word| word.starts_with("ndots:")) == Some("ndots:0");
     if has_ndots_zero {
         return Vec::new();
@@ -318,10 +303,7 @@ mod tests {
                 let text = file.render();
                 let is_only_server = super::parse_nameservers(&text) == [server];
                 let hides_engine_servers = file.is_only_server || file.hides_fallback;
-                assert_eq!(
-                    is_only_server,
-                    hides_engine_servers || engine_lines.is_empty()
-                );
+                assert_eq!(is_only_server, hides_engine_servers || engine_lines.is_empty());
                 assert_eq!(text.lines().nth(1), Some("nameserver 10.0.0.1"));
                 assert_eq!(ResolvConf::parse(&text), file);
 
@@ -337,17 +319,11 @@ mod tests {
         let engine_lines = "nameserver 192.0.2.1\nsearch a.test\n";
         let mut file = ResolvConf::parse(engine_lines);
         file.network_servers = vec![[192, 0, 2, 53].into(), [192, 0, 2, 1].into()];
-        assert_eq!(
-            super::parse_nameservers(&file.render()),
-            file.network_servers
-        );
+        assert_eq!(super::parse_nameservers(&file.render()), file.network_servers);
         assert_eq!(ResolvConf::parse(&file.render()), file);
 
         let server = [10, 0, 0, 1].into();
-        file.netpipe_server = Some(NetpipeNameserver {
-            server,
-            process: None,
-        });
+        file.netpipe_server = Some(NetpipeNameserver { server, process: None });
         file.is_only_server = true;
         assert_eq!(super::parse_nameservers(&file.render()), [server]);
         assert_eq!(ResolvConf::parse(&file.render()), file);
@@ -362,10 +338,7 @@ mod tests {
         let bare = ResolvConf::parse(&format!(
             "{NETPIPE_MARKER_COMMENT}\noptions edns0\n{NETPIPE_MARKER_COMMENT}"
         ));
-        assert_eq!(
-            (bare.netpipe_server, &*bare.engine_lines),
-            (None, "options edns0\n")
-        );
+        assert_eq!((bare.netpipe_server, &*bare.engine_lines), (None, "options edns0\n"));
     }
 
     #[test]
@@ -378,11 +351,7 @@ mod tests {
             ("search netpipe.internal a", "netpipe.internal a"),
             ("search a\noptions ndots:2 ndots:0", ""),
         ] {
-            assert_eq!(
-                search_list_with_netpipe_domain_first(text).join(" "),
-                expected,
-                "{text}"
-            );
+            assert_eq!(search_list_with_netpipe_domain_first(text).join(" "), expected, "{text}");
         }
     }
 }

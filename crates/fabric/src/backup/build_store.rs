@@ -68,11 +68,7 @@ impl RestoreStagingDir<'_> {
         };
         if let Some(credentials) = &self.etcd {
             if membership.etcd.is_none() {
-                membership.etcd = self
-                    .backup
-                    .etcd
-                    .as_ref()
-                    .map(|backed_up| backed_up.etcd.clone());
+                membership.etcd = self.backup.etcd.as_ref().map(|backed_up| backed_up.etcd.clone());
             }
             credentials.record_in_membership(&mut membership, self.host.options);
         }
@@ -101,12 +97,7 @@ impl RestoreStagingDir<'_> {
             None
         } else {
             reject_address_of_running_host(&membership, &contents.hosts, &survey.responding_hosts)?;
-            remove_namesake(
-                &membership.name,
-                node.key,
-                &survey.responding_hosts,
-                &mut contents,
-            )?;
+            remove_namesake(&membership.name, node.key, &survey.responding_hosts, &mut contents)?;
             self.add_new_host_and_generate_wireguard_key(&membership, node, &mut contents)?
         };
 
@@ -118,9 +109,9 @@ impl RestoreStagingDir<'_> {
             self.import_into_external_etcd(&membership, &mut contents, &survey.responses)?;
         }
 
-        let imported_count = contents.newcomer.map_or(0, |request| {
-            enrolment::count_attachments_and_networks(&request.records)
-        });
+        let imported_count = contents
+            .newcomer
+            .map_or(0, |request| enrolment::count_attachments_and_networks(&request.records));
         Ok(StagedStore {
             membership,
             wireguard,
@@ -159,12 +150,7 @@ impl RestoreStagingDir<'_> {
             .filter_map(|key| hosts.find_by_key_digest(*key))
             .map(|(name, _)| name.to_owned())
             .collect();
-        Ok(HostSurvey {
-            hosts,
-            removed,
-            responses,
-            responding_hosts,
-        })
+        Ok(HostSurvey { hosts, removed, responses, responding_hosts })
     }
 
     /// Returns the membership of a host that is already in the fabric, with `--advertise` and
@@ -226,10 +212,8 @@ impl RestoreStagingDir<'_> {
             Some(mtu) => mtu,
             None => underlay::probe_path_mtu(local, &peers)?,
         };
-        let used_numbers: BTreeSet<_> = hosts_by_name
-            .values()
-            .map(|(node, _)| node.number)
-            .collect();
+        let used_numbers: BTreeSet<_> =
+            hosts_by_name.values().map(|(node, _)| node.number).collect();
         let free_number = admission::pick_free_host_number(&used_numbers, unix_now_secs());
         let namesake_number = hosts_by_name.get(name).map(|(node, _)| node.number);
         let number = namesake_number.or(free_number);
@@ -305,10 +289,7 @@ impl RestoreStagingDir<'_> {
         )?;
         let FabricHosts(hosts_by_name) = &mut contents.hosts;
         hosts_by_name.insert(membership.name.clone(), (node, vtep.clone()));
-        contents.newcomer = Some(JoinRequest {
-            vtep,
-            records: self.host.read_local_records()?,
-        });
+        contents.newcomer = Some(JoinRequest { vtep, records: self.host.read_local_records()? });
         contents.container_ips = self.list_container_ips();
         Ok(wireguard)
     }
@@ -433,9 +414,7 @@ fn begin_epoch_after_all_responses(
     if let Some(latest) = records.max_by_key(|fabric| fabric.generation) {
         membership.catch_up_with(latest);
     }
-    membership
-        .fabric
-        .begin_epoch(membership.address, unix_now_secs());
+    membership.fabric.begin_epoch(membership.address, unix_now_secs());
 }
 
 /// Gives a host that is already in the fabric its new `node` record and its current address. Fails
@@ -449,11 +428,7 @@ fn update_existing_host(
         .remove(&membership.name)
         .filter(|(listed_node, _)| listed_node.key == node.key)
         .ok_or_else(removed_hosts::host_removed_error)?;
-    let vtep = VtepRecord {
-        address: membership.address,
-        behind_nat: false,
-        ..listed_vtep
-    };
+    let vtep = VtepRecord { address: membership.address, behind_nat: false, ..listed_vtep };
     hosts_by_name.insert(membership.name.clone(), (node, vtep));
     Ok(())
 }

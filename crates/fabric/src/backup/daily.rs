@@ -43,18 +43,13 @@ impl DailyBackupScheduler {
     ) -> Result<()> {
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
         let ca = ca::read_trusted_digest(state_dir)?;
-        let transport = (
-            membership.fabric.transport,
-            membership.fabric.transport_chosen,
-        );
+        let transport = (membership.fabric.transport, membership.fabric.transport_chosen);
         let state = HexBytes32::sha256(&encode(&(keys, ca, transport))?).to_string();
         let today =
             (rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_now_secs())).date();
         let directory = membership::backup_dir_path(state_dir);
-        let path = directory.join(format!(
-            "{today}{}{state:.8}.backup",
-            fabric_id_infix(membership)
-        ));
+        let path =
+            directory.join(format!("{today}{}{state:.8}.backup", fabric_id_infix(membership)));
 
         let is_too_soon = self
             .last_attempt
@@ -125,9 +120,7 @@ fn fabric_id_infix(membership: &FabricMembership) -> String {
 }
 
 fn file_name_str(path: &Path) -> &str {
-    path.file_name()
-        .and_then(|name| name.to_str())
-        .unwrap_or_default()
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// Lists this fabric's daily backups, oldest first. Backups of a fabric that the host was in
@@ -142,11 +135,7 @@ fn list_backups(state_dir: &Path, membership: &FabricMembership) -> Vec<PathBuf>
 /// Returns the backups that `latest` makes obsolete: other backups of the same day, and all but the
 /// newest `RETENTION_DAYS - 1` of the rest. `backups` must be sorted oldest first.
 fn select_outdated(backups: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
-    let day = |path: &Path| {
-        file_name_str(path)
-            .rsplit_once('-')
-            .map(|(day, _)| day.to_owned())
-    };
+    let day = |path: &Path| file_name_str(path).rsplit_once('-').map(|(day, _)| day.to_owned());
 
     let others = backups.into_iter().filter(|path| path != latest);
     let (mut outdated, mut earlier): (Vec<_>, Vec<_>) =

@@ -53,10 +53,7 @@ fn list_known_credentials(
     host: &LockedLocalHost<'_>,
     backed_up: &EtcdCredentials,
 ) -> Result<Vec<EtcdCredentials>> {
-    let Some(etcd) = host
-        .membership
-        .as_ref()
-        .and_then(|membership| membership.etcd.as_ref())
+    let Some(etcd) = host.membership.as_ref().and_then(|membership| membership.etcd.as_ref())
     else {
         return Ok(vec![backed_up.clone()]);
     };
@@ -80,10 +77,7 @@ fn list_candidates(
         return Err(Error::conflict(
             "this host is configured with a different key prefix than the fabric's",
         )
-        .with_hint(format!(
-            "pass {}",
-            command!("--kv-prefix", former_etcd.prefix)
-        )));
+        .with_hint(format!("pass {}", command!("--kv-prefix", former_etcd.prefix))));
     }
     // Only the command itself changes the URLs of an etcd that the host knows.
     if host.options.remote.kv.is_empty() {

@@ -92,9 +92,7 @@ impl AsRef<[u8]> for TextOrBytes {
 
 impl FabricBackup {
     pub fn key_values(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        self.pairs
-            .iter()
-            .map(|(key, value)| (key.as_ref(), value.as_ref()))
+        self.pairs.iter().map(|(key, value)| (key.as_ref(), value.as_ref()))
     }
 
     pub fn hosts(&self) -> FabricHosts {
@@ -144,10 +142,7 @@ impl FabricBackup {
 }
 
 fn too_large_error() -> Error {
-    Error::failed(format!(
-        "a backup has at most {} MiB",
-        MAX_BACKUP_BYTES >> 20
-    ))
+    Error::failed(format!("a backup has at most {} MiB", MAX_BACKUP_BYTES >> 20))
 }
 
 fn prepend_checksum_header(body: &[u8]) -> Vec<u8> {
@@ -170,10 +165,7 @@ fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
         Error::failed("the backup is damaged or incomplete: its checksum is wrong")
             .with_hint("copy the file again, or use an earlier backup")
     };
-    let end = rest
-        .iter()
-        .position(|byte| *byte == b'\n')
-        .ok_or_else(damaged)?;
+    let end = rest.iter().position(|byte| *byte == b'\n').ok_or_else(damaged)?;
 
     let line = String::from_utf8_lossy(&rest[..end]);
     let body = &rest[end + 1..];
@@ -202,11 +194,8 @@ pub fn require_safe_to_overwrite(path: &Path) -> Result<()> {
         return Ok(());
     }
 
-    Err(Error::conflict(format!(
-        "`{}` exists, and is not a backup of a fabric",
-        path.display()
-    ))
-    .with_hint("specify the name of a new file"))
+    Err(Error::conflict(format!("`{}` exists, and is not a backup of a fabric", path.display()))
+        .with_hint("specify the name of a new file"))
 }
 
 #[cfg(test)]
@@ -216,10 +205,7 @@ mod tests {
     #[test]
     fn every_changed_or_missing_byte_is_noticed() {
         let whole = prepend_checksum_header(br#"{"some":"records"}"#);
-        assert_eq!(
-            verify_and_strip_header(&whole).unwrap(),
-            br#"{"some":"records"}"#
-        );
+        assert_eq!(verify_and_strip_header(&whole).unwrap(), br#"{"some":"records"}"#);
         for index in 0..whole.len() {
             let mut changed = whole.clone();
             changed[index] ^= 1;
@@ -240,12 +226,7 @@ mod tests {
     fn bytes_that_are_no_text_are_kept() {
         for bytes in [&b"text"[..], b"", b"\xff\x00"] {
             let json = serde_json::to_vec(&TextOrBytes::from(bytes.to_vec())).unwrap();
-            assert_eq!(
-                serde_json::from_slice::<TextOrBytes>(&json)
-                    .unwrap()
-                    .as_ref(),
-                bytes
-            );
+            assert_eq!(serde_json::from_slice::<TextOrBytes>(&json).unwrap().as_ref(), bytes);
         }
     }
 }

@@ -164,10 +164,7 @@ fn fetch_in_parallel(
         for &ip in addresses {
             threads.push(scope.spawn(move || fetch_host_list(staging_dir, ca, fabric, ip)));
         }
-        threads
-            .into_iter()
-            .filter_map(|thread| thread.join().ok())
-            .collect()
+        threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
     });
 
     let mut responses = Vec::new();
@@ -216,14 +213,8 @@ fn identify_issuer(chain: &CertificateChain, ca: &FabricCa) -> CertificateIssuer
     // The host's name does not matter here. If the chain is valid, its first issuer tells whether
     // the restored CA has signed the certificate itself, or a successor has.
     let any_name = None;
-    if pki::verify_certificate(
-        certificate,
-        issuers,
-        &restored_ca,
-        unix_now_secs(),
-        any_name,
-    )
-    .is_err()
+    if pki::verify_certificate(certificate, issuers, &restored_ca, unix_now_secs(), any_name)
+        .is_err()
     {
         CertificateIssuer::Unknown
     } else if issuers.first() == Some(&restored_ca) {
@@ -285,10 +276,7 @@ fn require_no_mutual_removals(responses: &HostListsByRespondingHost) -> Result<(
                 && let Some(second_removal) = first_list.removal_of(second_key)
                 && let Some(first_removal) = second_list.removal_of(first_key)
             {
-                return Err(mutual_removal_error(
-                    &second_removal.name,
-                    &first_removal.name,
-                ));
+                return Err(mutual_removal_error(&second_removal.name, &first_removal.name));
             }
         }
     }
@@ -323,9 +311,7 @@ pub fn merge_backup_and_peer_host_lists(
     for host_list in current_lists_newest_first(backup, responses) {
         for (name, (node, vtep)) in host_list.hosts_by_name() {
             if !removals.contains_key(&node.key) && can_add_host(&hosts, name, node) {
-                hosts
-                    .0
-                    .insert(name.clone(), without_manager_role(node, vtep));
+                hosts.0.insert(name.clone(), without_manager_role(node, vtep));
             }
         }
     }
@@ -338,10 +324,8 @@ fn current_lists_newest_first<'a>(
     backup: &'a HostListSnapshot,
     responses: &'a HostListsByRespondingHost,
 ) -> Vec<&'a HostListSnapshot> {
-    let mut lists: Vec<_> = responses
-        .values()
-        .filter(|response| response.moment >= backup.moment)
-        .collect();
+    let mut lists: Vec<_> =
+        responses.values().filter(|response| response.moment >= backup.moment).collect();
     lists.push(backup);
     lists.sort_by_key(|list| std::cmp::Reverse(list.moment));
     lists
@@ -350,12 +334,8 @@ fn current_lists_newest_first<'a>(
 fn can_add_host(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
     let FabricHosts(hosts_by_name) = hosts;
     let mut other_nodes = hosts_by_name.values().map(|(other, _)| other);
-    is_valid_name(
-        name,
-        MAX_HOST_NAME_LEN,
-        HOST_NAME_SYMBOLS,
-        HOST_NAME_SYMBOLS,
-    ) && (1..=MAX_HOSTS).contains(&node.number)
+    is_valid_name(name, MAX_HOST_NAME_LEN, HOST_NAME_SYMBOLS, HOST_NAME_SYMBOLS)
+        && (1..=MAX_HOSTS).contains(&node.number)
         && !hosts_by_name.contains_key(name)
         && !other_nodes.any(|other| other.number == node.number || other.key == node.key)
 }
@@ -504,10 +484,7 @@ mod tests {
         let backup = build_host_list(1000, "a:1 b:2 c:3", "x");
         let mut lists = HostListsByRespondingHost::new();
         for &(responder, at, hosts, removed) in responses {
-            lists.insert(
-                key_digest_from_name(responder),
-                build_host_list(at, hosts, removed),
-            );
+            lists.insert(key_digest_from_name(responder), build_host_list(at, hosts, removed));
         }
 
         let (hosts, _) = match filter_out_removed_responders(&backup, lists) {
@@ -525,18 +502,9 @@ mod tests {
     #[test]
     fn only_lists_newer_than_the_backup_change_its_hosts() {
         assert_eq!(merged(&[]), "a:1@1000 b:2@1000 c:3@1000");
-        assert_eq!(
-            merged(&[("b", 2000, "a:1 b:2 d:3", "c")]),
-            "a:1@2000 b:2@2000 d:3@2000"
-        );
-        assert_eq!(
-            merged(&[("b", 2000, "b:2 c':4", "c")]),
-            "a:1@1000 b:2@2000 c:4@2000"
-        );
-        assert_eq!(
-            merged(&[("b", 10, "b:2 old:9", "")]),
-            "a:1@1000 b:2@1000 c:3@1000"
-        );
+        assert_eq!(merged(&[("b", 2000, "a:1 b:2 d:3", "c")]), "a:1@2000 b:2@2000 d:3@2000");
+        assert_eq!(merged(&[("b", 2000, "b:2 c':4", "c")]), "a:1@1000 b:2@2000 c:4@2000");
+        assert_eq!(merged(&[("b", 10, "b:2 old:9", "")]), "a:1@1000 b:2@1000 c:3@1000");
     }
 
     #[test]
@@ -544,13 +512,7 @@ mod tests {
         let lie = ("c", 9000, "c:3 friend:7", "a");
         let dispute = merged(&[("b", 2000, "b:2", "c"), ("c", 9000, "c:3", "b")]);
         assert!(dispute.contains("each report"), "{dispute}");
-        assert_eq!(
-            merged(&[("b", 2000, "a:1 b:2", "c"), lie]),
-            "a:1@2000 b:2@2000"
-        );
-        assert_eq!(
-            merged(&[("x", 9000, "x:8", "a b c")]),
-            "a:1@1000 b:2@1000 c:3@1000"
-        );
+        assert_eq!(merged(&[("b", 2000, "a:1 b:2", "c"), lie]), "a:1@2000 b:2@2000");
+        assert_eq!(merged(&[("x", 9000, "x:8", "a b c")]), "a:1@1000 b:2@1000 c:3@1000");
     }
 }

@@ -72,8 +72,7 @@ impl FabricAdminClient {
             self.add_ca_key_holders(&membership.fabric, &contents.hosts)?;
         }
 
-        self.kv
-            .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
+        self.kv.put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
         self.record_restored_ca(contents.ca, own_key)?;
         self.revoke_removed_managers(&contents.removed)
     }
@@ -87,11 +86,7 @@ impl FabricAdminClient {
         // Delete the machine ID entry, which still names the machine that had this host name
         // before.
         self.kv.delete(&keys::host_machine_id_key(name))?;
-        let joining_host = JoiningHost {
-            name,
-            key,
-            token: None,
-        };
+        let joining_host = JoiningHost { name, key, token: None };
         self.add_joining_host(&joining_host, join_request)?;
         Ok(())
     }
@@ -126,8 +121,7 @@ impl FabricAdminClient {
 
     fn put_removed_hosts(&self, RemovedHosts(removals): &RemovedHosts) -> Result<()> {
         for (key, record) in removals {
-            self.kv
-                .put(&keys::removed_host_key(*key), &encode(record)?)?;
+            self.kv.put(&keys::removed_host_key(*key), &encode(record)?)?;
         }
         Ok(())
     }

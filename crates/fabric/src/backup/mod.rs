@@ -64,9 +64,7 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
     let ca = backup.ca.digest()?;
     let record = encode(&LastBackupRecord { version, at, ca })?;
     if let Err(error) = admin.kv.put(&keys::last_backup_key(), &record) {
-        ctx.warn(format!(
-            "the backup is complete, but the store has not recorded it: {error}"
-        ));
+        ctx.warn(format!("the backup is complete, but the store has not recorded it: {error}"));
     }
 
     Ok(BackupSummary {
@@ -113,10 +111,7 @@ fn read_store_into_backup(
     let prefixes = if admin.runs_own_store {
         vec![Vec::new()]
     } else if may_read_announcements(admin)? {
-        vec![
-            keys::root_prefix(),
-            service_announcement::SERVICES_KEY_PREFIX.into(),
-        ]
+        vec![keys::root_prefix(), service_announcement::SERVICES_KEY_PREFIX.into()]
     } else {
         vec![keys::root_prefix()]
     };

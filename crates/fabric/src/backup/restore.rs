@@ -45,9 +45,7 @@ pub fn restore(
     let stage = RestoreStagingDir::create(&host, &backup).map_err(add_unchanged_hint)?;
 
     print("querying the other hosts, and building the store from the backup");
-    let prepared = stage
-        .build_store(underlay_options)
-        .map_err(add_unchanged_hint)?;
+    let prepared = stage.build_store(underlay_options).map_err(add_unchanged_hint)?;
 
     print("switching this host to the restored store");
     let enrolment = match &host.membership {
@@ -82,24 +80,13 @@ pub fn restore(
         ));
     }
 
-    Ok(FabricRestoreOutcome {
-        hosts,
-        missing,
-        backup_at: backup.taken,
-        enrolment,
-    })
+    Ok(FabricRestoreOutcome { hosts, missing, backup_at: backup.taken, enrolment })
 }
 
 fn add_unchanged_hint(error: Error) -> Error {
-    let has_changed_etcd = error
-        .hints()
-        .iter()
-        .any(|hint| hint.starts_with(PARTIAL_ETCD_RESTORE_HINT));
-    if has_changed_etcd {
-        error
-    } else {
-        error.with_hint("nothing has changed")
-    }
+    let has_changed_etcd =
+        error.hints().iter().any(|hint| hint.starts_with(PARTIAL_ETCD_RESTORE_HINT));
+    if has_changed_etcd { error } else { error.with_hint("nothing has changed") }
 }
 
 /// Waits up to `HOST_RECONNECT_TIMEOUT` for the agents of the `running` hosts to reconnect, and
@@ -108,9 +95,7 @@ fn wait_for_hosts_to_reconnect(
     EnrolmentOutcome { ctx, .. }: &EnrolmentOutcome,
     running: &BTreeSet<String>,
 ) -> Result<Vec<String>> {
-    let retry_timer = ctx
-        .interrupt
-        .retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
+    let retry_timer = ctx.interrupt.retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
     let list_missing = || {
         let kv = ctx.records.kv()?;
         let hosts = FabricHosts::read(kv)?.0.into_keys();

@@ -41,14 +41,8 @@ impl<'a> RestoreStagingDir<'a> {
         membership::remove_dir_with_retries(&directory)?;
         let created = std::fs::DirBuilder::new().mode(0o700).create(&directory);
         created.or_file_error("create", &directory)?;
-        let mut stage = Self {
-            host,
-            backup,
-            directory,
-            ca,
-            key: host.load_or_generate_key()?,
-            etcd: None,
-        };
+        let mut stage =
+            Self { host, backup, directory, ca, key: host.load_or_generate_key()?, etcd: None };
 
         let no_key_error = || Error::failed("the backup is damaged: it does not have the CA's key");
         let authority = stage.ca.signer()?.ok_or_else(no_key_error)?;
@@ -93,12 +87,11 @@ fn choose_backup_or_newer_local_ca(
         return Ok(backup.ca.clone());
     };
     if membership.fabric.id != backup.fabric.id {
-        return Err(
-            Error::conflict("the backup belongs to a different fabric than this host").with_hint(
+        return Err(Error::conflict("the backup belongs to a different fabric than this host")
+            .with_hint(
                 "specify a backup of this fabric, or remove this host from its fabric first: \
                  netpipe fabric leave",
-            ),
-        );
+            ));
     }
     if removed_hosts::is_this_host_removed(host.state_dir()) {
         return Err(Error::not_found(removed_hosts::HOST_REMOVED_MESSAGE)

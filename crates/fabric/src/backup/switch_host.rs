@@ -46,10 +46,8 @@ impl RestoreStagingDir<'_> {
         // Setting `is_member_superseded` makes the controller replace the data of this host's store
         // member with the restored data. The controller then clears the flag.
         FabricMembership::update_file(state_dir, |stored| {
-            *stored = FabricMembership {
-                is_member_superseded: membership.votes,
-                ..membership.clone()
-            };
+            *stored =
+                FabricMembership { is_member_superseded: membership.votes, ..membership.clone() };
         })?;
 
         // Wait for the controller to clear `is_member_superseded`, but go on after the timeout.
@@ -89,8 +87,7 @@ impl RestoreStagingDir<'_> {
                 host.roll_back_after_error(error, remote_rollback)
             }
         };
-        self.install_files_and_switch(prepared)
-            .map_err(handle_failure)
+        self.install_files_and_switch(prepared).map_err(handle_failure)
     }
 
     fn install_files_and_switch(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {

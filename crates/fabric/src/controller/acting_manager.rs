@@ -132,11 +132,7 @@ impl ActingManager {
         } else {
             None
         };
-        Ok(StoreSnapshot {
-            fabric,
-            hosts,
-            members,
-        })
+        Ok(StoreSnapshot { fabric, hosts, members })
     }
 
     /// Updates the timers, and returns the planner's input for each host, sorted by host number.
@@ -146,8 +142,7 @@ impl ActingManager {
         local_host: &str,
         live_hosts: &BTreeSet<String>,
     ) -> Vec<HostRoleState> {
-        self.member_startups
-            .retain_hosts(|key| snapshot.hosts.find_by_key_digest(key).is_some());
+        self.member_startups.retain_hosts(|key| snapshot.hosts.find_by_key_digest(key).is_some());
 
         let now = Instant::now();
         let mut states = Vec::new();
@@ -176,8 +171,7 @@ impl ActingManager {
                 >= MANAGER_LOST_TIMEOUT;
         let member = snapshot.member_of(node);
         let lateness =
-            self.member_startups
-                .update_and_classify(node.key, node.manager, member, now);
+            self.member_startups.update_and_classify(node.key, node.manager, member, now);
 
         // If a host is the only voter, ignore its report that its store member fails. That member
         // responds to this manager, so it has recovered, and a replacement would be no safer.
@@ -239,8 +233,7 @@ impl ActingManager {
     /// Sends the managers' addresses to unreachable hosts, because every manager that they knew may
     /// have moved or been replaced. Skips hosts behind NAT.
     fn notify_unreachable_hosts(&mut self, state_dir: &Path, snapshot: &StoreSnapshot) {
-        self.notified
-            .retain(|name, _| self.unreachable_since.contains_key(name));
+        self.notified.retain(|name, _| self.unreachable_since.contains_key(name));
 
         for name in self.hosts_due_for_notification() {
             self.notified.insert(name.clone(), Instant::now());
@@ -278,16 +271,11 @@ impl StoreSnapshot {
     }
 
     fn member_of(&self, node: &NodeRecord) -> Option<&RaftMemberStatus> {
-        self.own_members()
-            .iter()
-            .find(|member| Some(member.id) == node.member)
+        self.own_members().iter().find(|member| Some(member.id) == node.member)
     }
 
     fn voter_count(&self) -> usize {
-        self.own_members()
-            .iter()
-            .filter(|member| member.votes)
-            .count()
+        self.own_members().iter().filter(|member| member.votes).count()
     }
 
     /// Returns the managers' addresses. In the fabric's own store, only voters count.
@@ -350,10 +338,7 @@ fn read_member_statuses(
 /// client port.
 fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts, id: u64) -> bool {
     let FabricHosts(hosts_by_name) = hosts;
-    let Some((_, vtep)) = hosts_by_name
-        .values()
-        .find(|(node, _)| node.member == Some(id))
-    else {
+    let Some((_, vtep)) = hosts_by_name.values().find(|(node, _)| node.member == Some(id)) else {
         return false;
     };
 
@@ -365,10 +350,7 @@ fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts,
 }
 
 fn start_or_read_unreachable_timer(timers: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
-    timers
-        .entry(name.into())
-        .or_insert_with(Instant::now)
-        .elapsed()
+    timers.entry(name.into()).or_insert_with(Instant::now).elapsed()
 }
 
 fn manager_nodes(hosts: &FabricHosts) -> impl Iterator<Item = (&str, &NodeRecord)> {

@@ -23,10 +23,7 @@ impl Controller {
         };
 
         if local != membership.local {
-            tracing::warn!(
-                "this host uses the address {local} instead of {}",
-                membership.local
-            );
+            tracing::warn!("this host uses the address {local} instead of {}", membership.local);
             // Drop the store connections, which use the old source address.
             self.caches = None;
             self.admin = None;

@@ -64,12 +64,8 @@ impl Controller {
         cache: &KvCache,
     ) -> Result<()> {
         let state_dir = &self.state_dir;
-        let managers = self
-            .hosts
-            .0
-            .values()
-            .filter(|(node, _)| node.manager)
-            .map(|(_, vtep)| vtep.address);
+        let managers =
+            self.hosts.0.values().filter(|(node, _)| node.manager).map(|(_, vtep)| vtep.address);
         let removed = cache.read_contents(|contents| {
             RemovedHosts::from_key_values(contents.iter_prefix(&keys::removed_hosts_prefix()))
         });

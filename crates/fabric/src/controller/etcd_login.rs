@@ -29,10 +29,7 @@ impl EtcdLoginChecker {
     pub fn start(options: HostGlobalOptions) -> Self {
         let (request_tx, request_rx) = mpsc::sync_channel(1);
         std::thread::spawn(move || serve_requests(&options, &request_rx));
-        Self {
-            request_tx,
-            epoch: None,
-        }
+        Self { request_tx, epoch: None }
     }
 
     /// Requests a login if the store's watch fails, or after a restore.

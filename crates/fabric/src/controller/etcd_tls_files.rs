@@ -61,19 +61,14 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     let Some(etcd) = &membership.etcd else {
         return Ok(());
     };
-    let PlannedUpdate {
-        renewals,
-        trial_config,
-    } = plan_update(state_dir, membership, &etcd.sources)?;
+    let PlannedUpdate { renewals, trial_config } =
+        plan_update(state_dir, membership, &etcd.sources)?;
     if renewals.is_empty() || was_just_rejected(&renewals, last_rejected.as_ref()) {
         return Ok(());
     }
 
     if !can_read_fabric_record(&trial_config, membership) {
-        *last_rejected = Some(RejectedTlsFiles {
-            renewals,
-            at: Instant::now(),
-        });
+        *last_rejected = Some(RejectedTlsFiles { renewals, at: Instant::now() });
         return Ok(());
     }
     for Renewal { copy, text } in renewals {
@@ -110,10 +105,7 @@ fn plan_update(
         tls.cert = Some(path.clone());
         renewals.push(renewal);
     }
-    Ok(PlannedUpdate {
-        renewals,
-        trial_config,
-    })
+    Ok(PlannedUpdate { renewals, trial_config })
 }
 
 /// Returns the new content for `copy`. `None` if its `original` is older, unreadable, untrusted or
@@ -151,19 +143,12 @@ fn read_root_owned_file(path: &Path) -> Option<String> {
     let file = std::fs::File::open(path).ok()?;
     let metadata = file.metadata().ok()?;
     let is_trusted = metadata.uid() == 0 && metadata.mode() & WORLD_WRITABLE == 0;
-    if is_trusted {
-        read_to_string(file).ok()
-    } else {
-        None
-    }
+    if is_trusted { read_to_string(file).ok() } else { None }
 }
 
 fn read_change_time(path: &Path) -> Option<ChangeTime> {
     let metadata = path.metadata().ok()?;
-    Some(ChangeTime {
-        seconds: metadata.ctime(),
-        nanoseconds: metadata.ctime_nsec(),
-    })
+    Some(ChangeTime { seconds: metadata.ctime(), nanoseconds: metadata.ctime_nsec() })
 }
 
 /// Returns whether etcd accepts a client with `config`, and holds this host's fabric.

@@ -22,9 +22,7 @@ pub struct UnreachableCandidates(BTreeMap<String, Instant>);
 
 impl UnreachableCandidates {
     pub fn contains(&self, name: &str) -> bool {
-        self.0
-            .get(name)
-            .is_some_and(|until| Instant::now() < *until)
+        self.0.get(name).is_some_and(|until| Instant::now() < *until)
     }
 
     /// Returns whether all hosts in `names` accept a connection on the control port. A host that

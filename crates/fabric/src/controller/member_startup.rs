@@ -134,27 +134,11 @@ mod tests {
         has_member_started: Option<bool>,
     }
 
-    const NO_MEMBER: Host = Host {
-        key: 1,
-        is_manager: true,
-        has_member_started: None,
-    };
-    const STARTING: Host = Host {
-        has_member_started: Some(false),
-        ..NO_MEMBER
-    };
-    const STARTED: Host = Host {
-        has_member_started: Some(true),
-        ..NO_MEMBER
-    };
-    const DISMISSED: Host = Host {
-        is_manager: false,
-        ..NO_MEMBER
-    };
-    const OTHER_HOST: Host = Host {
-        key: 2,
-        ..DISMISSED
-    };
+    const NO_MEMBER: Host = Host { key: 1, is_manager: true, has_member_started: None };
+    const STARTING: Host = Host { has_member_started: Some(false), ..NO_MEMBER };
+    const STARTED: Host = Host { has_member_started: Some(true), ..NO_MEMBER };
+    const DISMISSED: Host = Host { is_manager: false, ..NO_MEMBER };
+    const OTHER_HOST: Host = Host { key: 2, ..DISMISSED };
 
     /// Each row has the time in seconds, the host at that time, and the expected lateness.
     fn assert_startup_states(rows: &[(u64, Host, StartupLateness)]) {

@@ -74,9 +74,8 @@ impl LocalMemberHealth {
     /// Returns whether the member crashed or lagged so recently that the managers may have replaced
     /// it for that reason.
     pub(super) fn has_failed_recently(&self) -> bool {
-        let has_crashed_recently = self
-            .last_crash
-            .is_some_and(|at| at.elapsed() < RECENT_CRASH_DURATION);
+        let has_crashed_recently =
+            self.last_crash.is_some_and(|at| at.elapsed() < RECENT_CRASH_DURATION);
         self.is_stopped_for_lag || has_crashed_recently
     }
 
@@ -86,10 +85,7 @@ impl LocalMemberHealth {
             self.last_crash = Some(Instant::now());
             failures += 1;
         }
-        self.exits = Some(RecentExits {
-            failures,
-            last_at: Instant::now(),
-        });
+        self.exits = Some(RecentExits { failures, last_at: Instant::now() });
     }
 
     fn clear_lag(&mut self) {
@@ -104,9 +100,7 @@ impl LocalMemberHealth {
             RespondingVoters::OnlyOthers => self.lags_since.or(Some(now)),
             RespondingVoters::Own | RespondingVoters::Nobody => None,
         };
-        self.is_stopped_for_lag = self
-            .lags_since
-            .is_some_and(|since| now - since >= LAG_TIMEOUT);
+        self.is_stopped_for_lag = self.lags_since.is_some_and(|since| now - since >= LAG_TIMEOUT);
     }
 }
 
@@ -176,9 +170,8 @@ impl Controller {
         let Some((MemberProcess(child), started)) = &mut self.member else {
             return Ok(());
         };
-        let exit_status = child
-            .try_wait()
-            .or_fail_with(|| "cannot monitor the store member".into())?;
+        let exit_status =
+            child.try_wait().or_fail_with(|| "cannot monitor the store member".into())?;
         let time_since_start = started.elapsed();
 
         let Some(status) = exit_status else {
@@ -193,9 +186,7 @@ impl Controller {
             return Ok(());
         }
         if !status.success() {
-            return Err(Error::failed(format!(
-                "the store member has exited: {status}"
-            )));
+            return Err(Error::failed(format!("the store member has exited: {status}")));
         }
         // The member exits with 0 both after its removal and on a signal, so wait until the store
         // shows whether it was removed.
@@ -340,16 +331,12 @@ impl Controller {
         membership: &FabricMembership,
         id: u64,
     ) -> Result<()> {
-        let (own_member, other_members): (Vec<_>, Vec<_>) = admin
-            .list_members()?
-            .into_iter()
-            .partition(|member| member.id == id);
+        let (own_member, other_members): (Vec<_>, Vec<_>) =
+            admin.list_members()?.into_iter().partition(|member| member.id == id);
         match own_member.first() {
             Some(member) if !member.name.is_empty() => admin.remove_member(id),
             Some(_) => {
-                let peer_urls = other_members
-                    .into_iter()
-                    .flat_map(|member| member.peer_ur_ls);
+                let peer_urls = other_members.into_iter().flat_map(|member| member.peer_ur_ls);
                 self.start_member(membership, &Vec::from_iter(peer_urls))
             }
             // The member has been removed from the cluster in the meantime.

@@ -176,11 +176,8 @@ impl Controller {
             }
             previous_errors = errors;
 
-            let min_pause = if outcome.errors.is_empty() {
-                MIN_PAUSE
-            } else {
-                MIN_PAUSE_AFTER_FAILURE
-            };
+            let min_pause =
+                if outcome.errors.is_empty() { MIN_PAUSE } else { MIN_PAUSE_AFTER_FAILURE };
             std::thread::sleep(min_pause);
             wakeups::wait_for_next_round(wake_rx, outcome.pause);
         }
@@ -204,10 +201,8 @@ impl Controller {
             self.renew_certificates_if_due(&membership),
             self.supervise_member(&mut membership),
         ];
-        let mut errors: Vec<Error> = results
-            .into_iter()
-            .filter_map(|result| result.err())
-            .collect();
+        let mut errors: Vec<Error> =
+            results.into_iter().filter_map(|result| result.err()).collect();
 
         let mut pause = match self.reconcile_with_store(&mut membership) {
             Ok(pause) => pause,
@@ -253,10 +248,7 @@ impl Controller {
                 pause: IDLE_ROUND_INTERVAL,
                 errors: vec![removed_hosts::host_removed_error()],
             },
-            Err(error) => RoundOutcome {
-                pause: FAILURE_RETRY_INTERVAL,
-                errors: vec![error],
-            },
+            Err(error) => RoundOutcome { pause: FAILURE_RETRY_INTERVAL, errors: vec![error] },
         }
     }
 
@@ -292,8 +284,7 @@ impl Controller {
             &self.hosts,
             &vtep,
         )?;
-        self.publisher
-            .publish(&cache, membership, member_fails, &reachable_peers, &vtep)?;
+        self.publisher.publish(&cache, membership, member_fails, &reachable_peers, &vtep)?;
         let pause = self.reconcile_manager_role(membership, &node, &cache)?;
 
         if member_fails {
@@ -333,9 +324,7 @@ impl Controller {
         }
 
         self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
-        Err(Error::failed(
-            "the fabric does not know this host: see `netpipe fabric status`",
-        ))
+        Err(Error::failed("the fabric does not know this host: see `netpipe fabric status`"))
     }
 
     fn update_membership(
@@ -448,11 +437,7 @@ impl Controller {
 
         // Keep the connection for the next round. After a failure above, that round reconnects.
         self.admin = Some(admin);
-        Ok(if is_busy {
-            BUSY_ROUND_INTERVAL
-        } else {
-            MANAGER_ROUND_INTERVAL
-        })
+        Ok(if is_busy { BUSY_ROUND_INTERVAL } else { MANAGER_ROUND_INTERVAL })
     }
 
     /// Asks the hosts without a running agent for a newer store. Then, on the acting manager only,

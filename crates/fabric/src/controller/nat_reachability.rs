@@ -40,10 +40,7 @@ impl NatPeerProber {
         if !membership.behind_nat {
             return Ok(BTreeSet::new());
         }
-        if self
-            .last_round
-            .is_some_and(|at| at.elapsed() < PING_INTERVAL)
-        {
+        if self.last_round.is_some_and(|at| at.elapsed() < PING_INTERVAL) {
             return Ok(self.reachable.clone());
         }
 
@@ -62,11 +59,8 @@ impl NatPeerProber {
             hub.map(|hub| wireguard_sync::ping_peers_in_tunnel_without_relay(&hub, &watched));
         let responding = responding.transpose()?.unwrap_or_default();
 
-        let missed = BTreeSet::from_iter(
-            watched
-                .into_keys()
-                .filter(|number| !responding.contains(number)),
-        );
+        let missed =
+            BTreeSet::from_iter(watched.into_keys().filter(|number| !responding.contains(number)));
         // A host that was reachable stays so if this is the first round that it has missed.
         let spared = missed
             .difference(&self.missed)

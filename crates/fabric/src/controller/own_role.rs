@@ -114,11 +114,8 @@ impl Controller {
             membership.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
         // Skip this check on the only manager: no other host can have removed it, and it may just
         // be waiting for its own store member.
-        let has_other_managers = membership
-            .fabric
-            .managers
-            .iter()
-            .any(|ip| *ip != membership.address);
+        let has_other_managers =
+            membership.fabric.managers.iter().any(|ip| *ip != membership.address);
         if !is_manager || !has_other_managers || !self.has_watched_for(WAIT_BEFORE_REMOVAL_QUERY) {
             return Ok(());
         }
@@ -157,9 +154,5 @@ fn is_node_record_current(cache: &KvCache, host: &str, node: &NodeRecord) -> Res
 }
 
 fn non_manager_round_interval(membership: &FabricMembership) -> Duration {
-    if membership.behind_nat {
-        nat_reachability::PING_INTERVAL
-    } else {
-        IDLE_ROUND_INTERVAL
-    }
+    if membership.behind_nat { nat_reachability::PING_INTERVAL } else { IDLE_ROUND_INTERVAL }
 }

@@ -172,8 +172,7 @@ impl ControlRequestHandler {
 
         // Extend the deadline, so that waiting for the store does not count against the caller.
         channel.extend_deadline();
-        self.open_manager_session(membership, caller)
-            .or_else(|error| channel.refuse(error))
+        self.open_manager_session(membership, caller).or_else(|error| channel.refuse(error))
     }
 
     /// Returns the record of the caller's removal from the fabric, if this host has learned of it.
@@ -272,13 +271,7 @@ impl ControlRequestHandler {
             admin::store_client_config_as_manager(&self.state_dir, membership, etcd.as_ref())?;
         let runs_own_store = membership.etcd.is_none();
         let admin = FabricAdminClient::open(&remote, runs_own_store)?;
-        Ok(ManagerSession {
-            authority,
-            history: ca.history,
-            remote,
-            admin,
-            caller,
-        })
+        Ok(ManagerSession { authority, history: ca.history, remote, admin, caller })
     }
 }
 
@@ -363,8 +356,7 @@ impl ManagerSession {
     fn build_join_offer(&self, hello: &JoinHello, observed_address: IpAddr) -> Result<JoinOffer> {
         let key_digest = self.caller.digest();
         let FabricHosts(records_by_name) =
-            self.admin
-                .validate_join_hello(hello, key_digest, unix_now_secs())?;
+            self.admin.validate_join_hello(hello, key_digest, unix_now_secs())?;
         // The joining host measures the path MTU to these hosts. That leaves out hosts behind NAT,
         // and its own record from an earlier attempt to join.
         let peers = records_by_name
@@ -402,9 +394,8 @@ impl ManagerSession {
             token: Some(keys::join_token_key(HexBytes32::sha256(&hello.secret))),
         };
 
-        let admission = self
-            .admit_host(&joining_host, &join_request)
-            .or_else(|error| channel.refuse(error))?;
+        let admission =
+            self.admit_host(&joining_host, &join_request).or_else(|error| channel.refuse(error))?;
         respond(channel, Ok(&admission.response))?;
 
         // If neither a commit nor a rollback arrives, keep the host enrolled, because it may have
@@ -413,9 +404,7 @@ impl ManagerSession {
         match decision {
             JoinCommitOrRollback::Done => Ok(()),
             JoinCommitOrRollback::Undo => {
-                let outcome = self
-                    .admin
-                    .roll_back_admission(&joining_host, &admission.undo_log);
+                let outcome = self.admin.roll_back_admission(&joining_host, &admission.undo_log);
                 respond(channel, outcome)
             }
         }
@@ -430,11 +419,7 @@ impl ManagerSession {
         let certificate = self.authority.issue_host_certificate(&self.caller)?;
         let undo_log = self.admin.add_joining_host(host, request)?;
 
-        let response = JoinResponse {
-            number: undo_log.number,
-            certificate,
-            etcd,
-        };
+        let response = JoinResponse { number: undo_log.number, certificate, etcd };
         Ok(Admission { response, undo_log })
     }
 }

@@ -113,9 +113,7 @@ fn plan_member_correction(
     for member in members {
         // A member's owner is the manager whose record names it. The member has none after its host
         // was dismissed, or removed from the fabric.
-        let owner = hosts
-            .iter()
-            .find(|host| host.is_manager && host.member == Some(member.id));
+        let owner = hosts.iter().find(|host| host.is_manager && host.member == Some(member.id));
         if owner.is_none() && may_remove {
             return Some(RoleStep::RemoveMember(member.id));
         }
@@ -132,20 +130,16 @@ fn plan_forgetting_missing_member(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
 ) -> Option<RoleStep> {
-    let host = hosts
-        .iter()
-        .find(|host| host.member.is_some() && find_member(host, members).is_none())?;
+    let host =
+        hosts.iter().find(|host| host.member.is_some() && find_member(host, members).is_none())?;
     Some(RoleStep::Forget(host.name.clone()))
 }
 
 impl<'a> ManagerSelection<'a> {
     fn new(hosts: &'a [HostRoleState], store: Store<'a>) -> Self {
         let eligible_count = hosts.iter().filter(|host| host.is_eligible).count();
-        let desired_count = if eligible_count >= DESIRED_MANAGER_COUNT {
-            DESIRED_MANAGER_COUNT
-        } else {
-            1
-        };
+        let desired_count =
+            if eligible_count >= DESIRED_MANAGER_COUNT { DESIRED_MANAGER_COUNT } else { 1 };
 
         let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
         let candidates: Vec<_> = hosts
@@ -153,13 +147,7 @@ impl<'a> ManagerSelection<'a> {
             .filter(|host| host.is_eligible && host.is_live && !host.is_manager)
             .collect();
         let kept = choose_managers_to_keep(&managers, store, desired_count, candidates.len());
-        Self {
-            store,
-            desired_count,
-            managers,
-            kept,
-            candidates,
-        }
+        Self { store, desired_count, managers, kept, candidates }
     }
 
     /// Appoints managers if that reaches the desired count, or if no manager would be left.
@@ -186,9 +174,7 @@ impl<'a> ManagerSelection<'a> {
         // `false` sorts first, so a dead manager goes first, and then an ineligible one.
         surplus_managers.sort_by_key(|host| (host.is_live, host.is_eligible));
 
-        let host = surplus_managers
-            .iter()
-            .find(|host| self.can_do_without(host))?;
+        let host = surplus_managers.iter().find(|host| self.can_do_without(host))?;
         Some(RoleStep::Dismiss(host.name.clone()))
     }
 
@@ -200,10 +186,7 @@ impl<'a> ManagerSelection<'a> {
     }
 
     fn plan_new_member(&self) -> Option<RoleStep> {
-        let host = self
-            .kept
-            .iter()
-            .find(|host| host.member.is_none() && host.is_live)?;
+        let host = self.kept.iter().find(|host| host.member.is_none() && host.is_live)?;
         Some(RoleStep::AddMember(host.name.clone(), host.url.clone()))
     }
 
@@ -352,10 +335,7 @@ mod tests {
         }
 
         fn host_mut(&mut self, name: &str) -> &mut HostRoleState {
-            self.hosts
-                .iter_mut()
-                .find(|host| host.name == name)
-                .unwrap()
+            self.hosts.iter_mut().find(|host| host.name == name).unwrap()
         }
 
         fn mark_host_lost(&mut self, name: &str) {
@@ -375,9 +355,7 @@ mod tests {
             for _ in 0..50 {
                 let voters: Vec<_> = self.members.iter().filter(|member| member.votes).collect();
                 let is_live = |member: &RaftMemberStatus| {
-                    self.hosts
-                        .iter()
-                        .any(|host| host.member == Some(member.id) && host.is_live)
+                    self.hosts.iter().any(|host| host.member == Some(member.id) && host.is_live)
                 };
                 assert!(
                     voters.iter().filter(|member| is_live(member)).count() > voters.len() / 2,

@@ -72,13 +72,8 @@ impl Controller {
         self.caches = None;
         self.admin = None;
         let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
-        let caches = StoreWatchCaches {
-            remote,
-            credentials,
-            started: Instant::now(),
-            hosts,
-            agents: None,
-        };
+        let caches =
+            StoreWatchCaches { remote, credentials, started: Instant::now(), hosts, agents: None };
         Ok(self.caches.insert(caches).hosts.clone())
     }
 

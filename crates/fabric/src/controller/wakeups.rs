@@ -14,9 +14,7 @@ use netpipe_sys::{watch, watchdog};
 pub(super) fn wait_for_next_round(wake_rx: &Receiver<()>, pause: Duration) {
     let next_round = Instant::now() + pause;
     loop {
-        let is_woken = wake_rx
-            .recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL))
-            .is_ok();
+        let is_woken = wake_rx.recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL)).is_ok();
         if is_woken || Instant::now() >= next_round {
             return;
         }
@@ -53,16 +51,13 @@ pub(super) fn spawn_watchers(
 
     std::thread::spawn(move || {
         while interrupt.fail_if_interrupted().is_ok()
-            && interrupt
-                .wait_any_readable(&[routes.as_fd(), files.as_fd()], None)
-                .is_ok()
+            && interrupt.wait_any_readable(&[routes.as_fd(), files.as_fd()], None).is_ok()
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
             let has_file_change = names.any(|name| !is_ignored_file(name.as_encoded_bytes()));
-            let has_route_change = routes
-                .read_pending_events()
-                .is_ok_and(|route_events| !route_events.is_empty());
+            let has_route_change =
+                routes.read_pending_events().is_ok_and(|route_events| !route_events.is_empty());
             if has_route_change || has_file_change {
                 let _ = wake.try_send(());
             }

@@ -52,10 +52,7 @@ pub(crate) fn record_transport(
 ) -> Result<Option<RecordedSwitch>> {
     let ctx = host.open_context(StoreAccessMode::Report)?;
     // This host's copy of the record may lag, or be ahead after a restore.
-    let stored = ctx
-        .records
-        .kv()
-        .and_then(netpipe_registry::fabric::read_fabric_record);
+    let stored = ctx.records.kv().and_then(netpipe_registry::fabric::read_fabric_record);
     let current = stored.ok().flatten().unwrap_or(membership.fabric.clone());
     if current.transport == transport && port.is_some_and(|port| Some(port) != current.port) {
         return Err(crate::init::other_ports_error());
@@ -69,10 +66,8 @@ pub(crate) fn record_transport(
     let before = admin.read_fabric_record()?;
     let hosts = admin.read_hosts()?;
     let mut target = before.clone();
-    let mut switch = RecordedSwitch {
-        running_hosts: FabricHosts::default(),
-        hosts_that_are_off: Vec::new(),
-    };
+    let mut switch =
+        RecordedSwitch { running_hosts: FabricHosts::default(), hosts_that_are_off: Vec::new() };
     if before.transport != transport {
         target.transport = transport;
         target.port = port.or(transport.default_udp_port());
@@ -116,9 +111,7 @@ impl RecordedSwitch {
         }
 
         let mut others = self.running_hosts.clone();
-        others
-            .0
-            .retain(|_, (node, _)| node.number != overlay.number);
+        others.0.retain(|_, (node, _)| node.number != overlay.number);
         let silent =
             ping::find_silent_hosts(&hub, &overlay, &others, FOLLOW_TIMEOUT, &ctx.interrupt)?;
         if silent.is_empty() {
@@ -175,19 +168,14 @@ fn probe_transport(
         record.transport == target.transport && record.transport_chosen > target.transport_chosen
     };
     let mut unswitched = running_hosts.clone();
-    unswitched
-        .0
-        .retain(|name, _| !records.get(name).is_some_and(has_switched));
+    unswitched.0.retain(|name, _| !records.get(name).is_some_and(has_switched));
     let mut controllers = Controllers::connect(ctx, membership, &unswitched)?;
     if unswitched == running_hosts {
         controllers.run_trial(target, unswitched)?;
     } else {
         controllers.ask::<VtepRecord>(&ControlRequest::TryTransport(target.clone()))?;
     }
-    Ok(RecordedSwitch {
-        running_hosts,
-        hosts_that_are_off: absent_hosts.0.into_keys().collect(),
-    })
+    Ok(RecordedSwitch { running_hosts, hosts_that_are_off: absent_hosts.0.into_keys().collect() })
 }
 
 /// Fails if one of the hosts whose controller does not answer is running. It could not be probed,
@@ -221,13 +209,8 @@ fn require_hosts_off(
     }
 
     let port = membership.fabric.control_port;
-    Err(Error::failed(format!(
-        "netpipe does not answer on {}",
-        quote_names(&running)
-    ))
-    .with_hint(format!(
-        "start the agent there, and allow TCP port {port} between the hosts"
-    )))
+    Err(Error::failed(format!("netpipe does not answer on {}", quote_names(&running)))
+        .with_hint(format!("start the agent there, and allow TCP port {port} between the hosts")))
 }
 
 /// A connection to each host's controller, by the host's name.
@@ -240,20 +223,15 @@ impl Controllers {
     fn connect(ctx: &Context, membership: &FabricMembership, hosts: &FabricHosts) -> Result<Self> {
         let identity = protocol::read_tls_identity(&ctx.state_dir)?;
         let channels = map_in_parallel(&hosts.0, |(name, (node, vtep))| {
-            let ip = if *name == membership.name {
-                membership.loopback_address()
-            } else {
-                vtep.address
-            };
+            let ip =
+                if *name == membership.name { membership.loopback_address() } else { vtep.address };
             let address = SocketAddr::new(ip, membership.fabric.control_port);
             let mut channel = ControlChannel::connect_unverified(address, &identity).ok()?;
             let key = PublicKey::from_certificate(channel.peer_certificate_chain().first()?)?;
             channel.use_authenticated_limits();
             (key.digest() == node.key).then(|| (name.clone(), channel))
         });
-        Ok(Self {
-            channels: channels.into_iter().flatten().collect(),
-        })
+        Ok(Self { channels: channels.into_iter().flatten().collect() })
     }
 
     /// Sends `message` to all hosts, and waits for all answers. An error names each host that has
@@ -298,12 +276,8 @@ impl Controllers {
         let mut endpoints: BTreeMap<_, VtepRecord> =
             self.ask(&ControlRequest::TryTransport(target.clone()))?;
         for (name, (_, vtep)) in &mut hosts.0 {
-            let gone = || {
-                Error::failed(format!(
-                    "`{}` has stopped answering",
-                    escape_and_truncate(name)
-                ))
-            };
+            let gone =
+                || Error::failed(format!("`{}` has stopped answering", escape_and_truncate(name)));
             *vtep = endpoints.remove(name).ok_or_else(gone)?;
         }
 
@@ -322,9 +296,7 @@ fn map_in_parallel<I: Send, O: Send>(
     std::thread::scope(|scope| {
         let threads = Vec::from_iter(items.into_iter().map(|item| scope.spawn(|| work(item))));
         let join = |thread: std::thread::ScopedJoinHandle<'_, O>| {
-            thread
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         };
         threads.into_iter().map(join).collect()
     })
@@ -348,14 +320,11 @@ impl FabricAdminClient {
             let pair = pair.ok_or_else(crate::not_in_fabric_error)?;
             let mut fabric: FabricRecord = decode(&key, &pair.value)?;
 
-            let has_new_host = hosts
-                .values()
-                .any(|(node, _)| probed.find_by_key_digest(node.key).is_none());
+            let has_new_host =
+                hosts.values().any(|(node, _)| probed.find_by_key_digest(node.key).is_none());
             if has_new_host || fabric.transport != before.transport {
-                return Err(
-                    Error::conflict("another command has changed the fabric meanwhile")
-                        .with_hint("nothing has changed; run the command again"),
-                );
+                return Err(Error::conflict("another command has changed the fabric meanwhile")
+                    .with_hint("nothing has changed; run the command again"));
             }
 
             fabric.choose_transport(target.transport, target.port);

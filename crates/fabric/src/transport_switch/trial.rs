@@ -54,9 +54,7 @@ pub(crate) fn serve(
     channel.reply(Ok(&trial.vtep))?;
 
     let hosts: FabricHosts = channel.receive()?;
-    let hub = trial
-        .check_host_and_create_hub(&hosts)
-        .or_else(|error| channel.refuse(error))?;
+    let hub = trial.check_host_and_create_hub(&hosts).or_else(|error| channel.refuse(error))?;
     channel.reply(Ok(()))?;
 
     channel.receive::<TrialStep>()?;
@@ -108,13 +106,7 @@ impl Trial {
         let membership = Arc::new(membership);
         let mut ctx = options.build_context(StoreAccessMode::Report, Interrupt::default())?;
         ctx.membership = Some(membership.clone());
-        Ok(Self {
-            ctx,
-            membership,
-            vtep,
-            wireguard,
-            _lock,
-        })
+        Ok(Self { ctx, membership, vtep, wireguard, _lock })
     }
 
     fn other_hosts(&self, hosts: &FabricHosts) -> FabricHosts {
@@ -244,9 +236,8 @@ fn exchange_knocks(
     listener
         .set_read_timeout(Some(KNOCK_INTERVAL))
         .or_fail_with(|| "cannot wait for the other hosts".into())?;
-    let mut unheard: BTreeMap<_, _> = (others.0.iter())
-        .map(|(name, (node, _))| (node.number, name.clone()))
-        .collect();
+    let mut unheard: BTreeMap<_, _> =
+        (others.0.iter()).map(|(name, (node, _))| (node.number, name.clone())).collect();
 
     let deadline = Instant::now() + KNOCK_TIMEOUT;
     let mut rounds = 0;

@@ -55,11 +55,7 @@ fn reject_or_reclaim_used_ip(
         AddressRequesterKind::Reservation => conflict.existing.host_link.is_some(),
         AddressRequesterKind::Attachment(_) | AddressRequesterKind::Service => false,
     };
-    if is_allowed {
-        Ok(())
-    } else {
-        Err(conflict.into())
-    }
+    if is_allowed { Ok(()) } else { Err(conflict.into()) }
 }
 
 /// Returns the recorded owners of the requested addresses. Skips stale host address entries, and
@@ -69,10 +65,8 @@ pub(super) fn find_owners_and_prune_stale(
     query: &AddressConflictQuery<'_>,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
-    let address_keys = query
-        .ips
-        .iter()
-        .flat_map(|ip| query.address_spaces.iter().map(move |space| (space, *ip)));
+    let address_keys =
+        query.ips.iter().flat_map(|ip| query.address_spaces.iter().map(move |space| (space, *ip)));
 
     let may_delete = !ctx.records.purpose().is_read_only();
     let mut conflicts = Vec::new();
@@ -290,23 +284,15 @@ fn reclaim_abandoned_address(
 }
 
 fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
-    let Some(AttachmentId {
-        host,
-        target,
-        ifname,
-    }) = &conflict.existing.owner
-    else {
+    let Some(AttachmentId { host, target, ifname }) = &conflict.existing.owner else {
         return conflict.into();
     };
 
     // `conflict.host` names the host that asks, and `host` the one that has the container.
     let this_host = &conflict.host;
     let is_local = host == this_host;
-    let host_suffix = if is_local {
-        String::new()
-    } else {
-        format!(" on host `{}`", escape_and_truncate(host))
-    };
+    let host_suffix =
+        if is_local { String::new() } else { format!(" on host `{}`", escape_and_truncate(host)) };
 
     let error = Error::conflict(format!(
         "`{ifname}` of `{target}` has the address {}{host_suffix}",
@@ -333,11 +319,7 @@ fn is_held_by_ordinary_attachment(ctx: &Context, conflict: &AddressConflict) -> 
 /// Fails if an existing container or a Compose service has the gateway's address, unless the
 /// container was attached as the router, with `--reserved`.
 fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()> {
-    let AddressConflict {
-        ip,
-        existing: address_record,
-        ..
-    } = conflict;
+    let AddressConflict { ip, existing: address_record, .. } = conflict;
     // An engine's or a Compose service's reservation stands for a container, although it names no
     // attachment.
     let is_engine_or_service =
@@ -347,11 +329,11 @@ fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()
         return Ok(());
     }
 
-    let mut error = Error::conflict(format!(
-        "{ip} is in use: {} has it",
-        address_record.describe_owner()
-    ))
-    .with_hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
+    let mut error =
+        Error::conflict(format!("{ip} is in use: {} has it", address_record.describe_owner()))
+            .with_hint(
+                "specify another gateway; `netpipe ip list` shows the addresses that are taken",
+            );
     if let Some(host) = address_record.owner_host()
         && host != ctx.host
     {

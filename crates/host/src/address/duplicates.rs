@@ -54,16 +54,10 @@ pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<Dupl
     let mut duplicates = Vec::new();
     for ((segment, local_owners_by_ip), spaces) in segments.iter().zip(&segment_spaces) {
         for (&ip, local_owners) in local_owners_by_ip {
-            let entries = spaces
-                .iter()
-                .filter_map(|space| recorded.get(&(space.clone(), ip)));
+            let entries = spaces.iter().filter_map(|space| recorded.get(&(space.clone(), ip)));
             let recorded_owners = Vec::from_iter(entries.flatten().cloned());
             for owners in list_conflicting_pairs(ctx, ip, local_owners, &recorded_owners)? {
-                duplicates.push(DuplicateAddress {
-                    segment: segment.clone(),
-                    ip,
-                    owners,
-                });
+                duplicates.push(DuplicateAddress { segment: segment.clone(), ip, owners });
             }
         }
     }
@@ -112,10 +106,8 @@ fn collect_local_ip_owners_by_segment(
         ctx.records.link_names.insert_link(link);
     }
 
-    let AttachmentAddresses {
-        mut owners_by_segment,
-        probed,
-    } = collect_attachment_addresses(&registry, attachments);
+    let AttachmentAddresses { mut owners_by_segment, probed } =
+        collect_attachment_addresses(&registry, attachments);
 
     // Someone may have added an address to a host link by hand, so that it has no record. Such an
     // address counts too, if an attachment on that segment has it and did not pass `--no-probe`.
@@ -180,10 +172,7 @@ fn collect_attachment_addresses(
         };
 
         let segment = registry.canonical_segment(&segment);
-        let owners_by_ip = addresses
-            .owners_by_segment
-            .entry(segment.clone())
-            .or_default();
+        let owners_by_ip = addresses.owners_by_segment.entry(segment.clone()).or_default();
         for address in record.static_and_leased_addresses() {
             let owners = owners_by_ip.entry(address.ip()).or_default();
             owners.push(AddressRecord::new_owned_by(&record.owner));
@@ -209,11 +198,7 @@ fn list_kernel_addresses(
             continue;
         };
 
-        let kind = if link.is_bridge() {
-            HostLinkKind::Bridge
-        } else {
-            HostLinkKind::Port
-        };
+        let kind = if link.is_bridge() { HostLinkKind::Bridge } else { HostLinkKind::Port };
         host_addresses.push(HostAddress {
             owner: HostLinkId::new(&ctx.host, kind, &name),
             ip: address.ip.ip(),
@@ -254,10 +239,7 @@ fn are_conflicting_owners(
     if let Some(other_link) = &other.host_link
         && other_link.host != ctx.host
     {
-        let entry = HostAddress {
-            owner: other_link.clone(),
-            ip,
-        };
+        let entry = HostAddress { owner: other_link.clone(), ip };
         let may_delete = false;
         let is_stale = registry.find_or_free_stale_address(&entry, may_delete)?;
         if is_stale {

@@ -59,10 +59,7 @@ pub fn reclaim_and_check_addresses(
     reclaim_probe_and_check_free(
         ctx,
         &mut netlink,
-        &AddressConflictQuery {
-            probe_segments: &probe_segments,
-            ..query
-        },
+        &AddressConflictQuery { probe_segments: &probe_segments, ..query },
     )
 }
 
@@ -129,9 +126,6 @@ fn is_any_ip_used_on_other_host(ctx: &Context, query: &AddressConflictQuery<'_>)
     Ok(conflicts.iter().any(|conflict| {
         let link_host = conflict.existing.host_link.as_ref().map(|link| &link.host);
         let attachment_host = conflict.existing.owner.as_ref().map(|owner| &owner.host);
-        [link_host, attachment_host]
-            .into_iter()
-            .flatten()
-            .any(|host| *host != ctx.host)
+        [link_host, attachment_host].into_iter().flatten().any(|host| *host != ctx.host)
     }))
 }

@@ -68,10 +68,7 @@ fn describe_host_or_router_owner(
 
     // `is_default_gateway` dumps all routes, so first check that the address is on this link.
     if route.link == segment_link.index && is_default_gateway(netlink, segment_link, ip)? {
-        return Ok(Some(format!(
-            "of this host's router on `{}`",
-            segment_link.name
-        )));
+        return Ok(Some(format!("of this host's router on `{}`", segment_link.name)));
     }
     Ok(None)
 }
@@ -143,10 +140,7 @@ pub fn list_host_and_gateway_ips<'c>(
     let routes =
         route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
     let gateways = routes.into_iter().filter_map(|route| route.gateway);
-    let ips = addresses
-        .map(|address| address.ip.ip())
-        .chain(gateways)
-        .collect();
+    let ips = addresses.map(|address| address.ip.ip()).chain(gateways).collect();
     Ok(ctx.probes.host_ips.get_or_init(|| ips))
 }
 
@@ -168,24 +162,16 @@ pub fn reject_duplicate_macs(
     }
 
     let mac_filters = Vec::from_iter(
-        records_with_explicit_mac
-            .iter()
-            .map(|record| AttachmentFilter::Mac(record.mac)),
+        records_with_explicit_mac.iter().map(|record| AttachmentFilter::Mac(record.mac)),
     );
     let stored_records = ctx.registry()?.find_attachments(&mac_filters)?;
-    let new_records: Vec<_> = new_attachments
-        .iter()
-        .map(|(_request, record)| *record)
-        .collect();
+    let new_records: Vec<_> = new_attachments.iter().map(|(_request, record)| *record).collect();
     for record in records_with_explicit_mac {
         if let Some(other) =
             find_attachment_with_same_mac(ctx, record, &new_records, &stored_records)
         {
             let AttachmentId { target, ifname, .. } = &other.owner;
-            return Err(mac_in_use_error(
-                record.mac,
-                &format!("`{ifname}` of `{target}`"),
-            ));
+            return Err(mac_in_use_error(record.mac, &format!("`{ifname}` of `{target}`")));
         }
 
         reject_mac_used_on_link(ctx, netlink, record)?;
@@ -204,42 +190,29 @@ fn find_attachment_with_same_mac<'a>(
     let has_same_mac = |other: &AttachmentRecord| {
         other.owner != record.owner && other.mac == record.mac && is_same_segment(other, record)
     };
-    if let Some(other) = new_records
-        .iter()
-        .copied()
-        .find(|other| has_same_mac(other))
-    {
+    if let Some(other) = new_records.iter().copied().find(|other| has_same_mac(other)) {
         return Some(other);
     }
 
     // A container that has been deleted no longer uses its MAC. Its record is merely waiting for
     // `netpipe gc`, and is no conflict.
     let is_target_gone = |other: &AttachmentRecord| {
-        matches!(
-            target_state::query_for_record(ctx, other),
-            Ok(TargetState::Gone(_))
-        )
+        matches!(target_state::query_for_record(ctx, other), Ok(TargetState::Gone(_)))
     };
-    stored_records
-        .iter()
-        .find(|other| has_same_mac(other) && !is_target_gone(other))
+    stored_records.iter().find(|other| has_same_mac(other) && !is_target_gone(other))
 }
 
 fn mac_in_use_error(mac: Mac, owner: &str) -> Error {
-    Error::conflict(format!(
-        "the MAC {mac} is already in use on this segment: {owner} has it"
-    ))
-    .with_hint("pass another --mac, or omit it")
-    .with_hint("to use it anyway, pass --no-probe")
+    Error::conflict(format!("the MAC {mac} is already in use on this segment: {owner} has it"))
+        .with_hint("pass another --mac, or omit it")
+        .with_hint("to use it anyway, pass --no-probe")
 }
 
 /// Returns whether two attachments share a segment. Each veth, dummy or routed attachment is a
 /// separate segment.
 fn is_same_segment(record: &AttachmentRecord, other: &AttachmentRecord) -> bool {
-    let is_shared_segment = !matches!(
-        record.kind,
-        LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed
-    );
+    let is_shared_segment =
+        !matches!(record.kind, LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed);
     is_shared_segment && record.link == other.link && record.access_vlan() == other.access_vlan()
 }
 
@@ -264,10 +237,7 @@ fn reject_mac_used_on_link(
     };
 
     if parent.mac == Some(record.mac) {
-        return Err(mac_in_use_error(
-            record.mac,
-            &format!("`{parent_name}` itself"),
-        ));
+        return Err(mac_in_use_error(record.mac, &format!("`{parent_name}` itself")));
     }
 
     if parent.is_bridge() && record.kind == LinkKind::Bridge {
@@ -291,9 +261,7 @@ fn reject_mac_in_fdb(
     let is_recent_match = |entry: &BridgeFdbEntry| {
         entry.mac == record.mac
             && (entry.vlan.is_none() || entry.vlan == vlan)
-            && entry
-                .age_secs
-                .is_none_or(|seconds| seconds < MAX_FDB_ENTRY_AGE_SECS)
+            && entry.age_secs.is_none_or(|seconds| seconds < MAX_FDB_ENTRY_AGE_SECS)
     };
 
     for entry in fdb::list_bridge_entries(netlink, bridge.index).or_fail_with(error_message)? {
@@ -306,9 +274,8 @@ fn reject_mac_in_fdb(
             continue;
         };
         // The MACs of netpipe's own attachments have already been compared, using their records.
-        let is_attachment_port = ctx
-            .registry()?
-            .has_matching_attachment(AttachmentFilter::HostEnd(&port.name))?;
+        let is_attachment_port =
+            ctx.registry()?.has_matching_attachment(AttachmentFilter::HostEnd(&port.name))?;
         if is_attachment_port {
             continue;
         }

@@ -181,11 +181,8 @@ pub fn check_attachment_ips_for_dry_run(
         Segment::from_attachment(record).as_ref(),
         Some(network),
     )?;
-    let ips: Vec<_> = record
-        .static_and_leased_addresses()
-        .iter()
-        .map(|address| address.ip())
-        .collect();
+    let ips: Vec<_> =
+        record.static_and_leased_addresses().iter().map(|address| address.ip()).collect();
     let query = AddressConflictQuery::new(
         AddressRequesterKind::Attachment(&record.reserved),
         &ips,

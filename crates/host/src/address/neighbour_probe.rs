@@ -40,11 +40,7 @@ pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    for segment in query
-        .probe_segments
-        .iter()
-        .filter(|segment| can_send_probes(segment))
-    {
+    for segment in query.probe_segments.iter().filter(|segment| can_send_probes(segment)) {
         for ip in query.ips {
             // No MAC means that the address is free, or that its probe has only now been queued.
             let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, segment) else {
@@ -104,13 +100,8 @@ pub fn reject_ips_taken_before_restore(
         return Ok(());
     }
 
-    let Some(segment) = find_probe_segment(
-        ctx,
-        netlink,
-        record.nic_mode(),
-        record.vlan.as_ref(),
-        attach_point,
-    )?
+    let Some(segment) =
+        find_probe_segment(ctx, netlink, record.nic_mode(), record.vlan.as_ref(), attach_point)?
     else {
         return Ok(());
     };
@@ -157,11 +148,7 @@ fn can_send_probes(segment: &ProbeSegment) -> bool {
 }
 
 fn mac_if_running(link: &Link) -> Option<Mac> {
-    if link.up && link.carrier {
-        link.mac
-    } else {
-        None
-    }
+    if link.up && link.carrier { link.mac } else { None }
 }
 
 /// Probes a link at once, without queueing, and returns whether any machine answers for the
@@ -206,9 +193,8 @@ pub fn find_link_in_subnets(
             .iter()
             .any(|subnet| subnet.contains(network.ip()) || network.contains(subnet.network()))
     };
-    let Some(address) = addresses
-        .iter()
-        .find(|address| overlaps(address.ip) && !address.link_scope)
+    let Some(address) =
+        addresses.iter().find(|address| overlaps(address.ip) && !address.link_scope)
     else {
         return Ok(None);
     };
@@ -250,10 +236,7 @@ pub fn find_probe_segment(
             let mut missing_vlans = nic.vlans.iter().filter(|vlan| vlan.existing_link.is_none());
             let vlan = missing_vlans.next().map(|vlan| (vlan.id, vlan.protocol));
             // A probe has at most one tag of its own.
-            missing_vlans
-                .next()
-                .is_none()
-                .then_some(ProbeSegment { link, vlan })
+            missing_vlans.next().is_none().then_some(ProbeSegment { link, vlan })
         }
         // A NIC that is about to move into the container is probed while the host still has it.
         AttachPoint::Nic(LinkKind::Phys, link) => Some(ProbeSegment::of_link(link.clone())),

@@ -24,10 +24,8 @@ pub fn find_segment_to_probe(
 ) -> Result<Option<ProbeSegment>> {
     // The bridge's own interface is in the default VLAN.
     vlan.take_if(|id| link.vlan_filtering && link.default_pvid == Some(*id));
-    let segment = ProbeSegment {
-        link: link.clone(),
-        vlan: vlan.map(|id| (id, link.vlan_protocol)),
-    };
+    let segment =
+        ProbeSegment { link: link.clone(), vlan: vlan.map(|id| (id, link.vlan_protocol)) };
 
     let needs_probe = if link.is_bridge() {
         has_ports_to_unrecorded_hosts(ctx, netlink, link)?
@@ -61,9 +59,8 @@ pub fn has_ports_to_unrecorded_hosts(
 /// answer.
 pub(crate) fn note_bridge_ports(ctx: &Context, bridge: &Link, ports: &[Link]) -> Result<bool> {
     let local_store_id = ctx.store_id()?;
-    let has_unrecorded_hosts = ports
-        .iter()
-        .any(|port| may_lead_to_unrecorded_hosts(ctx, port, local_store_id));
+    let has_unrecorded_hosts =
+        ports.iter().any(|port| may_lead_to_unrecorded_hosts(ctx, port, local_store_id));
 
     let mut cache = ctx.probes.has_unrecorded_hosts.borrow_mut();
     cache.insert(bridge.index, has_unrecorded_hosts);
@@ -162,15 +159,11 @@ fn has_ovs_ports_to_unrecorded_hosts(
     };
 
     let store = ctx.store_id()?;
-    Ok(ports
-        .iter()
-        .any(|port| match OvsPortOwner::from_port(port) {
-            OvsPortOwner::Attachment(port_store, _) => port_store.is_some_and(|id| id != store),
-            _ if port.owner_mark() == Some(TUNNEL_OWNER_MARK) => {
-                !ctx.records.has_other_hosts_records()
-            }
-            _ => true,
-        }))
+    Ok(ports.iter().any(|port| match OvsPortOwner::from_port(port) {
+        OvsPortOwner::Attachment(port_store, _) => port_store.is_some_and(|id| id != store),
+        _ if port.owner_mark() == Some(TUNNEL_OWNER_MARK) => !ctx.records.has_other_hosts_records(),
+        _ => true,
+    }))
 }
 
 /// Fails if `auto` could choose an address of a host behind a tunnel, because Open vSwitch passes no
@@ -191,11 +184,8 @@ pub fn require_probe_for_auto_address(
     };
 
     let ports = list_ovs_ports_in_vlan(ctx, &bridge, segment.vlan)?.unwrap_or_default();
-    let is_tunnel = |port: &OvsPortRow| {
-        port.interfaces
-            .iter()
-            .any(|interface| interface.is_tunnel())
-    };
+    let is_tunnel =
+        |port: &OvsPortRow| port.interfaces.iter().any(|interface| interface.is_tunnel());
     if !ports.iter().any(is_tunnel) {
         return Ok(());
     }

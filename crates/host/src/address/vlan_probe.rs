@@ -28,10 +28,7 @@ pub fn find_machine_with_address(
         return Ok(None);
     };
     let protocol = link.vlan_protocol;
-    let segment = ProbeSegment {
-        link,
-        vlan: Some((vlan, protocol)),
-    };
+    let segment = ProbeSegment { link, vlan: Some((vlan, protocol)) };
     let key = (segment.id(), ip);
     if let Some(answer) = ctx.probes.answers.borrow().get(&key) {
         return Ok(*answer);
@@ -60,11 +57,7 @@ pub fn find_machine_with_address(
         let ports = list_ovs_ports_in_vlan(ctx, link, vlan)?.unwrap_or_default();
         let mut owners = ports.iter().map(OvsPortOwner::from_port);
         if owners.any(|owner| !matches!(owner, OvsPortOwner::Attachment(..))) {
-            egresses.push(ProbeLinkAndVlanTag {
-                link,
-                tag: vlan,
-                protocol,
-            });
+            egresses.push(ProbeLinkAndVlanTag { link, tag: vlan, protocol });
         }
     }
     if egresses.is_empty() {

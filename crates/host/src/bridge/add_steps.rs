@@ -26,41 +26,23 @@ pub(super) fn plan_linux_bridge_add(
     let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
     let current_addresses = existing.map_or(&[][..], |bridge| &bridge.addresses);
     let is_up = existing.is_some_and(|bridge| bridge.link.up);
-    steps.extend(plan_addresses_and_link_up(
-        desired,
-        current_addresses,
-        is_up,
-    ));
+    steps.extend(plan_addresses_and_link_up(desired, current_addresses, is_up));
 
     // Turn filtering on before adding ports, which start in the default VLAN.
     if let Some(protocol) = desired.vlans {
         let link = existing.map(|bridge| &bridge.link);
         let ports = existing.map_or(&[][..], |bridge| &bridge.ports);
         let name = &desired.name;
-        steps.extend(vlan_filtering::plan_enable(
-            &mut netlink,
-            name,
-            link,
-            ports,
-            Some(protocol),
-        )?);
+        steps.extend(vlan_filtering::plan_enable(&mut netlink, name, link, ports, Some(protocol))?);
     }
 
     for port in &desired.ports {
-        steps.extend(plan_enslave_port(
-            ctx,
-            &mut netlink,
-            existing,
-            &desired.name,
-            port,
-        )?);
+        steps.extend(plan_enslave_port(ctx, &mut netlink, existing, &desired.name, port)?);
     }
 
     // Set the owner mark last, so that a bridge without a mark can be recognised as left by a
     // crash.
-    let current_alias = existing
-        .and_then(|bridge| bridge.link.alias.clone())
-        .unwrap_or_default();
+    let current_alias = existing.and_then(|bridge| bridge.link.alias.clone()).unwrap_or_default();
     if current_alias != PERMANENT_BRIDGE_OWNER_MARK {
         steps.push(Step::SetAlias {
             side: NetnsSide::Host,
@@ -78,9 +60,7 @@ fn plan_creation_and_settings(
     desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let mac = desired
-        .mac
-        .unwrap_or_else(|| default_mac(ctx, &desired.name));
+    let mac = desired.mac.unwrap_or_else(|| default_mac(ctx, &desired.name));
     match existing {
         Some(bridge) => {
             check_matches_request(ctx, bridge, desired, mac)?;
@@ -106,21 +86,13 @@ fn plan_creation_and_settings(
         }
         Some(_) => None,
     };
-    steps.extend(plan::disable_accept_ra_step(
-        &desired.name,
-        accept_ra.as_deref(),
-    ));
+    steps.extend(plan::disable_accept_ra_step(&desired.name, accept_ra.as_deref()));
 
     // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
     // and adjusts it to the bridge's ports.
     let current_mtu = existing.map_or(DEFAULT_MTU, |bridge| bridge.link.mtu);
     if let Some(desired_mtu) = desired.mtu.filter(|mtu| *mtu != current_mtu) {
-        steps.push(Step::new_set_mtu(
-            NetnsSide::Host,
-            &desired.name,
-            desired_mtu,
-            current_mtu,
-        ));
+        steps.push(Step::new_set_mtu(NetnsSide::Host, &desired.name, desired_mtu, current_mtu));
     }
     Ok(steps)
 }
@@ -186,9 +158,8 @@ fn check_matches_request(
         && link.vlan_protocol != desired_protocol
     {
         let current_protocol = link.vlan_protocol;
-        differences.push(format!(
-            "its VLAN protocol is {current_protocol}, not {desired_protocol}"
-        ));
+        differences
+            .push(format!("its VLAN protocol is {current_protocol}, not {desired_protocol}"));
     }
     reject_differing_options(&differences)
 }

@@ -39,18 +39,10 @@ pub(super) fn find_new_addresses(
 ) -> Result<Vec<IpAddr>> {
     let recorded = list_recorded(ctx, desired)?;
     let is_new = |ip: &&IpNetwork| {
-        !recorded.contains(ip)
-            || steps
-                .iter()
-                .any(|step| ip_added_by_step(step) == Some(ip.ip()))
+        !recorded.contains(ip) || steps.iter().any(|step| ip_added_by_step(step) == Some(ip.ip()))
     };
 
-    Ok(desired
-        .addresses
-        .iter()
-        .filter(is_new)
-        .map(IpNetwork::ip)
-        .collect())
+    Ok(desired.addresses.iter().filter(is_new).map(IpNetwork::ip).collect())
 }
 
 /// Checks that the addresses that `steps` would add are free and shadow nothing, before anything is
@@ -61,12 +53,7 @@ pub(super) fn check_planned_addresses(
     steps: &[Step],
 ) -> Result<()> {
     let new_addresses = find_new_addresses(ctx, desired, steps)?;
-    reclaim_and_check_addresses(
-        ctx,
-        desired,
-        &new_addresses,
-        HostLinkIpAssignmentStage::Planned,
-    )?;
+    reclaim_and_check_addresses(ctx, desired, &new_addresses, HostLinkIpAssignmentStage::Planned)?;
 
     // A recorded address returns as in a repair, whatever routes the host has got since.
     let recorded = list_recorded(ctx, desired)?;
@@ -97,20 +84,14 @@ pub(super) fn reclaim_and_check_addresses(
 
 /// Lists a bridge's addresses, except link-scope ones. Empty if the bridge does not exist.
 pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
-    Ok(read_non_link_local_addresses(ctx, name)?
-        .iter()
-        .map(|address| address.ip)
-        .collect())
+    Ok(read_non_link_local_addresses(ctx, name)?.iter().map(|address| address.ip).collect())
 }
 
 /// Lists a bridge's static addresses. Omits link-scope addresses and addresses from DHCP or a
 /// router advertisement, because no option of `bridge add` can specify them.
 pub(super) fn list_static(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
     let addresses = read_non_link_local_addresses(ctx, name)?.into_iter();
-    Ok(addresses
-        .filter(|address| !address.temporary)
-        .map(|address| address.ip)
-        .collect())
+    Ok(addresses.filter(|address| !address.temporary).map(|address| address.ip).collect())
 }
 
 fn read_non_link_local_addresses(ctx: &Context, name: &IfName) -> Result<Vec<InterfaceAddress>> {
@@ -148,19 +129,14 @@ impl AddressRemoval {
             preparation.push(enable_promotion_step(name));
             deletions_and_cleanup.push(disable_promotion_step(name));
         }
-        Self {
-            preparation,
-            deletions_and_cleanup,
-        }
+        Self { preparation, deletions_and_cleanup }
     }
 }
 
 fn endangers_secondary_address(current: &[IpNetwork], to_remove: &[IpNetwork]) -> bool {
     let is_in_removed_subnet =
         |ip: &IpNetwork| to_remove.iter().any(|removed| removed.contains(ip.ip()));
-    current
-        .iter()
-        .any(|ip| ip.is_ipv4() && !to_remove.contains(ip) && is_in_removed_subnet(ip))
+    current.iter().any(|ip| ip.is_ipv4() && !to_remove.contains(ip) && is_in_removed_subnet(ip))
 }
 
 // The values of the sysctl `promote_secondaries`.
@@ -231,17 +207,13 @@ pub(crate) fn plan_replacement(
     desired: &[IpNetwork],
     mut additions: Vec<Step>,
 ) -> Vec<Step> {
-    let obsolete = to_remove
-        .iter()
-        .filter(|ip| current.contains(ip) && !desired.contains(ip));
+    let obsolete = to_remove.iter().filter(|ip| current.contains(ip) && !desired.contains(ip));
 
     // Change the prefix of an IPv6 address in place, and remove every other old address last.
     let mut prefix_changes = Vec::new();
     let mut removed_last = Vec::new();
     for &before in obsolete {
-        let with_new_prefix = desired
-            .iter()
-            .find(|ip| ip.is_ipv6() && ip.ip() == before.ip());
+        let with_new_prefix = desired.iter().find(|ip| ip.is_ipv6() && ip.ip() == before.ip());
         let Some(&ip) = with_new_prefix else {
             removed_last.push(before);
             continue;
@@ -260,13 +232,7 @@ pub(crate) fn plan_replacement(
     // Enable `promote_secondaries` before the additions too: undoing an addition needs it, because
     // by then the new address is the primary one of its subnet.
     let removal = AddressRemoval::plan(name, &[current, desired].concat(), &removed_last);
-    [
-        prefix_changes,
-        removal.preparation,
-        additions,
-        removal.deletions_and_cleanup,
-    ]
-    .concat()
+    [prefix_changes, removal.preparation, additions, removal.deletions_and_cleanup].concat()
 }
 
 /// Splits off the address removals at the end of [`plan_replacement`]'s steps. The removals should

@@ -18,8 +18,7 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::{IfName, NetworkSpec};
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
-    ctx.registry()?
-        .get_record(&keys::bridge_key(&ctx.host, name))
+    ctx.registry()?.get_record(&keys::bridge_key(&ctx.host, name))
 }
 
 /// Records a bridge's options, then calls `create`. Unless `is_new`, the options are merged with
@@ -39,9 +38,7 @@ pub fn record_then_create<T>(
             // A killed command may have brought a port up already.
             let found_down = [recorded.ports_found_down, requested.ports_found_down].concat();
             requested.ports_found_down = requested.ports.clone();
-            requested
-                .ports_found_down
-                .retain(|port| found_down.contains(port));
+            requested.ports_found_down.retain(|port| found_down.contains(port));
             requested
         }
         _ => requested,
@@ -166,11 +163,7 @@ pub fn update_recorded_options(
         }
     }
 
-    if after == before {
-        Ok(())
-    } else {
-        ctx.registry()?.update_record(&before, &after)
-    }
+    if after == before { Ok(()) } else { ctx.registry()?.update_record(&before, &after) }
 }
 
 /// Deletes a bridge's record and then calls `remove` to delete the bridge, so that no repair
@@ -206,11 +199,7 @@ pub(super) fn is_for_tenant_vlans(ctx: &Context, name: &IfName) -> Result<bool> 
     let is_on_bridge =
         |spec: &NetworkSpec| spec.is_tenant_vlan() && spec.bridge.as_ref() == Some(name);
     Ok(*name == IfName::default_vlan_bridge()
-        || ctx
-            .registry()?
-            .readable_networks()?
-            .iter()
-            .any(|(_, spec)| is_on_bridge(spec)))
+        || ctx.registry()?.readable_networks()?.iter().any(|(_, spec)| is_on_bridge(spec)))
 }
 
 /// Deletes the record of a bridge that no longer exists, if the record has only port VLANs, as for
@@ -274,16 +263,12 @@ pub fn list_nic_port_records_of_bridge(
     ctx: &Context,
     bridge: &IfName,
 ) -> Result<Vec<NicPortRecord>> {
-    let results = ctx
-        .registry()?
-        .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
+    let results = ctx.registry()?.list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
     results.into_iter().collect()
 }
 
 /// Returns whether a NIC has moved its addresses to the bridge, which then also has the NIC's MAC
 /// and MTU.
 pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
-    Ok(list_nic_port_records_of_bridge(ctx, bridge)?
-        .iter()
-        .any(|port| port.moved.is_some()))
+    Ok(list_nic_port_records_of_bridge(ctx, bridge)?.iter().any(|port| port.moved.is_some()))
 }

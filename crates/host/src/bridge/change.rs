@@ -87,8 +87,7 @@ impl PlannedBridgeChange {
         // Record the new options first, so that a repair can finish a killed change.
         let record = self.build_new_record(ctx, name);
         let new_addresses = addresses::find_new_addresses(ctx, desired, &self.steps)?;
-        ctx.registry()?
-            .upsert_record(self.before.as_ref(), &record)?;
+        ctx.registry()?.upsert_record(self.before.as_ref(), &record)?;
 
         // The address removals come last, because they cannot be fully undone.
         let (first_steps, removals) = addresses::partition_trailing_removal_steps(&self.steps);
@@ -112,10 +111,7 @@ impl PlannedBridgeChange {
         crate::direct_route::enable_forwarding_on_new_link(ctx, name);
         let created = false;
         super::warn_of_managers_and_firewall(ctx, desired, created);
-        Ok(BridgeAddOutcome {
-            created,
-            changes: self.commands,
-        })
+        Ok(BridgeAddOutcome { created, changes: self.commands })
     }
 
     /// Builds the record with the new options. If the bridge had neither options nor an owner, the
@@ -225,9 +221,7 @@ impl PlannedBridgeChange {
         // The change itself deletes the VLANs of the ports that it releases.
         let mut written = written.clone();
         if let Some(removal) = &self.after.replaces {
-            written
-                .port_vlans
-                .retain(|entry| !removal.ports.contains(&entry.port));
+            written.port_vlans.retain(|entry| !removal.ports.contains(&entry.port));
         }
         let empty = BridgeRecord::new(&ctx.host, &written.name);
         let before = self.before.as_ref().unwrap_or(&empty);
@@ -236,10 +230,7 @@ impl PlannedBridgeChange {
 
     /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
     fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
-        let old_options = self
-            .before
-            .as_ref()
-            .and_then(|record| record.config.as_ref());
+        let old_options = self.before.as_ref().and_then(|record| record.config.as_ref());
         let is_new_port = |nic| old_options.is_none_or(|recorded| !recorded.ports.contains(nic));
         if self.after.ports.iter().any(is_new_port)
             || old_options.is_some_and(|recorded| recorded.stp && !self.after.stp)
@@ -279,11 +270,7 @@ fn create_or_complete_bridge(
 ) -> Result<BridgeAddOutcome> {
     // Leave out the MTU and MAC for an existing permanent bridge: a tunnel or a NIC may have
     // changed them from the recorded values.
-    let without_mtu_and_mac = DesiredBridgeConfig {
-        mtu: None,
-        mac: None,
-        ..desired.clone()
-    };
+    let without_mtu_and_mac = DesiredBridgeConfig { mtu: None, mac: None, ..desired.clone() };
     if super::is_existing_permanent_bridge(ctx, &without_mtu_and_mac).unwrap_or(false) {
         return super::add(ctx, &without_mtu_and_mac);
     }

@@ -40,9 +40,7 @@ pub fn reclaim_ips_and_plan_change(
     desired: &DesiredBridgeConfig,
 ) -> Result<Option<PlannedBridgeChange>> {
     let name = &desired.name;
-    with_error_context(&format!("cannot change bridge `{name}`"), || {
-        plan_change(ctx, desired)
-    })
+    with_error_context(&format!("cannot change bridge `{name}`"), || plan_change(ctx, desired))
 }
 
 /// Returns `named` with the bridge's other options, if it replaces a value or drops an address or a
@@ -58,9 +56,7 @@ pub fn merge_if_options_differ(
 
     // A running change may yet be undone, so wait for it. A dry run may lack the right to lock.
     let mut record = bridge_record::find(ctx, &named.name)?;
-    if record
-        .as_ref()
-        .is_some_and(change_steps::is_change_in_progress)
+    if record.as_ref().is_some_and(change_steps::is_change_in_progress)
         && let Ok(_link_changes_lock) = ctx.lock_link_changes()
     {
         record = bridge_record::find(ctx, &named.name)?;
@@ -135,13 +131,7 @@ fn plan_change(
     addresses::check_planned_addresses(ctx, desired, &steps)?;
 
     let commands = list_shell_commands(ctx, name, &after, &steps)?;
-    Ok(Some(PlannedBridgeChange {
-        before,
-        after,
-        steps,
-        reasons,
-        commands,
-    }))
+    Ok(Some(PlannedBridgeChange { before, after, steps, reasons, commands }))
 }
 
 /// Returns the shell commands for `steps`, followed by those for the attachments' MTUs. Fails if an
@@ -191,11 +181,7 @@ fn find_own_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Optio
         return Ok(None);
     };
     let is_own = crate::ovs_port_owner::is_netpipe_bridge(&ovs_state.bridge);
-    Ok(is_own.then_some(OwnBridge {
-        runs_stp: ovs_state.bridge.stp,
-        mtu: link.mtu,
-        mac: link.mac,
-    }))
+    Ok(is_own.then_some(OwnBridge { runs_stp: ovs_state.bridge.stp, mtu: link.mtu, mac: link.mac }))
 }
 
 /// Returns the bridge's recorded options, or the defaults if it has none. Sets `stp` in them if the
@@ -297,10 +283,7 @@ fn may_change_mtu(
     requested: &RecordedBridgeConfig,
     removed_ports: &[IfName],
 ) -> bool {
-    let adds_port = requested
-        .ports
-        .iter()
-        .any(|port| !current.ports.contains(port));
+    let adds_port = requested.ports.iter().any(|port| !current.ports.contains(port));
     let changes_ports = adds_port || !removed_ports.is_empty();
     current.mtu != requested.mtu || (requested.mtu.is_none() && changes_ports)
 }
@@ -347,10 +330,7 @@ fn reject_removal_of_used_gateways(
     let mut users = BTreeMap::new();
     for record in ctx.registry()?.attachments_on_link(&desired.name)? {
         let leases = &record.leasing.leases;
-        let routes = record
-            .routes
-            .iter()
-            .chain(leases.iter().flat_map(|lease| &lease.routes));
+        let routes = record.routes.iter().chain(leases.iter().flat_map(|lease| &lease.routes));
         let next_hops = routes
             .filter_map(|route| route.via)
             .chain(leases.iter().filter_map(|lease| lease.default_via))
@@ -366,10 +346,7 @@ fn reject_removal_of_used_gateways(
         "--address replaces all addresses, but {first} is the gateway of `{}`",
         users[&first.ip()]
     ))
-    .with_hint(format!(
-        "to keep it, add --address {}",
-        comma_list_or_dash(&gateways)
-    ))
+    .with_hint(format!("to keep it, add --address {}", comma_list_or_dash(&gateways)))
     .with_hint("to remove it, add --exact, which also resets the omitted options"))
 }
 
@@ -431,33 +408,22 @@ fn dry_run_attachment_mtu_changes(
 
     // Give `bridge_mtus` the MTU and the ports that the bridge will have after the change.
     if port::bridge_has_nic_addresses(ctx, name)? {
-        ctx.warn_once(format!(
-            "`{name}` has the MTU of the NIC whose addresses it has taken"
-        ));
+        ctx.warn_once(format!("`{name}` has the MTU of the NIC whose addresses it has taken"));
     } else {
         bridge_mtus.configured_mtu = after.mtu;
     }
     // Take out the ports that the change releases, and then add the requested ones.
-    for nic in after
-        .replaces
-        .iter()
-        .flat_map(|pending_removal| &pending_removal.ports)
-    {
+    for nic in after.replaces.iter().flat_map(|pending_removal| &pending_removal.ports) {
         bridge_mtus.ports.retain(|port| port.name != nic.as_str());
     }
     for nic in &after.ports {
-        bridge_mtus
-            .ports
-            .extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
+        bridge_mtus.ports.extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
     }
 
     for (record, mtu) in bridge_mtus.list_attachments_to_resize(ctx, old_mtu)? {
         let error_prefix = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
-        mtu::check_attachment_accepts_mtu(&record, mtu).map_err(|error| {
-            error
-                .with_prefix(&error_prefix)
-                .with_hint("pass a larger --mtu")
-        })?;
+        mtu::check_attachment_accepts_mtu(&record, mtu)
+            .map_err(|error| error.with_prefix(&error_prefix).with_hint("pass a larger --mtu"))?;
     }
     bridge_mtus.dry_run_commands(ctx, old_mtu)
 }

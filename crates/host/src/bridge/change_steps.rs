@@ -49,9 +49,7 @@ pub(super) fn plan_bridge_reconfiguration(
         add_options: &add_options,
         config,
         replaced: &replaced,
-        mac_change: new_mac
-            .zip(link.mac)
-            .map(|(new, old)| MacChange { new, old }),
+        mac_change: new_mac.zip(link.mac).map(|(new, old)| MacChange { new, old }),
     };
     let mut steps = if config.ovs {
         plan_ovs_bridge_change(ctx, &change)?
@@ -88,10 +86,7 @@ pub(super) fn plan_bridge_reconfiguration(
     // That command may have left the sysctl `promote_secondaries` on, so plan turning it off.
     let stored_record = bridge_record::find(ctx, name)?;
     if stored_record.as_ref().is_some_and(is_change_in_progress) {
-        steps.extend(addresses::plan_promote_secondaries_reset(
-            name,
-            &replaced.addresses,
-        ));
+        steps.extend(addresses::plan_promote_secondaries_reset(name, &replaced.addresses));
     }
     Ok(steps)
 }
@@ -167,26 +162,18 @@ fn list_addresses_to_announce(
 ) -> Vec<IpAddr> {
     let mut ips_to_announce = Vec::new();
     if new_mac.is_some() {
-        let kept = current_addresses
-            .iter()
-            .filter(|ip| !change.replaced.addresses.contains(ip));
+        let kept = current_addresses.iter().filter(|ip| !change.replaced.addresses.contains(ip));
         ips_to_announce.extend(kept.map(IpNetwork::ip));
     }
 
-    let added = change
-        .config
-        .addresses
-        .iter()
-        .filter(|ip| !current_addresses.contains(ip));
+    let added = change.config.addresses.iter().filter(|ip| !current_addresses.contains(ip));
     ips_to_announce.extend(added.map(IpNetwork::ip));
     ips_to_announce
 }
 
 fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
     let name = &change.add_options.name;
-    let BridgeChange {
-        config, replaced, ..
-    } = change;
+    let BridgeChange { config, replaced, .. } = change;
     // `simulated_bridge` is updated as steps are planned, so that the additions at the end are
     // planned against the bridge as it will be by then.
     let mut simulated_bridge = linux_bridge::require_bridge(ctx, name)?;
@@ -196,10 +183,7 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
     let mut steps = plan_and_simulate_port_removals(name, &replaced.ports, &mut simulated_bridge);
 
     if config.stp != simulated_bridge.link.stp {
-        steps.push(Step::SetStp {
-            name: name.clone(),
-            on: config.stp,
-        });
+        steps.push(Step::SetStp { name: name.clone(), on: config.stp });
     }
     if let Some(MacChange { new, old }) = change.mac_change {
         steps.push(Step::Lan(HostIpConfigStep::SetMac {
@@ -223,19 +207,12 @@ fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<
         ));
     }
 
-    steps.extend(plan_and_simulate_vlan_protocol(
-        change,
-        &mut simulated_bridge,
-    ));
+    steps.extend(plan_and_simulate_vlan_protocol(change, &mut simulated_bridge));
     if replaced.vlan_filtering {
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
 
-    steps.extend(plan_linux_bridge_add(
-        ctx,
-        Some(&simulated_bridge),
-        change.add_options,
-    )?);
+    steps.extend(plan_linux_bridge_add(ctx, Some(&simulated_bridge), change.add_options)?);
     Ok(steps)
 }
 
@@ -248,10 +225,8 @@ fn plan_and_simulate_port_removals(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     for nic in nics {
-        if let Some(position) = simulated_bridge
-            .ports
-            .iter()
-            .position(|port| port.name == nic.as_str())
+        if let Some(position) =
+            simulated_bridge.ports.iter().position(|port| port.name == nic.as_str())
         {
             simulated_bridge.ports.remove(position);
             let new_master = None;
@@ -287,20 +262,14 @@ fn plan_and_simulate_vlan_protocol(
 /// steps if Open vSwitch does not have the bridge.
 fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
     let name = &change.add_options.name;
-    let BridgeChange {
-        config, replaced, ..
-    } = change;
+    let BridgeChange { config, replaced, .. } = change;
     let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
         return Ok(Vec::new());
     };
 
     let mut steps = Vec::new();
     for nic in &replaced.ports {
-        if ovs_state
-            .bridge
-            .ports_except_local()
-            .any(|port| port.name == nic.as_str())
-        {
+        if ovs_state.bridge.ports_except_local().any(|port| port.name == nic.as_str()) {
             steps.push(Step::Ovs(OvsStep::DelPort {
                 db: ctx.ovsdb_address(),
                 name: nic.clone(),
@@ -336,11 +305,7 @@ fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Ve
         }));
     }
 
-    steps.extend(ovs_bridge::plan_add(
-        ctx,
-        Some(&ovs_state),
-        change.add_options,
-    )?);
+    steps.extend(ovs_bridge::plan_add(ctx, Some(&ovs_state), change.add_options)?);
     Ok(steps)
 }
 
@@ -365,15 +330,9 @@ fn plan_ovs_mtu_updates(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<
 
     // When `mtu_request` is cleared, Open vSwitch keeps the last MTU until a port changes. So request
     // the smallest port MTU as an intermediate step, both in the change and in its undo.
-    let intermediate_mtu = Some(find_smallest_remaining_port_mtu(
-        ctx,
-        name,
-        &change.replaced.ports,
-    )?);
-    Ok(vec![
-        update(old_mtu, intermediate_mtu),
-        update(intermediate_mtu, new_mtu),
-    ])
+    let intermediate_mtu =
+        Some(find_smallest_remaining_port_mtu(ctx, name, &change.replaced.ports)?);
+    Ok(vec![update(old_mtu, intermediate_mtu), update(intermediate_mtu, new_mtu)])
 }
 
 /// Returns the smallest MTU among the bridge's ports other than `removed_ports`, or the default MTU
@@ -390,19 +349,13 @@ fn find_smallest_remaining_port_mtu(
         .ports
         .iter()
         .filter(|port| removed_ports.iter().all(|nic| nic.as_str() != port.name));
-    Ok(remaining_ports
-        .map(|port| port.mtu)
-        .min()
-        .unwrap_or(DEFAULT_MTU))
+    Ok(remaining_ports.map(|port| port.mtu).min().unwrap_or(DEFAULT_MTU))
 }
 
 /// Returns whether the record still lists old settings to remove, because a change of the bridge is
 /// running or was killed.
 pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
-    record
-        .config
-        .as_ref()
-        .is_some_and(|config| config.replaces.is_some())
+    record.config.as_ref().is_some_and(|config| config.replaces.is_some())
 }
 
 /// Runs the remaining steps of a killed bridge change, and returns the bridge's new settings.

@@ -22,11 +22,7 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
         let _lock = ctx.lock_bridge(name)?;
         reject_attachments_and_gateways(ctx, name)?;
 
-        if ovs {
-            ovs_bridge::delete(ctx, name)
-        } else {
-            delete_linux_bridge(ctx, name)
-        }
+        if ovs { ovs_bridge::delete(ctx, name) } else { delete_linux_bridge(ctx, name) }
     })
 }
 
@@ -66,11 +62,7 @@ pub fn delete_empty_together<'n>(ctx: &Context, names: &[&'n IfName]) -> Result<
     }
 
     let mut rules = firewall::list_own_bridge_accept_rules(None)?;
-    rules.retain(|rule| {
-        empty
-            .iter()
-            .any(|name| name.as_str() == rule.bridge.as_str())
-    });
+    rules.retain(|rule| empty.iter().any(|name| name.as_str() == rule.bridge.as_str()));
     let rule_steps = Vec::from_iter((!rules.is_empty()).then_some(Step::DelRules(rules)));
 
     let mut executor = Executor::new(host, None, &ctx.interrupt);
@@ -134,9 +126,7 @@ pub fn delete_or_disown(ctx: &Context, name: &IfName, ovs: bool) -> Result<()> {
     bridge_record::delete_record_then_bridge(ctx, name, || {
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     })?;
-    ctx.warn(format!(
-        "bridge `{name}` stays, and netpipe no longer creates it at boot: {cut_off}"
-    ));
+    ctx.warn(format!("bridge `{name}` stays, and netpipe no longer creates it at boot: {cut_off}"));
     Ok(())
 }
 
@@ -153,14 +143,11 @@ fn reject_attachments_and_gateways(ctx: &Context, name: &IfName) -> Result<()> {
 
     for (network, spec) in ctx.registry()?.readable_networks()? {
         if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
-            return Err(
-                Error::conflict(format!("the gateway of network `{network}` is on it")).with_hint(
-                    format!(
-                        "remove that first: {}",
-                        command!("netpipe network del", network)
-                    ),
-                ),
-            );
+            return Err(Error::conflict(format!("the gateway of network `{network}` is on it"))
+                .with_hint(format!(
+                    "remove that first: {}",
+                    command!("netpipe network del", network)
+                )));
         }
     }
     Ok(())
@@ -186,12 +173,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         reject_unrecorded_container_ports(ctx, bridge)?;
 
         // Release the remaining ports instead of deleting them: they are not netpipe's.
-        leaving = Vec::from_iter(
-            bridge
-                .ports
-                .iter()
-                .filter_map(|port| port.name.parse().ok()),
-        );
+        leaving = Vec::from_iter(bridge.ports.iter().filter_map(|port| port.name.parse().ok()));
         for port in &leaving {
             let new_master = None;
             steps.push(Step::new_set_master(port, new_master, Some(name)));
@@ -246,23 +228,11 @@ fn list_ports_of_lost_bridge(ctx: &Context, bridge: &IfName) -> Result<Vec<IfNam
 fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     let is_recorded =
         bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself());
-    let had_options = if is_recorded {
-        bridge_record::delete(ctx, name)?
-    } else {
-        false
-    };
+    let had_options = if is_recorded { bridge_record::delete(ctx, name)? } else { false };
     if !had_options {
-        let removal = Step::DelLink {
-            side: NetnsSide::Host,
-            name: name.clone(),
-            mac: None,
-            mark: None,
-        };
-        return Err(ovs_bridge::foreign_bridge_error(
-            ctx,
-            removal,
-            &command!("ip link del", name),
-        ));
+        let removal =
+            Step::DelLink { side: NetnsSide::Host, name: name.clone(), mac: None, mark: None };
+        return Err(ovs_bridge::foreign_bridge_error(ctx, removal, &command!("ip link del", name)));
     }
 
     ctx.warn(format!(
@@ -273,19 +243,13 @@ fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool
 
 fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
-    let tunnel = tunnels
-        .iter()
-        .find(|record| record.bridge.as_ref() == Some(bridge));
+    let tunnel = tunnels.iter().find(|record| record.bridge.as_ref() == Some(bridge));
     let Some(tunnel) = tunnel else {
         return Ok(());
     };
 
-    Err(
-        Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(format!(
-            "remove that first: {}",
-            command!("netpipe tunnel del", tunnel.name)
-        )),
-    )
+    Err(Error::conflict(format!("the tunnel `{}` is its port", tunnel.name))
+        .with_hint(format!("remove that first: {}", command!("netpipe tunnel del", tunnel.name))))
 }
 
 /// Fails if a port of the bridge has another store's owner mark, or has netpipe's mark and leads
@@ -294,26 +258,23 @@ fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Res
     // A port's owner mark contains the ID of the store that made it. Formatting a mark with an
     // empty remainder gives the prefix of this store's marks.
     let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
-    let has_port_of_other_store = bridge
-        .ports
-        .iter()
-        .filter_map(|port| port.alias.as_deref())
-        .any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own_mark_prefix));
+    let has_port_of_other_store =
+        bridge.ports.iter().filter_map(|port| port.alias.as_deref()).any(|alias| {
+            alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own_mark_prefix)
+        });
     if has_port_of_other_store {
         let name = &bridge.link.name;
-        return Err(
-            Error::conflict("attachments of another state directory use it").with_hint(format!(
+        return Err(Error::conflict("attachments of another state directory use it").with_hint(
+            format!(
                 "detach them with that --state-dir; to list them: {}",
                 command!("netpipe bridge show", name)
-            )),
-        );
+            ),
+        ));
     }
 
     // Look for a port that netpipe made for a container, and that has outlived its record.
-    let container_port = bridge
-        .ports
-        .iter()
-        .find(|port| port.peer_in_other_netns && links::has_owner_mark(port));
+    let container_port =
+        bridge.ports.iter().find(|port| port.peer_in_other_netns && links::has_owner_mark(port));
     let Some(port) = container_port else {
         return Ok(());
     };

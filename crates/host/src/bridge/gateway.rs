@@ -64,9 +64,7 @@ pub fn configure_host_as_gateway(
 fn find_conflicting_addresses(current: &[IpNetwork], gateways: &[IpNetwork]) -> Vec<IpNetwork> {
     let is_conflicting = |address: &&IpNetwork| {
         !gateways.contains(address)
-            && gateways
-                .iter()
-                .any(|gateway| conflicts_with(**address, *gateway))
+            && gateways.iter().any(|gateway| conflicts_with(**address, *gateway))
     };
     current.iter().filter(is_conflicting).copied().collect()
 }
@@ -116,10 +114,8 @@ fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -
         return Ok(());
     }
 
-    let desired = DesiredBridgeConfig {
-        addresses: missing,
-        ..DesiredBridgeConfig::with_defaults(name)
-    };
+    let desired =
+        DesiredBridgeConfig { addresses: missing, ..DesiredBridgeConfig::with_defaults(name) };
     let mut netlink = ctx.open_host_netlink()?;
     let bridge = links::require_link(&mut netlink, name)?;
     if is_created_by_netpipe(&bridge) {
@@ -160,9 +156,7 @@ mod tests {
     use ipnetwork::IpNetwork;
 
     fn parse_addresses(text: &str) -> Vec<IpNetwork> {
-        text.split_whitespace()
-            .map(|ip| ip.parse().unwrap())
-            .collect()
+        text.split_whitespace().map(|ip| ip.parse().unwrap()).collect()
     }
 
     #[test]

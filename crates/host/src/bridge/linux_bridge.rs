@@ -120,9 +120,7 @@ pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
 
     let bridge_links = links.iter().filter(|link| link.is_bridge());
     let bridges = bridge_links.map(|bridge| {
-        let ports = links
-            .iter()
-            .filter(|link| link.master == Some(bridge.index));
+        let ports = links.iter().filter(|link| link.master == Some(bridge.index));
         LinuxBridge {
             link: bridge.clone(),
             ports: ports.cloned().collect(),

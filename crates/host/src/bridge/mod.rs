@@ -121,9 +121,7 @@ pub struct BridgeAddOutcome {
 /// makes an automatically created bridge permanent.
 pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
-        mtu::change_cards(ctx, &desired.name, &desired.ports, || {
-            lock_and_add(ctx, desired)
-        })
+        mtu::change_cards(ctx, &desired.name, &desired.ports, || lock_and_add(ctx, desired))
     })
 }
 
@@ -156,11 +154,8 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
     }
     warn_of_managers_and_firewall(ctx, desired, created);
 
-    let changes = if created {
-        Vec::new()
-    } else {
-        steps_to_shell_commands(&steps, NsenterPrefix::NONE)
-    };
+    let changes =
+        if created { Vec::new() } else { steps_to_shell_commands(&steps, NsenterPrefix::NONE) };
     Ok(BridgeAddOutcome { created, changes })
 }
 
@@ -186,11 +181,7 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     let target_netns = None;
     let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
     // Without a step, nothing new has been connected that could close a loop.
-    let loop_check = if steps.is_empty() {
-        LoopCheck::Skip
-    } else {
-        loop_check
-    };
+    let loop_check = if steps.is_empty() { LoopCheck::Skip } else { loop_check };
     let result = executor.run_steps(steps).and_then(|()| {
         recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, loop_check)
     });
@@ -205,10 +196,7 @@ fn warn_of_managers_and_firewall(ctx: &Context, desired: &DesiredBridgeConfig, w
     // Warn about matching systemd-networkd files only for a new bridge. An existing bridge may rely
     // on a catch-all file for the host's addresses.
     if was_created {
-        let netpipe_links = [
-            (desired.name.as_str(), "bridge"),
-            network_manager::VETH_LINK_PATTERN,
-        ];
+        let netpipe_links = [(desired.name.as_str(), "bridge"), network_manager::VETH_LINK_PATTERN];
         if let Some(advice) = network_manager::advice_for_catch_all_network_file(&netpipe_links) {
             ctx.warn(advice.to_string());
         }
@@ -332,11 +320,9 @@ pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
     if differences.is_empty() {
         return Ok(());
     }
-    Err(
-        Error::conflict(format!("it exists, and {}", differences.join("; "))).with_hint(
-            "to change it, pass --exact with all its options; for a topology file, pass --prune",
-        ),
-    )
+    Err(Error::conflict(format!("it exists, and {}", differences.join("; "))).with_hint(
+        "to change it, pass --exact with all its options; for a topology file, pass --prune",
+    ))
 }
 
 pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {

@@ -170,11 +170,8 @@ impl BridgeAndPortMtus {
                 record.own_mtu.is_none() && record.asked_mtu.is_none() && record.mtu == old_limit;
             let requested = requested_mtu(&record).filter(|_| !looks_inherited);
             let requested = requested.or(limits.cap_network_mtu(&record));
-            let chosen = choose_mtus(
-                &limits,
-                MtuSubject::Interface(record.access_vlan()),
-                requested,
-            );
+            let chosen =
+                choose_mtus(&limits, MtuSubject::Interface(record.access_vlan()), requested);
             // A macvlan on the bridge, for example, is no port of it.
             if record.kind.has_host_end()
                 && (chosen.link, chosen.port) != (record.mtu, record.port_mtu())
@@ -239,12 +236,7 @@ impl BridgeAndPortMtus {
 
             let mtus = limits.router_link_mtus(network_mtus.get(&name).copied());
 
-            steps.push(Step::new_set_mtu(
-                NetnsSide::Host,
-                &name,
-                mtus.port,
-                port.mtu,
-            ));
+            steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtus.port, port.mtu));
             let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
             let router_end_mtu = NetnsConfigObject::Mtu(name, mtus.link);
             steps.push(router.wrap_step(RouterStep::Add(router_end_mtu)));
@@ -262,14 +254,8 @@ impl BridgeAndPortMtus {
             }
             let owner = &record.owner;
             if mtu != record.mtu {
-                let resize = command!(
-                    "netpipe exec",
-                    owner.target,
-                    "ip link set",
-                    owner.ifname,
-                    "mtu",
-                    mtu
-                );
+                let resize =
+                    command!("netpipe exec", owner.target, "ip link set", owner.ifname, "mtu", mtu);
                 commands.push(resize.to_string());
             }
             let port_mtu = resize_record(&limits, &record, mtu).port_mtu();
@@ -403,13 +389,8 @@ pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName)
             && tunnel.bridge_mtu.is_some()
             && tunnel.replaces.is_none()
         {
-            registry.update_record(
-                &tunnel,
-                &TunnelRecord {
-                    bridge_mtu: None,
-                    ..tunnel.clone()
-                },
-            )?;
+            registry
+                .update_record(&tunnel, &TunnelRecord { bridge_mtu: None, ..tunnel.clone() })?;
         }
     }
     Ok(())
@@ -463,20 +444,11 @@ pub(crate) fn set_attachment_mtu(
     let is_increase = mtu > record.mtu || resized.port_mtu() > record.port_mtu();
     let mut steps = plan_veth_pair_mtu(&mut open_target, &resized, is_increase)?;
     if mtu == record.mtu {
-        steps.retain(|step| {
-            matches!(
-                step,
-                Step::SetMtu {
-                    side: NetnsSide::Host,
-                    ..
-                }
-            )
-        });
+        steps.retain(|step| matches!(step, Step::SetMtu { side: NetnsSide::Host, .. }));
     }
     let mut executor = open_target.executor(ctx);
-    let outcome = executor
-        .run_steps(&steps)
-        .and_then(|()| registry.update_attachment(record, &resized));
+    let outcome =
+        executor.run_steps(&steps).and_then(|()| registry.update_attachment(record, &resized));
     // The record is written last, so a failure leaves nothing to restore in it.
     let restore_no_record = || Ok(());
     keep_or_roll_back_steps(executor, outcome, restore_no_record)
@@ -491,23 +463,14 @@ fn plan_veth_pair_mtu(
 ) -> Result<Vec<Step>> {
     // When lowering the MTU, skip a veth end whose MTU someone else has lowered even further.
     let plan_end = |side, name, mtu: u32, link: &Link| {
-        let needs_change = if is_increase {
-            link.mtu != mtu
-        } else {
-            link.mtu > mtu
-        };
+        let needs_change = if is_increase { link.mtu != mtu } else { link.mtu > mtu };
         needs_change.then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
     };
 
     let dev = &record.owner.ifname;
     let mut steps = Vec::new();
     if let Some(link) = open_target.netns_state.link(dev) {
-        steps.extend(plan_end(
-            NetnsSide::Target,
-            dev,
-            record.target_side_mtu(),
-            link,
-        ));
+        steps.extend(plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link));
     }
     if let Some(name) = &record.host_ifname
         && let Some(link) = links::find(&mut open_target.host_netlink, name)?

@@ -123,9 +123,7 @@ impl BridgeAndPortMtus {
     ) -> Result<Self> {
         let is_own = !ownership::is_foreign(ctx, &link)?;
         let tunnel_links = ports.iter().filter(|port| is_tunnel_link(port));
-        let tunnel_mtus = tunnel_links
-            .map(|port| (port.name.clone(), port.mtu))
-            .collect();
+        let tunnel_mtus = tunnel_links.map(|port| (port.name.clone(), port.mtu)).collect();
         Self::new(link, ports, tunnels, tunnel_mtus, is_own)
     }
 
@@ -143,9 +141,7 @@ impl BridgeAndPortMtus {
             return Ok(None);
         };
 
-        let system_ports = row
-            .ports_except_local()
-            .filter(|port| port.is_system_port());
+        let system_ports = row.ports_except_local().filter(|port| port.is_system_port());
         let names: HashSet<_> = system_ports.map(|port| &port.name).collect();
         let mut ports = links::list(netlink)?;
         ports.retain(|port| names.contains(&port.name));
@@ -154,9 +150,8 @@ impl BridgeAndPortMtus {
         let mut tunnel_mtus = Vec::new();
         for port in row.ports_except_local() {
             let interfaces = port.interfaces.iter();
-            let mtu = interfaces
-                .filter_map(|interface| compute_tunnel_mtu(netlink, interface))
-                .min();
+            let mtu =
+                interfaces.filter_map(|interface| compute_tunnel_mtu(netlink, interface)).min();
             tunnel_mtus.extend(mtu.map(|mtu| (port.name.clone(), mtu)));
         }
         for tunnel in tunnels.iter_mut().filter(|tunnel| tunnel.ovs) {
@@ -182,11 +177,7 @@ impl BridgeAndPortMtus {
             .collect();
         tunnel_mtus.retain(|(port, _)| !recorded_links.contains(port));
         tunnels.retain(|tunnel| !tunnel.removing);
-        let to_limit = |(_, mtu)| TunnelMtuLimit {
-            mtu,
-            vlan: None,
-            is_rigid: link.is_bridge(),
-        };
+        let to_limit = |(_, mtu)| TunnelMtuLimit { mtu, vlan: None, is_rigid: link.is_bridge() };
         let other_tunnels = tunnel_mtus.into_iter().map(to_limit).collect();
 
         let narrowest_port = ports.iter().map(|port| port.mtu).min();
@@ -195,15 +186,8 @@ impl BridgeAndPortMtus {
             Some(mtu) if mtu != link.mtu => BridgeMtuControl::ForeignFixed,
             _ => BridgeMtuControl::ForeignPorts,
         };
-        let mut bridge = Self {
-            name,
-            link,
-            configured_mtu: None,
-            ports,
-            tunnels,
-            other_tunnels,
-            control,
-        };
+        let mut bridge =
+            Self { name, link, configured_mtu: None, ports, tunnels, other_tunnels, control };
         let follows_card = control == BridgeMtuControl::ForeignPorts && bridge.has_card();
         if !is_own && !follows_card {
             bridge.configured_mtu = Some(bridge.link.mtu);
@@ -229,9 +213,7 @@ impl BridgeAndPortMtus {
 
     /// Returns the ports that netpipe has not created, which are taken to be NICs.
     fn cards(&self) -> impl Iterator<Item = &Link> {
-        self.ports
-            .iter()
-            .filter(|port| !links::has_owner_mark(port))
+        self.ports.iter().filter(|port| !links::has_owner_mark(port))
     }
 
     pub(crate) fn has_card(&self) -> bool {
@@ -244,9 +226,7 @@ impl BridgeAndPortMtus {
         let is_bare_switch = !self.link.is_bridge() && !self.has_card();
         let tunnels = self.tunnels.iter().map(tunnel_to_limit);
         MtuLimits {
-            uplink: self
-                .configured_mtu
-                .or(is_bare_switch.then_some(DEFAULT_MTU)),
+            uplink: self.configured_mtu.or(is_bare_switch.then_some(DEFAULT_MTU)),
             cards: self.cards().map(|card| card.mtu).collect(),
             tunnels: tunnels.chain(self.other_tunnels.iter().copied()).collect(),
             bridge: self.control,
@@ -375,9 +355,7 @@ pub(super) fn read_once_per_command(
     let tunnels = list_readable_tunnels(ctx, link)?;
     let limits = BridgeAndPortMtus::from_links_and_tunnels(ctx, link, ports, tunnels)?
         .to_limits_for_one_link();
-    ctx.bridge_mtu_limits
-        .borrow_mut()
-        .insert(key, limits.clone());
+    ctx.bridge_mtu_limits.borrow_mut().insert(key, limits.clone());
     Ok(limits)
 }
 

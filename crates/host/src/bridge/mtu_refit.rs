@@ -256,11 +256,7 @@ fn is_routed_through_dev(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
 
     let netlink = &mut ctx.open_host_netlink()?;
     let mut find_paths = |dev| {
-        let pathless = TunnelRecord {
-            dev,
-            paths: Vec::new(),
-            ..record.clone()
-        };
+        let pathless = TunnelRecord { dev, paths: Vec::new(), ..record.clone() };
         find_current_paths(netlink, &pathless).map(|current| current.paths)
     };
     let paths = find_paths(record.dev.clone())?;
@@ -299,10 +295,7 @@ pub(crate) fn describe_narrow_tunnel_port(
         return Ok(None);
     };
     let ports = mtu_limits::list_ports(netlink, &link)?;
-    if !ports
-        .iter()
-        .any(|port| !links::has_owner_mark(port) && port.mtu > record.port_mtu())
-    {
+    if !ports.iter().any(|port| !links::has_owner_mark(port) && port.mtu > record.port_mtu()) {
         return Ok(None);
     }
 
@@ -310,12 +303,8 @@ pub(crate) fn describe_narrow_tunnel_port(
     let mut fitted = record.clone();
     fit_tunnel_to_bridge(ctx, &bridge, &mut fitted)?;
     let is_cause = fitted.port_mtu() > record.port_mtu() && bridge.is_held_down(ctx)?;
-    Ok(is_cause.then(|| {
-        format!(
-            "its link's MTU of {} holds that of `{name}` down",
-            record.port_mtu()
-        )
-    }))
+    Ok(is_cause
+        .then(|| format!("its link's MTU of {} holds that of `{name}` down", record.port_mtu())))
 }
 
 /// Returns the tunnels, with their bridges, that hold a bridge down and whose links no repair can
@@ -347,11 +336,7 @@ pub fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Resu
         )));
     }
 
-    if record
-        .static_and_leased_addresses()
-        .iter()
-        .any(IpNetwork::is_ipv6)
-    {
+    if record.static_and_leased_addresses().iter().any(IpNetwork::is_ipv6) {
         return Err(Error::failed(format!(
             "it has IPv6 addresses, which need an MTU of {IPV6_MIN_MTU}"
         )));

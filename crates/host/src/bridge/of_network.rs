@@ -34,14 +34,10 @@ pub fn is_users_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
 /// Like [`is_users_bridge`], but also counts the bridges from `bridge add` on other hosts, and reads
 /// the mark of an Open vSwitch bridge.
 pub fn is_users_bridge_on_any_host(ctx: &Context, name: &IfName) -> Result<bool> {
-    let records = ctx
-        .registry()?
-        .list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
+    let records = ctx.registry()?.list_records::<BridgeRecord>(&keys::all_bridges_prefix())?;
     let mut records = records.into_iter().flatten();
-    Ok(
-        records.any(|record| record.name == *name && record.config.is_some())
-            || (is_users_bridge(ctx, name)? && !is_automatic_ovs_bridge(ctx, name)?),
-    )
+    Ok(records.any(|record| record.name == *name && record.config.is_some())
+        || (is_users_bridge(ctx, name)? && !is_automatic_ovs_bridge(ctx, name)?))
 }
 
 fn is_automatic_ovs_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
@@ -78,13 +74,7 @@ pub(super) fn plan_creation_if_missing(ctx: &Context, name: &IfName) -> Result<V
     }
     let (store, mtu) = (Some(ctx.store_id()?), None);
     let accept_ra = linux_bridge::read_default_accept_ra();
-    Ok(create_bridge_steps(
-        name,
-        store,
-        &ctx.host,
-        mtu,
-        accept_ra.as_deref(),
-    ))
+    Ok(create_bridge_steps(name, store, &ctx.host, mtu, accept_ra.as_deref()))
 }
 
 /// Runs `add_port`, for which the bridge is created if it is for tenants' VLANs and missing. The

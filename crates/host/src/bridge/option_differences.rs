@@ -34,9 +34,7 @@ pub(super) fn describe_differences_from_request(
     // A recorded address that is neither requested nor to be removed is a protected gateway.
     for ip in difference(&current.addresses, &requested.addresses) {
         if !pending_removal.addresses.contains(ip) {
-            reasons.push(format!(
-                "it keeps the address {ip} only as a network's gateway"
-            ));
+            reasons.push(format!("it keeps the address {ip} only as a network's gateway"));
         }
     }
     for ip in difference(&requested.addresses, &current.addresses) {
@@ -52,16 +50,9 @@ pub(super) fn describe_differences_from_request(
 
     reasons.extend(describe_option("MTU", current.mtu, requested.mtu));
     reasons.extend(describe_option("MAC", current.mac, requested.mac));
-    reasons.extend(describe_option(
-        "VLAN filtering",
-        current.vlans,
-        requested.vlans,
-    ));
+    reasons.extend(describe_option("VLAN filtering", current.vlans, requested.vlans));
     if current.stp != requested.stp {
-        reasons.push(format!(
-            "its STP is {}",
-            if current.stp { "on" } else { "off" }
-        ));
+        reasons.push(format!("its STP is {}", if current.stp { "on" } else { "off" }));
     }
     // The datapath is an option of Open vSwitch bridges.
     if current.datapath.is_some() && requested.datapath.is_none() {
@@ -78,9 +69,7 @@ pub fn omits_recorded_option(
     recorded: &RecordedBridgeConfig,
     desired: &DesiredBridgeConfig,
 ) -> bool {
-    difference(&recorded.addresses, &desired.addresses)
-        .next()
-        .is_some()
+    difference(&recorded.addresses, &desired.addresses).next().is_some()
         || difference(&recorded.ports, &desired.ports).next().is_some()
         || (recorded.mtu.is_some() && desired.mtu.is_none())
         || (recorded.mac.is_some() && desired.mac.is_none())

@@ -47,9 +47,7 @@ pub struct OvsBridgeState {
 
 /// Looks up an Open vSwitch bridge. Fails if there is none, but a kernel link has the name.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
-    let ovs_state = list(ctx)?
-        .into_iter()
-        .find(|candidate| candidate.bridge.name == name.as_str());
+    let ovs_state = list(ctx)?.into_iter().find(|candidate| candidate.bridge.name == name.as_str());
     if ovs_state.is_some() {
         return Ok(ovs_state);
     }
@@ -57,10 +55,8 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         None => Ok(None),
         Some(link) => {
-            Err(
-                linux_bridge::wrong_link_kind_error(name, &link, "an Open vSwitch bridge")
-                    .with_hint("see `netpipe bridge list`"),
-            )
+            Err(linux_bridge::wrong_link_kind_error(name, &link, "an Open vSwitch bridge")
+                .with_hint("see `netpipe bridge list`"))
         }
     }
 }
@@ -72,10 +68,8 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
     let error_message = || "cannot list bridges".to_owned();
     let kernel_links = link::list(&mut netlink).or_fail_with(error_message)?;
     let all_addresses = addr::list(&mut netlink).or_fail_with(error_message)?;
-    let links_by_name: HashMap<&str, &Link> = kernel_links
-        .iter()
-        .map(|link| (link.name.as_str(), link))
-        .collect();
+    let links_by_name: HashMap<&str, &Link> =
+        kernel_links.iter().map(|link| (link.name.as_str(), link)).collect();
 
     let states = bridges.into_iter().map(|bridge| {
         let link = links_by_name.get(bridge.name.as_str()).copied();
@@ -121,10 +115,8 @@ pub(super) fn reject_ovs_bridge(ctx: &Context, name: &IfName, remedy: &str) -> R
     if !exists(ctx, name).unwrap_or(false) {
         return Ok(());
     }
-    Err(Error::conflict(format!(
-        "`{name}` is an Open vSwitch bridge, not a Linux bridge"
-    ))
-    .with_hint(remedy))
+    Err(Error::conflict(format!("`{name}` is an Open vSwitch bridge, not a Linux bridge"))
+        .with_hint(remedy))
 }
 
 /// Works like `exists`, but also covers a bridge that has yet to be created: if no link has the
@@ -187,10 +179,7 @@ pub(crate) fn plan_add(
             mark: PORT_OWNER_MARK.into(),
         };
         let db = ctx.ovsdb_address();
-        steps.push(Step::Ovs(OvsStep::AddPort {
-            db,
-            port: port_config,
-        }));
+        steps.push(Step::Ovs(OvsStep::AddPort { db, port: port_config }));
     }
     Ok(steps)
 }
@@ -294,12 +283,12 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
     if desired.datapath.is_some()
         && wants_userspace_datapath != existing.bridge.has_userspace_datapath()
     {
-        return Err(
-            Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
+        return Err(Error::conflict("it exists, and its datapath is of another type").with_hint(
+            format!(
                 "the datapath of a bridge cannot be changed; remove the bridge first: {}",
                 command!("netpipe bridge del", name)
-            )),
-        );
+            ),
+        ));
     }
 
     reject_differing_options(&differences)
@@ -320,11 +309,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         only_unused: false,
     });
     if !is_netpipe_bridge(&ovs_state.bridge) {
-        return Err(foreign_bridge_error(
-            ctx,
-            step,
-            &command!("ovs-vsctl del-br", name),
-        ));
+        return Err(foreign_bridge_error(ctx, step, &command!("ovs-vsctl del-br", name)));
     }
 
     // `owners` has one entry for each port of `ports_except_local`, in the same order.
@@ -368,19 +353,11 @@ fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwne
         return Ok(());
     }
 
-    let kind = port
-        .first_interface()
-        .map_or("", |interface| &interface.kind);
+    let kind = port.first_interface().map_or("", |interface| &interface.kind);
     let hint = if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-        format!(
-            "remove it from the bridge first: {}",
-            command!("netpipe tunnel del", port.name)
-        )
+        format!("remove it from the bridge first: {}", command!("netpipe tunnel del", port.name))
     } else {
-        format!(
-            "remove it from the bridge first: {}",
-            command!("ovs-vsctl del-port", port.name)
-        )
+        format!("remove it from the bridge first: {}", command!("ovs-vsctl del-port", port.name))
     };
     Err(Error::conflict(format!(
         "its port `{port_name}`, of type {kind}, would be deleted with it"
@@ -401,10 +378,8 @@ pub struct AttachmentOvsBridgesSnapshot {
 
 impl AttachmentOvsBridgesSnapshot {
     pub fn read(ctx: &Context, records: &[AttachmentRecord]) -> Result<Self> {
-        let mut databases: Vec<_> = records
-            .iter()
-            .filter_map(|record| record.ovs_db.as_ref())
-            .collect();
+        let mut databases: Vec<_> =
+            records.iter().filter_map(|record| record.ovs_db.as_ref()).collect();
         databases.sort_unstable();
         databases.dedup();
 
@@ -420,10 +395,7 @@ impl AttachmentOvsBridgesSnapshot {
     /// mark.
     pub fn has_port(&self, record: &AttachmentRecord) -> bool {
         let mark = record.owner_mark();
-        let mut ports = self
-            .bridges
-            .iter()
-            .flat_map(OvsBridgeRow::ports_except_local);
+        let mut ports = self.bridges.iter().flat_map(OvsBridgeRow::ports_except_local);
         ports.any(|port| {
             record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name)
                 && port.matches_owner_mark(&mark)
@@ -440,15 +412,11 @@ impl AttachmentOvsBridgesSnapshot {
         // The snapshot may still list the ports of the `removed` attachments, so those do not count
         // as use.
         let is_removed_port = |port: &ovsdb::OvsPortRow| {
-            let mut host_ends = removed
-                .iter()
-                .filter_map(|record| record.host_ifname.as_ref());
+            let mut host_ends = removed.iter().filter_map(|record| record.host_ifname.as_ref());
             host_ends.any(|end| end.as_str() == port.name)
         };
-        let mut matching_bridges = self
-            .bridges
-            .iter()
-            .filter(|bridge| bridge.name == record.link.as_str());
+        let mut matching_bridges =
+            self.bridges.iter().filter(|bridge| bridge.name == record.link.as_str());
         matching_bridges.any(|bridge| {
             // An automatic bridge's mark names the store (netpipe's database) that created it,
             // which must be the attachment's.

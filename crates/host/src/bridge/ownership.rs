@@ -52,10 +52,7 @@ impl fmt::Display for AwaitedLink {
             Self::Missing(name) => (name, "missing"),
             Self::Down(name) => (name, "down"),
         };
-        write!(
-            f,
-            "it waits for `{name}`, which is {state} and not netpipe's"
-        )
+        write!(f, "it waits for `{name}`, which is {state} and not netpipe's")
     }
 }
 
@@ -344,11 +341,7 @@ fn read_owner(ctx: &Context, link: &Link) -> Result<Option<LinkOwner>> {
 }
 
 fn owner_of_ovs_bridge(row: &ovsdb::OvsBridgeRow) -> LinkOwner {
-    if is_netpipe_bridge(row) {
-        LinkOwner::Netpipe
-    } else {
-        LinkOwner::Foreign
-    }
+    if is_netpipe_bridge(row) { LinkOwner::Netpipe } else { LinkOwner::Foreign }
 }
 
 /// Lists the links that this host's records name, apart from those of attachments.
@@ -405,11 +398,7 @@ fn note_owner(ctx: &Context, name: &IfName, owner: LinkOwner) {
 /// A full disk must not keep a container from its link.
 fn write_note_or_warn(ctx: &Context, name: &IfName, owner: LinkOwner, vlan: Option<&VlanOnLink>) {
     // An engine's note lasts until `bridge add`, which a VLAN link does not have.
-    let content = if ctx.origin.is_from_engine() && vlan.is_none() {
-        ENGINE_NOTE
-    } else {
-        &[]
-    };
+    let content = if ctx.origin.is_from_engine() && vlan.is_none() { ENGINE_NOTE } else { &[] };
     let mut result = write_note(ctx, name, owner, content).or_file_error("write", &note_dir(ctx));
     if let (Some(vlan), LinkOwner::Foreign) = (vlan, owner) {
         result = result.and_then(|()| vlan.write_last_name(ctx, name));
@@ -427,10 +416,7 @@ fn write_note(ctx: &Context, name: &IfName, owner: LinkOwner, content: &[u8]) ->
         (LinkOwner::Netpipe, None) => return Ok(()),
         (LinkOwner::Foreign, _) => {
             file::create_private_dir(&directory)?;
-            let mut note = file::private_open_options()
-                .write(true)
-                .create(true)
-                .open(&path)?;
+            let mut note = file::private_open_options().write(true).create(true).open(&path)?;
             note.write_all(content)?;
             note.sync_data()?;
         }

@@ -58,9 +58,8 @@ pub(crate) fn plan_port_vlan_changes<'a>(
     let netlink = &mut ctx.open_host_netlink()?;
     let default_pvid = bridge.link.default_pvid;
     let memberships = vlan_filtering::list_vlan_memberships(netlink)?.into_iter();
-    let mut vlans_by_index: HashMap<_, _> = memberships
-        .map(|entry| (entry.index, entry.vlans))
-        .collect();
+    let mut vlans_by_index: HashMap<_, _> =
+        memberships.map(|entry| (entry.index, entry.vlans)).collect();
 
     // The bridge's own interface has VLANs too, like a port.
     let mut needs_filtering = false;
@@ -81,12 +80,7 @@ pub(crate) fn plan_port_vlan_changes<'a>(
 
         let before = vlans_by_index.remove(&link.index).unwrap_or_default();
         let edits_to_revert = outdated(&port);
-        let desired = replace_edits(
-            before.clone(),
-            edits_to_revert,
-            recorded_edits,
-            default_pvid,
-        );
+        let desired = replace_edits(before.clone(), edits_to_revert, recorded_edits, default_pvid);
         if desired != before {
             steps.push(Step::Vlan(VlanStep::SetPortVlans {
                 port,
@@ -177,17 +171,11 @@ pub(crate) fn bridge_record_with_port_vlan_edits<'a>(
     edits_by_port: impl IntoIterator<Item = (&'a IfName, &'a VlanEdits)>,
 ) -> Result<(Option<BridgeRecord>, BridgeRecord)> {
     let before = bridge_record::find(ctx, bridge)?;
-    let mut after = before
-        .clone()
-        .unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
+    let mut after = before.clone().unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
 
     for (port, edits) in edits_by_port {
         let edits = edits.clone();
-        match after
-            .port_vlans
-            .iter_mut()
-            .find(|entry| entry.port == *port)
-        {
+        match after.port_vlans.iter_mut().find(|entry| entry.port == *port) {
             Some(entry) => entry.edits = edits,
             None => after.port_vlans.push(RecordedPortVlans {
                 port: port.clone(),

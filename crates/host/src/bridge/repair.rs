@@ -269,8 +269,7 @@ impl BridgeRepairPlan {
             match check_free(&[ip]) {
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     self.steps.retain(|step| ip_added_by_step(step) != Some(ip));
-                    self.unrepairable
-                        .push(format!("cannot restore its address {ip}: {error}"));
+                    self.unrepairable.push(format!("cannot restore its address {ip}: {error}"));
                 }
                 result => result?,
             }
@@ -315,19 +314,12 @@ impl BridgeRepairPlan {
 
     fn is_bridge_missing(&self) -> bool {
         self.steps.iter().any(|step| {
-            matches!(
-                step,
-                Step::AddBridge { .. } | Step::Ovs(OvsStep::AddBridge { .. })
-            )
+            matches!(step, Step::AddBridge { .. } | Step::Ovs(OvsStep::AddBridge { .. }))
         })
     }
 
     fn describe_problems(&self) -> Vec<String> {
-        let mut problems: Vec<_> = self
-            .steps
-            .iter()
-            .map(describe_drift_fixed_by_step)
-            .collect();
+        let mut problems: Vec<_> = self.steps.iter().map(describe_drift_fixed_by_step).collect();
         // If the bridge is missing, report only the first step: the others follow from it.
         if self.is_bridge_missing() {
             problems.truncate(1);
@@ -348,10 +340,8 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     // Refuse a bridge that netpipe created from another network namespace during this boot.
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
-    let RestorablePorts {
-        ports,
-        problems: mut unrepairable,
-    } = find_restorable_ports(ctx, name, config)?;
+    let RestorablePorts { ports, problems: mut unrepairable } =
+        find_restorable_ports(ctx, name, config)?;
     let desired = DesiredBridgeConfig {
         name: name.clone(),
         addresses: config.addresses.clone(),
@@ -371,22 +361,15 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         &config.addresses,
     )?);
 
-    let mut steps = if config.ovs {
-        plan_ovs_repair(ctx, desired)?
-    } else {
-        plan_linux_repair(ctx, desired)?
-    };
+    let mut steps =
+        if config.ovs { plan_ovs_repair(ctx, desired)? } else { plan_linux_repair(ctx, desired)? };
     steps.extend(address_drift::plan_missing_subnet_routes(
         &mut ctx.open_host_netlink()?,
         name,
         &config.addresses,
     )?);
 
-    let mut repair_plan = BridgeRepairPlan {
-        steps,
-        unrepairable,
-        leaves_filtering_off: false,
-    };
+    let mut repair_plan = BridgeRepairPlan { steps, unrepairable, leaves_filtering_off: false };
     repair_plan.skip_filtering_that_cuts_host_off(ctx, record)?;
     Ok(repair_plan)
 }
@@ -485,11 +468,7 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     // `bridge add` would reject an existing bridge whose settings differ, so those get their own
     // steps first.
     let mut steps = Vec::new();
-    steps.extend(plan_and_simulate_adoption(
-        ctx,
-        &desired.name,
-        &mut existing.link,
-    )?);
+    steps.extend(plan_and_simulate_adoption(ctx, &desired.name, &mut existing.link)?);
     steps.extend(plan_stp_repair(&desired, &existing.link));
     steps.extend(plan_mtu_repair(ctx, &desired, &existing.link)?);
     steps.extend(plan_mac_repair(ctx, &desired, &existing.link)?);
@@ -519,19 +498,12 @@ fn plan_and_simulate_adoption(
     }
 
     link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
-    Ok(Some(Step::new_set_owner_mark(
-        NetnsSide::Host,
-        name,
-        PERMANENT_BRIDGE_OWNER_MARK.into(),
-    )))
+    Ok(Some(Step::new_set_owner_mark(NetnsSide::Host, name, PERMANENT_BRIDGE_OWNER_MARK.into())))
 }
 
 /// Plans turning STP back on if the record has it. A repair never turns STP off.
 fn plan_stp_repair(desired: &DesiredBridgeConfig, link: &Link) -> Option<Step> {
-    (desired.stp && !link.stp).then(|| Step::SetStp {
-        name: desired.name.clone(),
-        on: true,
-    })
+    (desired.stp && !link.stp).then(|| Step::SetStp { name: desired.name.clone(), on: true })
 }
 
 fn plan_mtu_repair(
@@ -540,12 +512,9 @@ fn plan_mtu_repair(
     link: &Link,
 ) -> Result<Option<Step>> {
     Ok(match compute_expected_mtu(ctx, desired)? {
-        Some(mtu) if mtu != link.mtu => Some(Step::new_set_mtu(
-            NetnsSide::Host,
-            &desired.name,
-            mtu,
-            link.mtu,
-        )),
+        Some(mtu) if mtu != link.mtu => {
+            Some(Step::new_set_mtu(NetnsSide::Host, &desired.name, mtu, link.mtu))
+        }
         _ => None,
     })
 }
@@ -593,11 +562,7 @@ fn without_repaired_settings(desired: DesiredBridgeConfig, link: &Link) -> Desir
     DesiredBridgeConfig {
         stp: false,
         mtu: None,
-        mac: if is_recognised_by_mac {
-            desired.mac
-        } else {
-            None
-        },
+        mac: if is_recognised_by_mac { desired.mac } else { None },
         ..desired
     }
 }

@@ -68,9 +68,7 @@ fn check_no_port_cut_off(
     };
 
     for port in ports {
-        let membership = memberships
-            .iter()
-            .find(|membership| membership.index == port.index);
+        let membership = memberships.iter().find(|membership| membership.index == port.index);
         let keeps_working =
             membership.is_some_and(|membership| is_untagged_in_default_vlan(&membership.vlans));
         if links::has_owner_mark(port) || keeps_working {
@@ -84,13 +82,7 @@ fn check_no_port_cut_off(
         ))
         .with_hint(format!(
             "add it to a VLAN: {}",
-            command!(
-                "netpipe vlan add",
-                bridge.name,
-                port.name,
-                default_vlan,
-                "--pvid --untagged"
-            )
+            command!("netpipe vlan add", bridge.name, port.name, default_vlan, "--pvid --untagged")
         )));
     }
     Ok(())
@@ -303,27 +295,19 @@ fn other_attachment_may_need_filtering(
     let needs_filtering =
         |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
     for other in &attachments.records {
-        let is_detached = detached
-            .iter()
-            .any(|detached_record| detached_record.owner == other.owner);
+        let is_detached =
+            detached.iter().any(|detached_record| detached_record.owner == other.owner);
         if !is_detached && needs_filtering(other) {
             return Ok(true);
         }
     }
     // The container may be in the middle of getting a new link in place of its old one. Detaching
     // one of the two leaves the other, which may have VLANs too.
-    Ok(
-        find_replacing_or_replaced_record(record, &attachments.records)
-            .is_some_and(needs_filtering),
-    )
+    Ok(find_replacing_or_replaced_record(record, &attachments.records).is_some_and(needs_filtering))
 }
 
 fn disable_filtering_step(bridge: &IfName) -> Step {
-    Step::Vlan(VlanStep::SetFiltering {
-        bridge: bridge.clone(),
-        on: false,
-        before: true,
-    })
+    Step::Vlan(VlanStep::SetFiltering { bridge: bridge.clone(), on: false, before: true })
 }
 
 /// While an attachment is being replaced, it has an old and a new record. Given one of them,
@@ -335,10 +319,7 @@ fn find_replacing_or_replaced_record<'a>(
     // The new record holds a copy of the old one in `replaces`. So look for a record that holds
     // `record`, and otherwise take the one that `record` holds.
     let is_replacement = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
-    records
-        .iter()
-        .find(is_replacement)
-        .or(record.replaces.as_deref())
+    records.iter().find(is_replacement).or(record.replaces.as_deref())
 }
 
 /// Plans turning off VLAN filtering on a netpipe bridge, if no port or record needs it. The caller

@@ -229,10 +229,8 @@ impl ForwardingPlanner<'_> {
     /// Plans restoring the saved sysctls. The global sysctl comes first and changes the others, so
     /// if any value differs, all are written.
     fn plan_restore_sysctls(&self, saved: &[Sysctl]) -> Vec<Step> {
-        let differs = |setting: &Sysctl| {
-            self.plan_sysctl_change(&setting.key, &setting.value)
-                .is_some()
-        };
+        let differs =
+            |setting: &Sysctl| self.plan_sysctl_change(&setting.key, &setting.value).is_some();
         if !saved.iter().any(differs) {
             return Vec::new();
         }
@@ -266,10 +264,7 @@ impl ForwardingPlanner<'_> {
         if !self.ipv6 && self.is_enabled_globally() {
             keys.push(global_sysctl_key(self.ipv6).to_owned());
         }
-        keys.extend(
-            self.sysctl_link_names()
-                .map(|name| link_sysctl_key(self.ipv6, name)),
-        );
+        keys.extend(self.sysctl_link_names().map(|name| link_sysctl_key(self.ipv6, name)));
         keys
     }
 
@@ -282,9 +277,7 @@ impl ForwardingPlanner<'_> {
         }
 
         let mut keys = vec![global_ipv6_sysctl_key().to_owned()];
-        let forwarding_keys = self
-            .sysctl_link_names()
-            .map(link_ipv6_forwarding_sysctl_key);
+        let forwarding_keys = self.sysctl_link_names().map(link_ipv6_forwarding_sysctl_key);
         keys.extend(forwarding_keys.filter(|key| self.sysctl_equals(key, ON)));
         keys
     }
@@ -427,11 +420,7 @@ impl ForwardingPlanner<'_> {
     /// Returns whether netpipe manages forwarding on this link for direct routes. Links of tenants'
     /// routers are excluded, because they forward with or without routes.
     fn is_netpipe_link(&self, link: &Link) -> bool {
-        let is_router_link = link
-            .alias
-            .as_deref()
-            .and_then(parse_router_owner_mark)
-            .is_some();
+        let is_router_link = link.alias.as_deref().and_then(parse_router_owner_mark).is_some();
         // An Open vSwitch bridge has no owner mark in the kernel, so it is recognised by its
         // recorded name.
         (has_owner_mark(link) && !is_router_link)
@@ -464,11 +453,7 @@ impl ForwardingPlanner<'_> {
         }
 
         // A VLAN link such as `br0.10` is judged by the link that it sits on, which `peer` names.
-        let vlan_parent = if link.vlan.is_some() {
-            link_by_index(link.peer)
-        } else {
-            None
-        };
+        let vlan_parent = if link.vlan.is_some() { link_by_index(link.peer) } else { None };
         is_linux_or_ovs_bridge(vlan_parent.unwrap_or(link))
     }
 
@@ -507,10 +492,8 @@ mod tests {
     use super::*;
     use netpipe_spec::OWNER_MARK_PREFIX;
 
-    const ROUTE_VIA_ETH0: RouteUplinkAndSavedSysctls<'_> = RouteUplinkAndSavedSysctls {
-        uplink: "eth0",
-        saved: &[],
-    };
+    const ROUTE_VIA_ETH0: RouteUplinkAndSavedSysctls<'_> =
+        RouteUplinkAndSavedSysctls { uplink: "eth0", saved: &[] };
 
     /// Runs `plan` on a host with two NICs and a bridge, and formats the planned sysctls. All
     /// sysctls are 0, except those whose keys end with an entry of `enabled`. The first argument
@@ -520,10 +503,8 @@ mod tests {
         enabled: &[&str],
         plan: impl Fn(&ForwardingPlanner<'_>) -> Vec<Step>,
     ) -> String {
-        let mut links = ["eth0", "eth1", "br0"].map(|name| Link {
-            name: name.into(),
-            ..Link::default()
-        });
+        let mut links =
+            ["eth0", "eth1", "br0"].map(|name| Link { name: name.into(), ..Link::default() });
         links[2].alias = Some(OWNER_MARK_PREFIX.into());
         links[2].kind = Some("bridge".into());
         let get = |key: &str| {
@@ -543,9 +524,7 @@ mod tests {
             Step::SetSysctl { setting, .. } => setting.to_string().replace("conf/", ""),
             other => panic!("{other:?}"),
         });
-        let settings: Vec<_> = settings
-            .map(|text| text["net/ipv4/".len()..].to_owned())
-            .collect();
+        let settings: Vec<_> = settings.map(|text| text["net/ipv4/".len()..].to_owned()).collect();
         settings.join(" ")
     }
 
@@ -573,12 +552,7 @@ mod tests {
 
     #[test]
     fn forwarding_stays_for_whoever_else_needs_it() {
-        let saved = [
-            ("eth0", "0"),
-            ("eth1", "0"),
-            ("br0", "1"),
-            (DEFAULT_CONF_INTERFACE, "0"),
-        ];
+        let saved = [("eth0", "0"), ("eth1", "0"), ("br0", "1"), (DEFAULT_CONF_INTERFACE, "0")];
         let saved = saved.map(|(name, value)| Sysctl::new(link_sysctl_key(false, name), value));
         let route_via = |uplink| RouteUplinkAndSavedSysctls::new(uplink, &saved);
         let plan_disable = |enabled: &[&str], others: &[RouteUplinkAndSavedSysctls<'_>]| {
@@ -589,10 +563,7 @@ mod tests {
         let all_links = ["/forwarding"];
 
         assert_eq!(plan_disable(&all_links, &[]), "eth0/forwarding=0");
-        assert_eq!(
-            plan_disable(&all_links, &[route_via("eth1")]),
-            "eth0/forwarding=0"
-        );
+        assert_eq!(plan_disable(&all_links, &[route_via("eth1")]), "eth0/forwarding=0");
         assert_eq!(plan_disable(&all_links, &[route_via("eth0")]), "");
         assert_eq!(plan_disable(&["/forwarding", "ip_forward"], &[]), "");
     }

@@ -89,10 +89,7 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcom
         check_matches_request(request, &existing)?;
         let steps = plan_add(&existing, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
         run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
-        return Ok(AddOutcome {
-            changed: !steps.is_empty(),
-            record: existing,
-        });
+        return Ok(AddOutcome { changed: !steps.is_empty(), record: existing });
     }
 
     // Recovery may have deleted the record, so read it again. A record that is still stored is from
@@ -100,10 +97,7 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcom
     let earlier_boot_record = find_record(ctx, request.subnet)?;
     let record =
         record_and_install_route(ctx, &mut netlink, request, earlier_boot_record.as_ref())?;
-    Ok(AddOutcome {
-        changed: true,
-        record,
-    })
+    Ok(AddOutcome { changed: true, record })
 }
 
 /// Finishes or undoes an interrupted command for the route. Returns the route's record if it is then
@@ -215,9 +209,8 @@ fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
             continue;
         }
         let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
-        let step = snapshot
-            .forwarding_planner(record.subnet)
-            .plan_enable_on_link(route, link.as_str());
+        let step =
+            snapshot.forwarding_planner(record.subnet).plan_enable_on_link(route, link.as_str());
         run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
     }
     Ok(())
@@ -326,16 +319,11 @@ fn plan_disable_on_uplinks(
     remaining_routes: &[DirectRouteRecord],
     snapshot: &HostRoutingSnapshot,
 ) -> Vec<Step> {
-    let remaining_uplinks: Vec<_> = remaining_routes
-        .iter()
-        .map(|route| current_uplink(route, snapshot))
-        .collect();
+    let remaining_uplinks: Vec<_> =
+        remaining_routes.iter().map(|route| current_uplink(route, snapshot)).collect();
     let mut remaining_with_uplinks = Vec::new();
     for (route, uplink) in remaining_routes.iter().zip(&remaining_uplinks) {
-        remaining_with_uplinks.push(RouteUplinkAndSavedSysctls::new(
-            uplink.as_str(),
-            &route.saved,
-        ));
+        remaining_with_uplinks.push(RouteUplinkAndSavedSysctls::new(uplink.as_str(), &route.saved));
     }
 
     let planner = snapshot.forwarding_planner(removed.subnet);
@@ -353,14 +341,11 @@ fn plan_disable_on_uplinks(
 }
 
 fn current_uplink(route: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> IfName {
-    snapshot
-        .egress_dev(route)
-        .unwrap_or_else(|_| route.dev.clone())
+    snapshot.egress_dev(route).unwrap_or_else(|_| route.dev.clone())
 }
 
 fn find_record(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRecord>> {
-    ctx.registry()?
-        .get_record(&keys::direct_route_key(&ctx.host, subnet))
+    ctx.registry()?.get_record(&keys::direct_route_key(&ctx.host, subnet))
 }
 
 impl RecordedPortRouteOrTunnel for DirectRouteRecord {
@@ -371,10 +356,7 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
     }
 
     fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self {
-        Self {
-            lifecycle,
-            ..self.clone()
-        }
+        Self { lifecycle, ..self.clone() }
     }
 
     fn display_name(&self) -> String {
@@ -427,8 +409,7 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
 
 /// Lists this host's direct routes, with an error in place of each record that cannot be read.
 fn list_record_results(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> {
-    ctx.registry()?
-        .list_records(&keys::direct_routes_prefix(&ctx.host))
+    ctx.registry()?.list_records(&keys::direct_routes_prefix(&ctx.host))
 }
 
 /// Lists the per-link forwarding sysctls that the direct routes need, each with whether it was off

@@ -36,11 +36,8 @@ pub fn build_route_record(
 ) -> Result<DirectRouteRecord> {
     let dev = snapshot.find_next_hop_dev(request.via, request.dev.as_ref())?;
     let subnet = RuleSubnet::new(request.subnet)?;
-    let rules = if request.firewall {
-        firewall::required_route_accept_rules(subnet)?
-    } else {
-        Vec::new()
-    };
+    let rules =
+        if request.firewall { firewall::required_route_accept_rules(subnet)? } else { Vec::new() };
     let saved = read_sysctls_to_save(ctx, request.subnet, &dev, snapshot)?;
 
     let mut record = DirectRouteRecord {
@@ -110,10 +107,7 @@ impl HostRoutingSnapshot {
             .registry()?
             .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
         // Skip unreadable records, and those that hold no options of the bridge itself.
-        let bridges = bridges
-            .into_iter()
-            .flatten()
-            .filter(|bridge| bridge.config.is_some());
+        let bridges = bridges.into_iter().flatten().filter(|bridge| bridge.config.is_some());
 
         Ok(Self {
             bridges: bridges.map(|bridge| bridge.name).collect(),
@@ -181,9 +175,8 @@ impl HostRoutingSnapshot {
         // carrier.
         let candidates = self.addresses_in_subnet_of(via, dev);
         for address in &candidates {
-            let is_running = self
-                .find_link(address.link)
-                .is_some_and(|link| link.up && link.carrier);
+            let is_running =
+                self.find_link(address.link).is_some_and(|link| link.up && link.carrier);
             if is_running {
                 reject_network_or_broadcast(address.ip, via)?;
                 return self.link_name(address.link).parse();
@@ -237,10 +230,8 @@ impl HostRoutingSnapshot {
     /// missing or down.
     fn validate_next_hop(&self, via: IpAddr, dev: Option<&IfName>) -> Result<()> {
         if self.addresses.iter().any(|address| address.ip.ip() == via) {
-            return Err(
-                Error::conflict(format!("`{via}` is this host's own address"))
-                    .with_hint("specify the address of the other host"),
-            );
+            return Err(Error::conflict(format!("`{via}` is this host's own address"))
+                .with_hint("specify the address of the other host"));
         }
 
         // An IPv6 link-local address can exist on every link, so it needs `--dev`.
@@ -254,10 +245,8 @@ impl HostRoutingSnapshot {
             };
         };
         let Some(link) = self.links.iter().find(|link| link.name == name.as_str()) else {
-            return Err(
-                Error::not_found(format!("no such link on this host: {name}"))
-                    .with_hint("see `ip link`"),
-            );
+            return Err(Error::not_found(format!("no such link on this host: {name}"))
+                .with_hint("see `ip link`"));
         };
         require_link_up(link)
     }
@@ -316,12 +305,8 @@ fn require_link_up(link: &Link) -> Result<()> {
     if link.up {
         Ok(())
     } else {
-        Err(
-            Error::conflict(format!("`{}` is down", link.name)).with_hint(format!(
-                "bring it up: {}",
-                command!("ip link set", link.name, "up")
-            )),
-        )
+        Err(Error::conflict(format!("`{}` is down", link.name))
+            .with_hint(format!("bring it up: {}", command!("ip link set", link.name, "up"))))
     }
 }
 

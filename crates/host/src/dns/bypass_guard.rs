@@ -52,11 +52,8 @@ pub fn block_docker_dns_for_new_link(
 ) -> Result<()> {
     let replaced = record.replaces.as_ref();
     let port_to_release = replaced.and_then(|replaced| replaced.tenant_port_name());
-    let port_to_block = if must_block_docker_dns(record, network) {
-        record.tenant_port_name()
-    } else {
-        None
-    };
+    let port_to_block =
+        if must_block_docker_dns(record, network) { record.tenant_port_name() } else { None };
 
     if port_to_block.is_some() || port_to_release.is_some() {
         docker_dns_guard::update_docker_dns_reject_table(
@@ -138,14 +135,9 @@ pub fn apply_attachment_acl_and_dns_block(
     update_router: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let network = find_tenant_network(ctx, record)?;
-    let outbound_list = network
-        .as_ref()
-        .and_then(|network| record.effective_outbound_list(network));
-    let client_addresses = record
-        .addresses
-        .iter()
-        .map(|address| address.ip().into())
-        .collect();
+    let outbound_list =
+        network.as_ref().and_then(|network| record.effective_outbound_list(network));
+    let client_addresses = record.addresses.iter().map(|address| address.ip().into()).collect();
     preallow_resolved_ips_of_acl_domains(
         ctx,
         record.tenant.as_ref(),
@@ -212,11 +204,8 @@ fn preallow_resolved_ips_of_acl_domains(
         return;
     }
 
-    let request = DnsControlRequest::Prepare {
-        tenant: tenant.clone(),
-        clients,
-        list: list.clone(),
-    };
+    let request =
+        DnsControlRequest::Prepare { tenant: tenant.clone(), clients, list: list.clone() };
     agent::call_dns_server(&ctx.state_dir, &request);
 }
 
@@ -282,10 +271,6 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
 /// This is a wider test than `must_block_docker_dns`: it also covers a list that names domains but
 /// allows all lookups.
 fn target_needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let attachments = ctx
-        .registry()?
-        .attachments_of_target(&record.owner.target)?;
-    Ok(attachments
-        .iter()
-        .any(|attachment| needs_netpipe_dns(ctx, attachment)))
+    let attachments = ctx.registry()?.attachments_of_target(&record.owner.target)?;
+    Ok(attachments.iter().any(|attachment| needs_netpipe_dns(ctx, attachment)))
 }

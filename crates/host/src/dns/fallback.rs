@@ -31,9 +31,7 @@ pub struct FallbackDnsBlockSymlinkDir {
 
 impl FallbackDnsBlockSymlinkDir {
     pub fn new(state_dir: &Path) -> Self {
-        Self {
-            dir: agent::per_boot_state_dir_path(state_dir, "dns"),
-        }
+        Self { dir: agent::per_boot_state_dir_path(state_dir, "dns") }
     }
 
     /// Creates the directory, which marks this host as using netpipe's DNS server until
@@ -50,9 +48,7 @@ impl FallbackDnsBlockSymlinkDir {
     /// is listed twice.
     pub fn tracked_netns_cookies(&self) -> Vec<u64> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        entries
-            .filter_map(|entry| entry.path().file_stem()?.to_str()?.parse().ok())
-            .collect()
+        entries.filter_map(|entry| entry.path().file_stem()?.to_str()?.parse().ok()).collect()
     }
 
     fn state_file_path(&self, cookie: u64, extension: &str) -> PathBuf {
@@ -114,8 +110,7 @@ impl FallbackDnsBlockSymlinkDir {
     }
 
     pub fn are_other_nameservers_hidden(&self, cookie: u64) -> bool {
-        self.state_file_path(cookie, RESOLV_CONF_EXTENSION)
-            .is_symlink()
+        self.state_file_path(cookie, RESOLV_CONF_EXTENSION).is_symlink()
     }
 
     /// Hides the nameservers other than netpipe's in the container's resolv.conf at `file`. With

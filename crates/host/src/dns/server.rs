@@ -103,9 +103,7 @@ pub fn is_engine_bridge(name: &str) -> bool {
     let engine_prefixes = ["cni-", "docker", "podman", "virbr"];
     // Docker names a network's bridge after the network's id.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    engine_prefixes
-        .iter()
-        .any(|prefix| name.starts_with(prefix))
+    engine_prefixes.iter().any(|prefix| name.starts_with(prefix))
         || name.strip_prefix("br-").is_some_and(is_id)
 }
 
@@ -114,9 +112,7 @@ pub fn is_engine_bridge(name: &str) -> bool {
 pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = find_server_ip_for_attachment(ctx, record)?;
     let wait_timeout = None;
-    let resolved_target = ctx
-        .resolve_target(&record.owner.target, wait_timeout)
-        .ok()?;
+    let resolved_target = ctx.resolve_target(&record.owner.target, wait_timeout).ok()?;
     let answers = probe_from_container(ctx, record, server, &resolved_target.netns);
     // A container that depends on netpipe's DNS is pointed at it even if the server is silent for
     // now.
@@ -149,17 +145,10 @@ pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Opti
     // Give each gateway the prefix length of its subnet, so that it can be matched with the
     // attachment's addresses.
     let with_subnet_prefix = |gateway: &IpAddr| {
-        let subnet = network
-            .subnets
-            .iter()
-            .find(|subnet| subnet.contains(*gateway))?;
+        let subnet = network.subnets.iter().find(|subnet| subnet.contains(*gateway))?;
         IpNetwork::new(*gateway, subnet.prefix()).ok()
     };
-    let mut gateways: Vec<_> = network
-        .gateways
-        .iter()
-        .filter_map(with_subnet_prefix)
-        .collect();
+    let mut gateways: Vec<_> = network.gateways.iter().filter_map(with_subnet_prefix).collect();
     gateways.sort_by_key(IpNetwork::is_ipv6);
     find_server_in_same_subnet(record, &gateways)
 }
@@ -168,9 +157,7 @@ pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Opti
 fn read_bridge_addresses(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
     let read = || {
         let mut netlink = ctx.open_host_netlink().ok()?;
-        let bridge = links::find(&mut netlink, link)
-            .ok()?
-            .filter(Link::is_bridge)?;
+        let bridge = links::find(&mut netlink, link).ok()?.filter(Link::is_bridge)?;
         let addresses = links::list_addresses(&mut netlink).ok()?;
         Some(
             addresses
@@ -185,11 +172,8 @@ fn read_bridge_addresses(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
 
 fn find_server_in_same_subnet(record: &AttachmentRecord, servers: &[IpNetwork]) -> Option<IpAddr> {
     let addresses = record.static_and_leased_addresses();
-    let shares_subnet = |server: &&IpNetwork| {
-        addresses
-            .iter()
-            .any(|address| server.contains(address.ip()))
-    };
+    let shares_subnet =
+        |server: &&IpNetwork| addresses.iter().any(|address| server.contains(address.ip()));
     servers.iter().find(shares_subnet).map(IpNetwork::ip)
 }
 
@@ -210,16 +194,12 @@ pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
         return false;
     };
     network.uses_exit()
-        || record
-            .effective_outbound_list(&network)
-            .is_some_and(|list| list.needs_netpipe_dns())
+        || record.effective_outbound_list(&network).is_some_and(|list| list.needs_netpipe_dns())
 }
 
 /// Returns whether the container has opted out with the label `netpipe.dns=false`.
 pub fn is_disabled_by_label(labels: &BTreeMap<String, String>) -> bool {
-    labels
-        .get(labels::DNS_LABEL)
-        .is_some_and(|text| labels::parse_bool_label(text) == Some(false))
+    labels.get(labels::DNS_LABEL).is_some_and(|text| labels::parse_bool_label(text) == Some(false))
 }
 
 /// Returns whether the container can use netpipe's DNS server at `server`. Waits for a server that
@@ -257,9 +237,7 @@ fn probe_from_container(
 /// Returns whether netpipe's server answers a query from inside a container's namespace. A firewall
 /// or a VLAN may block the container, but not the host.
 fn answers_inside(netns: &Netns, server: IpAddr) -> bool {
-    netns
-        .run_inside(|| is_netpipe_dns_at(server))
-        .unwrap_or_default()
+    netns.run_inside(|| is_netpipe_dns_at(server)).unwrap_or_default()
 }
 
 /// Returns whether a tenant's container can use the server on its router. If netpipe's DNS is
@@ -286,20 +264,14 @@ fn wait_for_listener_on_bridge(ctx: &Context, server: IpAddr) {
 
     // Wait only for an address at which netpipe's server is going to listen.
     let listen_addresses = list_listen_addresses(ctx).unwrap_or_default();
-    if listen_addresses
-        .iter()
-        .any(|(_bridge, address)| address.ip() == server)
-    {
+    if listen_addresses.iter().any(|(_bridge, address)| address.ip() == server) {
         wait_until_responding(ctx, server, any_server_answers);
     }
 }
 
 fn warn_of_firewall_blocking_dns(ctx: &Context, record: &AttachmentRecord, server: IpAddr) {
     let addresses = record.static_and_leased_addresses();
-    if let Some(client) = addresses
-        .iter()
-        .find(|address| address.is_ipv4() == server.is_ipv4())
-    {
+    if let Some(client) = addresses.iter().find(|address| address.is_ipv4() == server.is_ipv4()) {
         firewall_check::warn_of_blocking_rules(ctx, |collector| {
             collector.check_dns(record.link.as_str(), client.ip(), server)
         });
@@ -315,9 +287,7 @@ pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
 
 /// Polls `responds` until it is true. Warns if the time runs out or a signal ends the wait.
 fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> bool) {
-    let timer = ctx
-        .interrupt
-        .retry_timer(LISTEN_START_TIMEOUT, LISTEN_POLL_INTERVAL);
+    let timer = ctx.interrupt.retry_timer(LISTEN_START_TIMEOUT, LISTEN_POLL_INTERVAL);
     while timer.sleep_before_retry().unwrap_or(false) {
         if responds() {
             return;

@@ -53,11 +53,7 @@ impl UpstreamDnsConfig {
     /// upstream servers replace the stub.
     pub fn read_non_local_servers() -> Self {
         let mut config = Self::read();
-        if config
-            .servers
-            .iter()
-            .any(|server| server.ip().is_loopback())
-        {
+        if config.servers.iter().any(|server| server.ip().is_loopback()) {
             let mut resolved_upstreams = Self::from_file(SYSTEMD_RESOLV_CONF_FILE).servers;
             resolved_upstreams.retain(|server| !config.servers.contains(server));
             config.servers.extend(resolved_upstreams);
@@ -223,20 +219,14 @@ mod tests {
             ("nameserver fe80::53%3", "[fe80::53%3]:53"),
             ("nameserver fd00::53%gone", "[fd00::53]:53"),
             ("nameserver ::ffff:192.0.2.1", "192.0.2.1:53"),
-            (
-                "nameserver 127.2\nnameserver 0x7f.010.257",
-                "127.0.0.2:53 127.8.1.1:53",
-            ),
+            ("nameserver 127.2\nnameserver 0x7f.010.257", "127.0.0.2:53 127.8.1.1:53"),
             (
                 "nameserver x\nnameserver ::1\nnameserver ::2\nnameserver ::3\nnameserver ::4",
                 "[::1]:53 [::2]:53 [::3]:53",
             ),
         ] {
-            let parsed_servers: Vec<_> = parse_resolv_conf(text)
-                .servers
-                .iter()
-                .map(|server| server.to_string())
-                .collect();
+            let parsed_servers: Vec<_> =
+                parse_resolv_conf(text).servers.iter().map(|server| server.to_string()).collect();
             assert_eq!(parsed_servers.join(" "), servers, "{text}");
         }
         for invalid_text in [
@@ -263,10 +253,7 @@ mod tests {
     fn options_are_bounded_and_unknown_ones_skipped() {
         for (text, options) in [
             ("", (5, 2, false)),
-            (
-                "options retrans:3 timeout:1\noptions\tuse-vc attempts:3",
-                (1, 3, true),
-            ),
+            ("options retrans:3 timeout:1\noptions\tuse-vc attempts:3", (1, 3, true)),
             ("options timeout:99999999999999 attempts:9", (30, 5, false)),
             ("options timeout:0 attempts:x", (1, 1, false)),
         ] {

@@ -90,9 +90,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         let link = match name.parse() {
             Ok(name) => links::find(&mut netlink, &name)?,
             // Other programs' links may have any bytes in their names.
-            Err(_) => links::list(&mut netlink)?
-                .into_iter()
-                .find(|link| link.name == name),
+            Err(_) => links::list(&mut netlink)?.into_iter().find(|link| link.name == name),
         };
 
         if let Some(link) = &link {
@@ -122,11 +120,7 @@ impl<'a> FirewallBlockerCollector<'a> {
     ) -> Result<Vec<FirewallBlockerAdvice>> {
         // A bridge can have its own switches that pass bridged frames to the IP firewall
         // (`nf_call`), so the simulator needs those for a packet that stays on the bridge.
-        let bridge = if flow.is_bridged {
-            self.find_link(&flow.input)?
-        } else {
-            None
-        };
+        let bridge = if flow.is_bridged { self.find_link(&flow.input)? } else { None };
         let bridge_nf_call = bridge.map_or_default(|bridge| bridge.nf_call);
         self.simulator.find_blockers(flow, bridge_nf_call)
     }
@@ -141,10 +135,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             }
             // Inserting a rule renumbers the rules after it, and some fixes name a rule by its
             // number.
-            let first_renumbering_fix = self
-                .blockers
-                .iter()
-                .position(|listed| listed.would_shift_rule_index_of(&blocker));
+            let first_renumbering_fix =
+                self.blockers.iter().position(|listed| listed.would_shift_rule_index_of(&blocker));
             let position = first_renumbering_fix.unwrap_or(self.blockers.len());
             self.blockers.insert(position, blocker);
         }
@@ -251,10 +243,7 @@ impl<'a> FirewallBlockerCollector<'a> {
     pub fn check_dhcp(&mut self, bridge: &str) -> Result<()> {
         let link = self.find_link(bridge)?;
         let has_server = is_dhcp_server_listening();
-        let has_address = self
-            .link_addresses(link.as_ref())?
-            .iter()
-            .any(IpNetwork::is_ipv4);
+        let has_address = self.link_addresses(link.as_ref())?.iter().any(IpNetwork::is_ipv4);
         if !has_address || !has_server {
             return Ok(());
         }
@@ -298,9 +287,8 @@ impl<'a> FirewallBlockerCollector<'a> {
                 continue;
             }
             let addresses = self.link_addresses(Some(&bridge))?;
-            if let Some(address) = addresses
-                .iter()
-                .find(|address| address.is_ipv6() == subnet.is_ipv6())
+            if let Some(address) =
+                addresses.iter().find(|address| address.is_ipv6() == subnet.is_ipv6())
             {
                 endpoints.push((bridge.name, address.ip()));
             }
@@ -313,10 +301,8 @@ impl<'a> FirewallBlockerCollector<'a> {
         let mut local_endpoints = self.list_bridge_endpoints(subnet)?;
         // Without a bridge that has an address, simulate a container behind an unnamed link.
         if local_endpoints.is_empty() {
-            local_endpoints.push((
-                UNNAMED_LINK.to_owned(),
-                sample_external_address(subnet.is_ipv6()),
-            ));
+            local_endpoints
+                .push((UNNAMED_LINK.to_owned(), sample_external_address(subnet.is_ipv6())));
         }
 
         let describe = |direction: &str| format!("traffic that is routed {direction} {subnet}");
@@ -337,11 +323,7 @@ impl<'a> FirewallBlockerCollector<'a> {
                 )
             };
             self.check_flow(&flow)?;
-            self.check_flow(&build_reverse_flow(
-                flow,
-                describe("to"),
-                FilterHook::Forward,
-            ))?;
+            self.check_flow(&build_reverse_flow(flow, describe("to"), FilterHook::Forward))?;
         }
         Ok(())
     }
@@ -359,14 +341,8 @@ fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
     let registry = ctx.registry()?;
     let direct_routes =
         registry.list_records::<DirectRouteRecord>(&keys::direct_routes_prefix(&ctx.host))?;
-    let direct_subnets = direct_routes
-        .into_iter()
-        .flatten()
-        .map(|route| route.subnet);
-    let tunnel_subnets = registry
-        .tunnels()?
-        .into_iter()
-        .flat_map(|tunnel| tunnel.routes);
+    let direct_subnets = direct_routes.into_iter().flatten().map(|route| route.subnet);
+    let tunnel_subnets = registry.tunnels()?.into_iter().flat_map(|tunnel| tunnel.routes);
     // One subnet of another host is enough, as an example for the warning. It may come from a
     // direct route or from a tunnel.
     let Some(remote_subnet) = direct_subnets.chain(tunnel_subnets).next() else {
@@ -399,11 +375,7 @@ pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
 
 /// Returns an address that no firewall rule is likely to name.
 pub fn sample_external_address(ipv6: bool) -> IpAddr {
-    if ipv6 {
-        SAMPLE_EXTERNAL_IPV6.into()
-    } else {
-        SAMPLE_EXTERNAL_IPV4.into()
-    }
+    if ipv6 { SAMPLE_EXTERNAL_IPV6.into() } else { SAMPLE_EXTERNAL_IPV4.into() }
 }
 
 /// Returns whether the agent serves DNS. An agent whose socket gives no valid reply within 200 ms

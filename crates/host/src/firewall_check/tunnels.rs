@@ -94,11 +94,7 @@ impl FirewallBlockerCollector<'_> {
                 )
             };
             self.check_flow(&flow)?;
-            self.check_flow(&build_reverse_flow(
-                flow,
-                describe("to"),
-                FilterHook::Output,
-            ))?;
+            self.check_flow(&build_reverse_flow(flow, describe("to"), FilterHook::Output))?;
         }
         Ok(())
     }
@@ -140,12 +136,8 @@ impl FirewallBlockerCollector<'_> {
 
     fn find_tunnel_underlay_device(&self, name: &str) -> Result<Option<String>> {
         let tunnels = self.ctx.registry()?.tunnels()?;
-        let record = tunnels
-            .into_iter()
-            .find(|record| record.name.as_str() == name);
-        Ok(record
-            .and_then(|record| record.dev)
-            .map(|dev| dev.to_string()))
+        let record = tunnels.into_iter().find(|record| record.name.as_str() == name);
+        Ok(record.and_then(|record| record.dev).map(|dev| dev.to_string()))
     }
 
     pub fn check_fabric(&mut self, hosts: FabricHosts) -> Result<()> {
@@ -180,23 +172,13 @@ impl FirewallBlockerCollector<'_> {
         // the control port: one for clients and one for Raft peers. With an external etcd, those
         // ports are not used.
         let fabric = &membership.fabric;
-        let last_tcp_port = if membership.etcd.is_some() {
-            fabric.control_port
-        } else {
-            fabric.peer_port()
-        };
+        let last_tcp_port =
+            if membership.etcd.is_some() { fabric.control_port } else { fabric.peer_port() };
         // The overlay's tunnels use a UDP port, except with GRE.
-        let transport = membership
-            .overlay_config()
-            .port
-            .map_or(FlowProtocol::Gre, FlowProtocol::Udp);
+        let transport =
+            membership.overlay_config().port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         let (link, _source) = self.look_up_route(peer)?;
-        let path = FabricPath {
-            local: membership.local,
-            peer,
-            link,
-            has_fixed_address,
-        };
+        let path = FabricPath { local: membership.local, peer, link, has_fixed_address };
 
         for port in fabric.control_port..=last_tcp_port {
             let service_name = format!("TCP port {port}");

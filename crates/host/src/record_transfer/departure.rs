@@ -140,10 +140,7 @@ impl Departure {
     pub(super) fn has_record(&self, pair: &KeyValue) -> bool {
         let key = key_to_text(&pair.key);
         let digest = hash_definition(&pair.key, &pair.value);
-        let has_arrived = self
-            .arriving
-            .get(&key)
-            .is_some_and(|digests| digests.contains(&digest));
+        let has_arrived = self.arriving.get(&key).is_some_and(|digests| digests.contains(&digest));
         has_arrived || self.records.get(&key) == Some(&digest)
     }
 
@@ -165,12 +162,10 @@ impl Departure {
         find_absence: impl Fn(&[u8], Option<Absence>) -> Option<Absence>,
     ) {
         let all_keys = self.records.keys().chain(self.arriving.keys());
-        let absent = all_keys
-            .filter(|key| is_common_key(key.as_bytes()))
-            .filter_map(|key| {
-                let absence = find_absence(key.as_bytes(), self.absent.get(key).copied())?;
-                Some((key.clone(), absence))
-            });
+        let absent = all_keys.filter(|key| is_common_key(key.as_bytes())).filter_map(|key| {
+            let absence = find_absence(key.as_bytes(), self.absent.get(key).copied())?;
+            Some((key.clone(), absence))
+        });
         self.absent = absent.collect();
     }
 }
@@ -191,10 +186,7 @@ impl DeparturesFile {
         let departures = departures.map_err(|error| {
             error.with_hint("remove that file; deleted records may then return from a former store")
         })?;
-        Ok(Self {
-            state_dir: state_dir.to_owned(),
-            departures: departures.unwrap_or_default(),
-        })
+        Ok(Self { state_dir: state_dir.to_owned(), departures: departures.unwrap_or_default() })
     }
 
     pub fn write(&self) -> Result<()> {
@@ -209,9 +201,7 @@ impl DeparturesFile {
     }
 
     pub fn find_by_url(&self, store: &HostInStore) -> Option<&Departure> {
-        self.departures
-            .iter()
-            .find(|departure| departure.store.matches(store))
+        self.departures.iter().find(|departure| departure.store.matches(store))
     }
 
     /// Finds the departure from a store that has other URLs now, by one of its `stored` records.
@@ -252,7 +242,6 @@ impl DeparturesFile {
     }
 
     pub fn remove(&mut self, store: &HostInStore) {
-        self.departures
-            .retain(|departure| !departure.store.matches(store));
+        self.departures.retain(|departure| !departure.store.matches(store));
     }
 }

@@ -46,11 +46,7 @@ pub struct ImportUndoLog {
 impl ImportUndoLog {
     /// Returns whether the import has created at least one key, and has changed no existing key.
     pub fn has_only_new_keys(&self) -> bool {
-        !self.entries.is_empty()
-            && self
-                .entries
-                .iter()
-                .all(|entry| entry.previous_value.is_none())
+        !self.entries.is_empty() && self.entries.iter().all(|entry| entry.previous_value.is_none())
     }
 
     /// Deletes a key and logs its value, unless the key has changed since it was read.
@@ -77,10 +73,7 @@ impl ImportUndoLog {
         pair: &KeyValue,
         mut guards: Vec<Compare>,
     ) -> Result<()> {
-        guards.push(Compare::mod_revision_equals(
-            pair.key.clone(),
-            pair.mod_revision,
-        ));
+        guards.push(Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision));
         let unchanged = Txn::when(guards);
         let response = kv.txn_unsynced(&unchanged.then([Op::delete(pair.key.clone())]))?;
         if response.succeeded {
@@ -99,20 +92,13 @@ impl ImportUndoLog {
         if is_shared && before.is_some() {
             self.shared_write_revisions.insert(key.to_vec(), revision);
         }
-        self.entries.push(UndoEntry {
-            key: key.to_vec(),
-            previous_value: before,
-        });
+        self.entries.push(UndoEntry { key: key.to_vec(), previous_value: before });
     }
 
     /// Restores the logged values, the newest first. Skips a network or shared record that another
     /// host has used or changed since.
     pub fn undo(&self, kv: &dyn Kv) -> Result<()> {
-        for UndoEntry {
-            key,
-            previous_value,
-        } in self.entries.iter().rev()
-        {
+        for UndoEntry { key, previous_value } in self.entries.iter().rev() {
             let op = match previous_value {
                 Some(value) => Op::put(key.clone(), value.clone()),
                 None => Op::delete(key.clone()),
@@ -169,9 +155,8 @@ fn write_in_batches(
     stored: &DestinationSnapshot,
     log: &mut ImportUndoLog,
 ) -> Result<bool> {
-    let (network_writes, other_writes): (Vec<_>, Vec<_>) = writes
-        .into_iter()
-        .partition(|(key, _)| key.starts_with(&keys::networks_prefix()));
+    let (network_writes, other_writes): (Vec<_>, Vec<_>) =
+        writes.into_iter().partition(|(key, _)| key.starts_with(&keys::networks_prefix()));
     let ordered_writes = Vec::from_iter(network_writes.into_iter().chain(other_writes));
     let batches =
         netpipe_store::split_into_txn_batches(&ordered_writes, MAX_BATCH_RECORDS, |(_, value)| {
@@ -207,23 +192,14 @@ fn build_batch_txn(
         // may contain a tenant's number, so if the merge has given the tenant a new number, they
         // were not read.
         if !keys::is_index_key(key) {
-            let read_revision = stored
-                .mod_revisions
-                .get(key)
-                .copied()
-                .unwrap_or(MISSING_KEY_REVISION);
+            let read_revision =
+                stored.mod_revisions.get(key).copied().unwrap_or(MISSING_KEY_REVISION);
             guards.push(Compare::mod_revision_equals(key.clone(), read_revision));
         }
     }
-    guards.push(prefix_unchanged_since_guard(
-        keys::networks_prefix(),
-        networks_revision,
-    ));
+    guards.push(prefix_unchanged_since_guard(keys::networks_prefix(), networks_revision));
 
-    let puts = batch
-        .iter()
-        .cloned()
-        .map(|(key, value)| Op::put(key, value));
+    let puts = batch.iter().cloned().map(|(key, value)| Op::put(key, value));
     Txn::when(guards).then(puts)
 }
 
@@ -243,9 +219,7 @@ fn read_destination(kv: &dyn Kv, imported: &KeyValueMap) -> Result<DestinationSn
         networks_revision: networks.revision,
     };
     for pair in existing.into_iter().chain(networks.kvs) {
-        snapshot
-            .mod_revisions
-            .insert(pair.key.clone(), pair.mod_revision);
+        snapshot.mod_revisions.insert(pair.key.clone(), pair.mod_revision);
         snapshot.values.insert(pair.key, pair.value);
     }
 
@@ -288,13 +262,7 @@ mod tests {
         kv.put(&busy, &encode_network("later")).unwrap();
         log.undo(&kv).unwrap();
 
-        assert_eq!(
-            kv.get(&quiet).unwrap().unwrap().value,
-            encode_network("first")
-        );
-        assert_eq!(
-            kv.get(&busy).unwrap().unwrap().value,
-            encode_network("later")
-        );
+        assert_eq!(kv.get(&quiet).unwrap().unwrap().value, encode_network("first"));
+        assert_eq!(kv.get(&busy).unwrap().unwrap().value, encode_network("later"));
     }
 }

@@ -20,11 +20,7 @@ pub(super) fn spare_records_in_use(doomed: &mut KeySet, common: &KeyValueMap, us
 
     let mut used_networks = KeySet::new();
     for (key, value) in users {
-        used_networks.extend(
-            find_network_of_user(key, value)
-                .as_ref()
-                .map(keys::network_key),
-        );
+        used_networks.extend(find_network_of_user(key, value).as_ref().map(keys::network_key));
     }
     for (key, value) in common {
         if !doomed.contains(key) {
@@ -45,9 +41,8 @@ pub(super) fn spare_records_in_use(doomed: &mut KeySet, common: &KeyValueMap, us
 }
 
 fn spare_services_in_use(doomed: &mut KeySet, common: &KeyValueMap, users: &KeyValueMap) {
-    let backends = users
-        .iter()
-        .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
+    let backends =
+        users.iter().filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
     for backend in backends {
         for (tenant, name) in backend.service_ids() {
             doomed.remove(&keys::service_key(&tenant, &name));
@@ -83,11 +78,7 @@ fn spare_services_in_use(doomed: &mut KeySet, common: &KeyValueMap, users: &KeyV
 
 /// Lists the prefixes of the records by which a host can use a network without an address in it.
 pub(super) fn list_user_prefixes() -> [Vec<u8>; 3] {
-    [
-        keys::all_attachments_prefix(),
-        keys::all_compose_prefix(),
-        keys::all_docker_networks_prefix(),
-    ]
+    [keys::all_attachments_prefix(), keys::all_compose_prefix(), keys::all_docker_networks_prefix()]
 }
 
 fn find_network_of_user(key: &[u8], value: &[u8]) -> Option<NetworkName> {

@@ -75,11 +75,7 @@ impl LateChanges<'_> {
 
         let common = CommonRecords::read(kv)?;
         in_use::spare_records_in_use(&mut doomed, &common.to_map(), &read_user_records(kv)?);
-        for pair in common
-            .pairs
-            .iter()
-            .filter(|pair| doomed.contains(&pair.key))
-        {
+        for pair in common.pairs.iter().filter(|pair| doomed.contains(&pair.key)) {
             log.delete_unless_used_since(kv, pair, common.revision)?;
         }
         Ok(())
@@ -109,11 +105,7 @@ impl LateChanges<'_> {
 
         // The import may have renumbered a tenant, whose number is in some keys.
         let renumbered = plan_merge(self.host, &host_records, networks, STORE_LABEL)?;
-        deleted_keys.extend(
-            renumbered
-                .into_keys()
-                .filter(|key| !in_use::is_common_key(key)),
-        );
+        deleted_keys.extend(renumbered.into_keys().filter(|key| !in_use::is_common_key(key)));
         Ok(deleted_keys)
     }
 }

@@ -59,9 +59,7 @@ impl Leftovers {
             ));
         }
 
-        let deleted = brought
-            .iter()
-            .filter(|(key, _)| self.deleted_in_store.contains(*key));
+        let deleted = brought.iter().filter(|(key, _)| self.deleted_in_store.contains(*key));
         let deleted =
             Vec::from_iter(deleted.filter_map(|(key, value)| in_use::describe_record(key, value)));
         if !deleted.is_empty() {
@@ -85,10 +83,7 @@ impl CommonRecords {
         let addresses = kv.range(&RangeRequest::for_prefix(keys::all_addresses_prefix()))?;
         let mut pairs = addresses.kvs;
         pairs.extend(kv.get_prefix(&keys::networks_prefix())?);
-        Ok(Self {
-            pairs,
-            revision: addresses.revision,
-        })
+        Ok(Self { pairs, revision: addresses.revision })
     }
 
     pub fn to_map(&self) -> KeyValueMap {
@@ -102,9 +97,7 @@ impl CommonRecords {
 
 fn pairs_to_map<'a>(pairs: impl IntoIterator<Item = &'a KeyValue>) -> KeyValueMap {
     let pairs = pairs.into_iter();
-    pairs
-        .map(|pair| (pair.key.clone(), pair.value.clone()))
-        .collect()
+    pairs.map(|pair| (pair.key.clone(), pair.value.clone())).collect()
 }
 
 impl EarlierDeparture {
@@ -199,10 +192,7 @@ impl EarlierDeparture {
         import_revision: Revision,
     ) -> Result<Leftovers> {
         let host = self.store.host();
-        let CommonRecords {
-            pairs: mut common,
-            revision,
-        } = CommonRecords::read(kv)?;
+        let CommonRecords { pairs: mut common, revision } = CommonRecords::read(kv)?;
         common.retain(|pair| {
             pair.create_revision < import_revision || !brought.contains_key(&pair.key)
         });
@@ -269,10 +259,7 @@ impl EarlierDeparture {
     /// Returns the store's revision at the departure, or the highest one if that is unknown.
     fn revision(&self) -> Revision {
         // Beside an unmarked departure, a marker is that of an earlier one.
-        let is_marked = self
-            .remembered
-            .as_ref()
-            .is_none_or(|departure| departure.is_marked);
+        let is_marked = self.remembered.as_ref().is_none_or(|departure| departure.is_marked);
         let marker = self.marker.as_ref().filter(|_| is_marked);
         marker.map_or(Revision::MAX, |marker| marker.mod_revision)
     }
@@ -356,10 +343,7 @@ impl EarlierDeparture {
                 && let Some(host) = address.owner_host()
                 && let Some(network) = in_use::find_network_of_address(key, value)
             {
-                owners
-                    .entry(network)
-                    .or_default()
-                    .insert(escape_and_truncate(host));
+                owners.entry(network).or_default().insert(escape_and_truncate(host));
             }
         }
 
@@ -370,11 +354,7 @@ impl EarlierDeparture {
                 None => description,
             })
         };
-        staying
-            .iter()
-            .filter(was_deleted)
-            .filter_map(describe)
-            .collect()
+        staying.iter().filter(was_deleted).filter_map(describe).collect()
     }
 }
 

@@ -106,18 +106,14 @@ impl Merge<'_> {
         // The destination's records of this host are outdated.
         stored_users.retain(|user| user.host != self.host);
 
-        for (users, own_side, other_side) in [
-            (host_users, host_records, self.stored),
-            (stored_users, self.stored, host_records),
-        ] {
+        for (users, own_side, other_side) in
+            [(host_users, host_records, self.stored), (stored_users, self.stored, host_records)]
+        {
             for (name, record) in decode_networks(other_side) {
                 if own_side.contains_key(&keys::network_key(&name)) {
                     continue;
                 }
-                for user in users
-                    .iter()
-                    .filter(|user| user.is_stranger_in(&name, &record.spec))
-                {
+                for user in users.iter().filter(|user| user.is_stranger_in(&name, &record.spec)) {
                     let error = allocation::shared_vlan_error(&user.to_string(), &user.segment);
                     self.conflicts.push(format!("network `{name}`: {error}"));
                 }
@@ -156,8 +152,7 @@ impl Merge<'_> {
             }
         }
 
-        self.writes
-            .extend(plan_network_writes(merged_networks, self.stored)?);
+        self.writes.extend(plan_network_writes(merged_networks, self.stored)?);
         Ok(())
     }
 
@@ -218,9 +213,7 @@ pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
     // Networks and addresses are shared by all hosts. The other prefixes hold this host's own
     // records.
     let shared_prefixes = [keys::networks_prefix(), keys::all_addresses_prefix()];
-    let mut prefixes = shared_prefixes
-        .into_iter()
-        .chain(keys::host_record_prefixes(host));
+    let mut prefixes = shared_prefixes.into_iter().chain(keys::host_record_prefixes(host));
     if !prefixes.any(|prefix| key.starts_with(&prefix)) {
         return false;
     }
@@ -253,9 +246,7 @@ fn plan_network_writes(
         record.segment = segment;
 
         let key = keys::network_key(name);
-        let existing = stored
-            .get(&key)
-            .and_then(|value| decode::<NetworkRecord>(&key, value).ok());
+        let existing = stored.get(&key).and_then(|value| decode::<NetworkRecord>(&key, value).ok());
         if existing.as_ref() != Some(&*record) {
             writes.insert(key, encode(&*record)?);
         }
@@ -296,9 +287,7 @@ fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecor
     }
 
     // Add the addresses that are withheld for those engines' networks, without duplicates.
-    record
-        .engine_exclusions
-        .retain(|entry| !existing.engine_exclusions.contains(entry));
+    record.engine_exclusions.retain(|entry| !existing.engine_exclusions.contains(entry));
     existing.engine_exclusions.extend(record.engine_exclusions);
 
     // Keep `original`, the settings that the network had before it was changed. Otherwise,
@@ -344,9 +333,7 @@ fn merge_network_into_list(
         .iter()
         .any(|(_, other)| has_same_tenant(other) && other.spec.exit != record.spec.exit)
     {
-        return Err(Error::conflict(format!(
-            "its tenant has another exit in {destination}"
-        )));
+        return Err(Error::conflict(format!("its tenant has another exit in {destination}")));
     }
     allocation::reject_subnet_or_vlan_conflict(
         &record.spec,
@@ -355,9 +342,7 @@ fn merge_network_into_list(
 
     // Do not reuse the number of a removed tenant: a host of the fabric may still have that
     // tenant's router.
-    record.router = record
-        .router
-        .filter(|number| !tenant_numbers.is_used(*number));
+    record.router = record.router.filter(|number| !tenant_numbers.is_used(*number));
     // A tenant that the destination has already keeps its number there. A new one gets a free
     // number if its own clashes.
     let record =
@@ -383,10 +368,10 @@ fn describe_address_conflict(
     let (network, ip) = keys::parse_network_and_ip(key)?;
 
     let describe_owner = |value| {
-        decode(key, value).map_or(
-            "a record that cannot be read".into(),
-            |address: AddressRecord| address.describe_owner(),
-        )
+        decode(key, value)
+            .map_or("a record that cannot be read".into(), |address: AddressRecord| {
+                address.describe_owner()
+            })
     };
     // `rival` is a second owner, which arises if a store lost records and handed the address out
     // again.
@@ -419,10 +404,7 @@ mod tests {
 
     fn build_key_values(entries: &[(&str, serde_json::Value)]) -> KeyValueMap {
         let to_pair = |(key, value): &(&str, serde_json::Value)| {
-            (
-                format!("/netpipe/v1/{key}").into(),
-                value.to_string().into(),
-            )
+            (format!("/netpipe/v1/{key}").into(), value.to_string().into())
         };
         entries.iter().map(to_pair).collect()
     }
@@ -449,10 +431,7 @@ mod tests {
         let numbers = decode_networks(&written)
             .into_iter()
             .map(|(name, network)| (name.to_string(), network.router));
-        assert_eq!(
-            Vec::from_iter(numbers),
-            [("blog".into(), Some(2)), ("more".into(), Some(1))]
-        );
+        assert_eq!(Vec::from_iter(numbers), [("blog".into(), Some(2)), ("more".into(), Some(1))]);
         assert!(written.contains_key(&b"/netpipe/v1/users/h2/npr2/web/eth1"[..]));
         let merged = stored.into_iter().chain(written).collect();
         assert_eq!(
@@ -485,9 +464,7 @@ mod tests {
             ("addresses/br0/10.0.0.5", owned_address_json("h2")),
         ]);
 
-        let message = plan_merge_into_fabric("h2", &host_records, &stored)
-            .unwrap_err()
-            .to_string();
+        let message = plan_merge_into_fabric("h2", &host_records, &stored).unwrap_err().to_string();
         for piece in [
             "`more`: subnet 10.1.0.0/16 overlaps",
             "`shop`: the fabric has a different one",
@@ -506,14 +483,8 @@ mod tests {
         };
 
         let stored = api("10.1.0.254");
-        assert_eq!(
-            plan_merge_into_fabric("h2", &stored, &stored).unwrap(),
-            KeyValueMap::new()
-        );
-        assert_eq!(
-            plan_merge_into_fabric("h2", &stored, &KeyValueMap::new()).unwrap(),
-            stored
-        );
+        assert_eq!(plan_merge_into_fabric("h2", &stored, &stored).unwrap(), KeyValueMap::new());
+        assert_eq!(plan_merge_into_fabric("h2", &stored, &KeyValueMap::new()).unwrap(), stored);
         let error = plan_merge_into_fabric("h2", &api("10.1.0.253"), &stored).unwrap_err();
         let cause = "service `api` of tenant `acme` has 10.1.0.253 of `shop` here";
         assert!(error.to_string().contains(cause), "{error}");

@@ -59,11 +59,7 @@ fn describe_service_conflict(
     }
 
     let describe = |service: &ServiceRecord| {
-        format!(
-            "{} of `{}`",
-            join_with_commas(&service.addresses),
-            service.network
-        )
+        format!("{} of `{}`", join_with_commas(&service.addresses), service.network)
     };
     Some(format!(
         "service `{name}` of tenant `{tenant}` has {} here, and {} in {destination}; \
@@ -82,9 +78,7 @@ fn join_ports(
     let mut conflicts = Vec::new();
     for port in local {
         conflicts.extend(
-            merged
-                .iter()
-                .find_map(|other| describe_port_conflict(&port, other, destination)),
+            merged.iter().find_map(|other| describe_port_conflict(&port, other, destination)),
         );
         if !merged.contains(&port) {
             merged.push(port);
@@ -134,17 +128,13 @@ pub(super) fn retain_services_of_leaving_host(
         insert_service(pairs, id, record)?;
     }
     if let Some(mut ports_record) = ports_record {
-        ports_record
-            .ports
-            .retain(|port| is_kept(&(port.tenant.clone(), port.service.clone())));
+        ports_record.ports.retain(|port| is_kept(&(port.tenant.clone(), port.service.clone())));
         if !ports_record.ports.is_empty() {
             pairs.insert(keys::fabric_ports_key(), encode(&ports_record)?);
         }
     }
 
-    let network_keys = services
-        .iter()
-        .map(|(_, service)| keys::network_key(&service.network));
+    let network_keys = services.iter().map(|(_, service)| keys::network_key(&service.network));
     Ok(network_keys.collect())
 }
 
@@ -233,10 +223,7 @@ mod tests {
             "the fabric",
             &mut conflicts,
         );
-        assert_eq!(
-            merged.unwrap(),
-            encode_fabric_ports("api:443:443 ftp:20:21 web:80:80")
-        );
+        assert_eq!(merged.unwrap(), encode_fabric_ports("api:443:443 ftp:20:21 web:80:80"));
         assert!(conflicts.is_empty());
 
         merge_service_or_ports_record(

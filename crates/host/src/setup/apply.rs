@@ -76,11 +76,7 @@ impl SetupPlan {
     }
 
     fn run_steps(&self, use_systemd: bool, had_dns: bool) -> Result<Vec<&'static str>> {
-        let units = if use_systemd {
-            self.query_units()?
-        } else {
-            Vec::new()
-        };
+        let units = if use_systemd { self.query_units()? } else { Vec::new() };
         let before = self.read_state_before_changes(had_dns);
 
         if let Err(error) = self.apply_changes(&units, use_systemd) {
@@ -103,14 +99,9 @@ impl SetupPlan {
     }
 
     fn read_state_before_changes(&self, had_dns: bool) -> StateBeforeSetup {
-        let file_contents = self
-            .changing_steps()
-            .map(|step| fs::read(&step.path).ok())
-            .collect();
-        let mut missing_dirs: Vec<PathBuf> = self
-            .changing_steps()
-            .flat_map(|step| list_missing_parent_dirs(&step.path))
-            .collect();
+        let file_contents = self.changing_steps().map(|step| fs::read(&step.path).ok()).collect();
+        let mut missing_dirs: Vec<PathBuf> =
+            self.changing_steps().flat_map(|step| list_missing_parent_dirs(&step.path)).collect();
         // In reverse order, each directory sorts before its parent.
         missing_dirs.sort_by(|a, b| b.cmp(a));
 
@@ -162,19 +153,15 @@ impl SetupPlan {
     /// Removes the directories that the changes have left empty. Removing one that still has files,
     /// such as keys or settings, fails as intended.
     fn remove_emptied_dirs(&self) {
-        let changes_docker_plugin = self
-            .changing_steps()
-            .any(|step| step.path.ends_with("plugins/netpipe.json"));
+        let changes_docker_plugin =
+            self.changing_steps().any(|step| step.path.ends_with("plugins/netpipe.json"));
         if changes_docker_plugin {
             let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
         }
 
         if self.is_undo {
             let _ = fs::remove_dir(self.paths.root.join("etc/netpipe"));
-            for drop_in in [
-                self.paths.podman_scopes_drop_in(),
-                self.paths.log_format_drop_in(),
-            ] {
+            for drop_in in [self.paths.podman_scopes_drop_in(), self.paths.log_format_drop_in()] {
                 let _ = drop_in.parent().map(fs::remove_dir);
             }
         }
@@ -201,8 +188,7 @@ impl SetupPlan {
         if use_systemd {
             let result = systemd::restore_unit_states(units, |unit| self.needs_restart(unit));
             if let Err(error) = result {
-                self.ctx
-                    .warn(format!("cannot restore the services: {error}"));
+                self.ctx.warn(format!("cannot restore the services: {error}"));
             }
         }
     }
@@ -238,9 +224,7 @@ impl SetupPlan {
     /// Runs `kv take-back` as a subprocess, because only the server's program can read its files.
     fn reclaim_embedded_store(&self) {
         let mut command = Command::new(runc_wrapper::current_exe_path().unwrap_or_default());
-        command
-            .args(["kv", "take-back", "--state-dir"])
-            .arg(&self.ctx.state_dir);
+        command.args(["kv", "take-back", "--state-dir"]).arg(&self.ctx.state_dir);
         if !command.output().is_ok_and(|output| output.status.success()) {
             let text = "the member has taken this host's store over: netpipe kv take-back";
             self.ctx.warn(text.into());
@@ -258,10 +242,7 @@ impl SetupPlan {
             .collect::<Result<Vec<_>>>()?;
         for unit in units.extract_if(.., |unit| unit.is_masked()) {
             let name = unit.name;
-            self.ctx.warn(format!(
-                "{name} is masked: {}",
-                command!("systemctl unmask", name)
-            ));
+            self.ctx.warn(format!("{name} is masked: {}", command!("systemctl unmask", name)));
         }
         Ok(units)
     }
@@ -270,11 +251,7 @@ impl SetupPlan {
         // Hold the CDI file's lock. During an undo, the agent could otherwise restore the deleted
         // file before the symbolic link to it is removed.
         let is_set_up = cdi_devices::spec_path_under_saved_setup_root(&self.ctx).is_some();
-        let _lock = if is_set_up {
-            Some(cdi_devices::lock_spec_file(&self.ctx)?)
-        } else {
-            None
-        };
+        let _lock = if is_set_up { Some(cdi_devices::lock_spec_file(&self.ctx)?) } else { None };
 
         for step in &self.steps {
             step.apply()?;

@@ -64,9 +64,7 @@ pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
     if ctx.bulk_change.is_none()
         && let Err(error) = sync_cdi_and_podman_networks(ctx)
     {
-        ctx.warn_once(format!(
-            "the CDI devices were not updated: {error}; see `netpipe setup`"
-        ));
+        ctx.warn_once(format!("the CDI devices were not updated: {error}; see `netpipe setup`"));
     }
 }
 
@@ -196,9 +194,7 @@ pub(super) fn read_networks_in_spec(path: &Path) -> Vec<NetworkName> {
     // Skip the first device: it is for containers that configure their links with labels, and names
     // no network.
     let devices = file["devices"].as_array().into_iter().flatten().skip(1);
-    devices
-        .filter_map(|device| device["name"].as_str()?.parse().ok())
-        .collect()
+    devices.filter_map(|device| device["name"].as_str()?.parse().ok()).collect()
 }
 
 pub fn spec_symlink_path(state_dir: &Path) -> PathBuf {
@@ -257,9 +253,7 @@ fn is_valid_device_name(name: &NetworkName) -> bool {
     name != LABEL_DEVICE_NAME
         && name.starts_with(is_alphanumeric)
         && name.ends_with(is_alphanumeric)
-        && name
-            .chars()
-            .all(|c| is_alphanumeric(c) || "_-.".contains(c))
+        && name.chars().all(|c| is_alphanumeric(c) || "_-.".contains(c))
 }
 
 /// On a host with CDI devices, warns if a network's name cannot be a device name, and explains how
@@ -276,12 +270,8 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
              between"
         }
     };
-    let options = command!(
-        "--device",
-        format!("netpipe/net={LABEL_DEVICE_NAME}"),
-        "--label"
-    )
-    .joined("netpipe.attach=", &format!("net:{name} auto"));
+    let options = command!("--device", format!("netpipe/net={LABEL_DEVICE_NAME}"), "--label")
+        .joined("netpipe.attach=", &format!("net:{name} auto"));
     ctx.warn(format!(
         "network `{name}` gets no device: {reason}; containers request it with `{options}`"
     ));
@@ -321,9 +311,8 @@ mod tests {
             let text = super::render_cdi_spec("/netpipe".as_ref(), &[], names);
             let file: Value = serde_json::from_str(&text).unwrap();
             let entries = file["devices"].as_array().unwrap().iter();
-            let device_names: Vec<_> = entries
-                .map(|device| device["name"].as_str().unwrap())
-                .collect();
+            let device_names: Vec<_> =
+                entries.map(|device| device["name"].as_str().unwrap()).collect();
             assert_eq!(device_names.join(" "), devices);
             assert_eq!(file["cdiVersion"], version);
         }

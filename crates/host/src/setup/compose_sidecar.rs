@@ -80,21 +80,15 @@ fn host_paths_to_mount(
     paths: &SetupPaths,
     program: &Path,
 ) -> SidecarPaths {
-    let engine = options
-        .engine
-        .as_deref()
-        .map(|url| PathBuf::from(url.trim_start_matches("unix://")));
+    let engine =
+        options.engine.as_deref().map(|url| PathBuf::from(url.trim_start_matches("unix://")));
 
     // For a system image at `/mnt`, the sidecar must mount `/etc/netpipe` and not
     // `/mnt/etc/netpipe`, because the image's files will be at `/` once it boots.
     let is_image = !paths.is_host && options.state_dir.is_none();
     SidecarPaths {
         program: program.to_owned(),
-        settings: if is_image {
-            SETTINGS_DIRECTORY.into()
-        } else {
-            paths.root.join("etc/netpipe")
-        },
+        settings: if is_image { SETTINGS_DIRECTORY.into() } else { paths.root.join("etc/netpipe") },
         state_dir: ctx.state_dir.clone(),
         engine: engine.unwrap_or_else(|| "/var/run/docker.sock".into()),
     }
@@ -107,10 +101,7 @@ fn quote_path_for_compose_yaml(path: &Path) -> String {
 
 /// Renders the example's definition up to its volumes, followed by this host's volumes.
 fn render_compose_yaml(paths: &SidecarPaths) -> String {
-    let common = COMPOSE_YAML_TEMPLATE
-        .split("    volumes:\n")
-        .next()
-        .unwrap_or_default();
+    let common = COMPOSE_YAML_TEMPLATE.split("    volumes:\n").next().unwrap_or_default();
     let volumes = [
         (&paths.program, Path::new("/usr/local/bin/netpipe")),
         (&paths.engine, Path::new("/var/run/docker.sock")),
@@ -145,13 +136,7 @@ mod tests {
         });
 
         assert_eq!(text.matches("volumes:").count(), 1, "{text}");
-        assert!(
-            text.contains(r#"source: "/opt/$$a: \"b\"/netpipe""#),
-            "{text}"
-        );
-        assert!(
-            text.contains(r#"target: "/srv/state", read_only: false"#),
-            "{text}"
-        );
+        assert!(text.contains(r#"source: "/opt/$$a: \"b\"/netpipe""#), "{text}");
+        assert!(text.contains(r#"target: "/srv/state", read_only: false"#), "{text}");
     }
 }

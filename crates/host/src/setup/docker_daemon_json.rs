@@ -27,13 +27,8 @@ impl DockerRuntimeEntry {
     /// Creates the entry for the `netpipe-runc` beside `program`. Each hook option gets a prefix,
     /// by which the wrapper tells it from runc's arguments.
     pub fn new(program: &Path, options: &[String]) -> Self {
-        let arguments = options
-            .iter()
-            .map(|option| format!("{HOOK_OPTION_PREFIX}{option}"));
-        Self {
-            path: program.with_file_name("netpipe-runc"),
-            arguments: arguments.collect(),
-        }
+        let arguments = options.iter().map(|option| format!("{HOOK_OPTION_PREFIX}{option}"));
+        Self { path: program.with_file_name("netpipe-runc"), arguments: arguments.collect() }
     }
 
     pub fn next_to_program(program: &Path) -> Self {
@@ -51,9 +46,7 @@ impl DockerRuntimeEntry {
         let mut settings = parse(&text)?;
         let runtimes = settings.entry(RUNTIMES_KEY).or_insert_with(|| json!({}));
         let Some(runtimes) = runtimes.as_object_mut() else {
-            return Err(Error::failed(
-                "`runtimes` in Docker's settings is not a JSON object",
-            ));
+            return Err(Error::failed("`runtimes` in Docker's settings is not a JSON object"));
         };
 
         let mut entry = json!({ "path": self.path });
@@ -71,9 +64,7 @@ impl DockerRuntimeEntry {
 
 pub(super) fn has_netpipe_runtime(text: &str) -> bool {
     parse(text).is_ok_and(|settings| {
-        settings
-            .get(RUNTIMES_KEY)
-            .is_some_and(|runtimes| runtimes[RUNTIME_NAME].is_object())
+        settings.get(RUNTIMES_KEY).is_some_and(|runtimes| runtimes[RUNTIME_NAME].is_object())
     })
 }
 
@@ -84,9 +75,7 @@ pub(super) fn render_without_runtime(text: &str) -> Result<String> {
     }
 
     let mut settings = parse(text)?;
-    let runtimes = settings
-        .get_mut(RUNTIMES_KEY)
-        .and_then(Value::as_object_mut);
+    let runtimes = settings.get_mut(RUNTIMES_KEY).and_then(Value::as_object_mut);
     let Some(runtimes) = runtimes.filter(|runtimes| runtimes.contains_key(RUNTIME_NAME)) else {
         return Ok(text.to_owned());
     };
@@ -98,10 +87,7 @@ pub(super) fn render_without_runtime(text: &str) -> Result<String> {
 
     // Unset the default runtime if it is netpipe's, because Docker refuses to start with an unknown
     // default runtime.
-    if settings
-        .get(DEFAULT_RUNTIME_KEY)
-        .is_some_and(|name| name == RUNTIME_NAME)
-    {
+    if settings.get(DEFAULT_RUNTIME_KEY).is_some_and(|name| name == RUNTIME_NAME) {
         settings.remove(DEFAULT_RUNTIME_KEY);
     }
     Ok(format!("{:#}\n", Value::Object(settings)))

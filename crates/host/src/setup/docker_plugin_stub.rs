@@ -55,9 +55,7 @@ pub(super) fn plan_write_if_docker_networks_remain(
         return Ok(None);
     };
 
-    ctx.warn(format!(
-        "containers in these Docker networks can no longer start: {networks}"
-    ));
+    ctx.warn(format!("containers in these Docker networks can no longer start: {networks}"));
     ctx.warn(format!(
         "Docker can remove them only while netpipe is set up; until then `{}` stays",
         path.display()
@@ -79,8 +77,6 @@ fn describe_dependent_networks(ctx: &Context) -> Option<String> {
     // Docker cannot be queried, so look for the plugin's name in Docker's database file.
     let plugin_name = b"\"netpipe\"";
     let database = fs::read(DOCKER_NETWORK_DB_FILE).unwrap_or_default();
-    let is_mentioned = database
-        .windows(plugin_name.len())
-        .any(|window| window == plugin_name);
+    let is_mentioned = database.windows(plugin_name.len()).any(|window| window == plugin_name);
     is_mentioned.then(|| "see `docker network ls`".into())
 }

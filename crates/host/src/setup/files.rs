@@ -27,14 +27,10 @@ pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> Result<()
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
 
     let old_metadata = fs::metadata(&path);
-    let new_mode = if text.as_ref().starts_with(b"#!") {
-        0o755
-    } else {
-        0o644
-    };
-    let mode = FileMode::Exact(old_metadata.map_or(new_mode, |metadata| {
-        metadata.mode() & !GROUP_OTHER_WRITE_BITS
-    }));
+    let new_mode = if text.as_ref().starts_with(b"#!") { 0o755 } else { 0o644 };
+    let mode = FileMode::Exact(
+        old_metadata.map_or(new_mode, |metadata| metadata.mode() & !GROUP_OTHER_WRITE_BITS),
+    );
 
     // Sync the file: an empty CDI file after a power failure would keep containers from starting.
     file::write_atomically(&path, text.as_ref(), mode, Durability::Synced)

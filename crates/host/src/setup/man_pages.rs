@@ -22,15 +22,9 @@ pub const MAN_PAGE_TITLE: &str = "\"netpipe manual\"";
 
 /// Each supported shell, with the path at which it finds locally installed completions.
 pub const SHELL_COMPLETION_PATHS: [(&str, &str); 3] = [
-    (
-        "bash",
-        "usr/local/share/bash-completion/completions/netpipe",
-    ),
+    ("bash", "usr/local/share/bash-completion/completions/netpipe"),
     ("zsh", "usr/local/share/zsh/site-functions/_netpipe"),
-    (
-        "fish",
-        "usr/local/share/fish/vendor_completions.d/netpipe.fish",
-    ),
+    ("fish", "usr/local/share/fish/vendor_completions.d/netpipe.fish"),
 ];
 
 /// The environment variable with which each completion script calls netpipe. It distinguishes
@@ -64,10 +58,7 @@ impl ManPagesAndCompletions {
         }
 
         for (_shell, path) in SHELL_COMPLETION_PATHS {
-            let script = self
-                .scripts
-                .iter()
-                .find(|(script_path, _)| *script_path == path);
+            let script = self.scripts.iter().find(|(script_path, _)| *script_path == path);
             let path = paths.root.join(path);
             let change = match script {
                 Some((_, text)) => Some(write_own_file(&path, text, COMPLETION_ENV_VAR, dry_run)?),
@@ -96,19 +87,10 @@ impl ManPagesAndCompletions {
 
         let mut changes = Vec::new();
         for (name, text) in &self.pages {
-            changes.push(write_own_file(
-                &directory.join(name),
-                text,
-                MAN_PAGE_TITLE,
-                dry_run,
-            )?);
+            changes.push(write_own_file(&directory.join(name), text, MAN_PAGE_TITLE, dry_run)?);
         }
         for name in stale_pages {
-            changes.extend(remove_own_file(
-                &directory.join(name),
-                MAN_PAGE_TITLE,
-                dry_run,
-            )?);
+            changes.extend(remove_own_file(&directory.join(name), MAN_PAGE_TITLE, dry_run)?);
         }
 
         // `Kept` is not listed, so pages that are not netpipe's go unreported.
@@ -117,9 +99,7 @@ impl ManPagesAndCompletions {
             SetupFileChangeKind::Removed,
             SetupFileChangeKind::Unchanged,
         ];
-        Ok(by_significance
-            .into_iter()
-            .find(|kind| changes.contains(kind)))
+        Ok(by_significance.into_iter().find(|kind| changes.contains(kind)))
     }
 }
 

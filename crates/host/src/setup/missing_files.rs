@@ -47,8 +47,5 @@ fn write_missing_settings_file(ctx: &Context, file: &SettingsFile) -> Result<()>
         return Ok(());
     }
     let member = None;
-    write_atomically(
-        &file.path,
-        settings::render_settings_file(file, &file.options, member)?,
-    )
+    write_atomically(&file.path, settings::render_settings_file(file, &file.options, member)?)
 }

@@ -88,10 +88,7 @@ impl SetupFileStep {
     }
 
     pub fn is_change(&self) -> bool {
-        matches!(
-            self.change,
-            SetupFileChangeKind::Written | SetupFileChangeKind::Removed
-        )
+        matches!(self.change, SetupFileChangeKind::Written | SetupFileChangeKind::Removed)
     }
 
     /// Describes what this step of `setup --undo` removes, or returns `None` if it removes nothing.

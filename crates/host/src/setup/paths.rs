@@ -45,8 +45,7 @@ impl SetupPaths {
     /// Returns the path of the drop-in that applies to all Quadlet containers
     /// (podman-systemd.unit(5)).
     pub(super) fn quadlet_drop_in(&self) -> PathBuf {
-        self.root
-            .join("etc/containers/systemd/container.d/netpipe.conf")
+        self.root.join("etc/containers/systemd/container.d/netpipe.conf")
     }
 
     /// Returns the path of the drop-in that applies to all of Podman's scope units, by their name
@@ -77,11 +76,7 @@ impl SetupPaths {
     pub fn effective_unit_file(&self, name: &str) -> PathBuf {
         let local = self.unit_file(name);
         let packaged = self.packaged_unit_file(name);
-        if !local.exists() && packaged.exists() {
-            packaged
-        } else {
-            local
-        }
+        if !local.exists() && packaged.exists() { packaged } else { local }
     }
 }
 
@@ -121,8 +116,7 @@ pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf
 /// Returns the program of a unit's first `ExecStart=` or `ExecStop=-` line.
 fn parse_program_of_unit(text: &str) -> Option<PathBuf> {
     let command = text.lines().find_map(|line| {
-        line.strip_prefix("ExecStart=")
-            .or_else(|| line.strip_prefix("ExecStop=-"))
+        line.strip_prefix("ExecStart=").or_else(|| line.strip_prefix("ExecStop=-"))
     })?;
     let words = shlex::split(command)?;
     words.first().map(PathBuf::from)
@@ -138,25 +132,15 @@ mod tests {
         let path = directory.path().join("file");
         assert_eq!(read_program_path_from_hook_or_unit(&path).unwrap(), None);
         for (text, program) in [
-            (
-                "[Service]\nExecStart=/a/netpipe agent\n",
-                Some("/a/netpipe"),
-            ),
+            ("[Service]\nExecStart=/a/netpipe agent\n", Some("/a/netpipe")),
             (r#"{"hook": {"path": "/b"}}"#, Some("/b")),
-            (
-                r#"{"devices": [{"containerEdits": {"hooks": [{"path": "/c"}]}}]}"#,
-                Some("/c"),
-            ),
+            (r#"{"devices": [{"containerEdits": {"hooks": [{"path": "/c"}]}}]}"#, Some("/c")),
             (r#"{"devices": []}"#, None),
             ("", None),
         ] {
             std::fs::write(&path, text).unwrap();
             let parsed_program = read_program_path_from_hook_or_unit(&path).ok().flatten();
-            assert_eq!(
-                parsed_program.as_deref(),
-                program.map(AsRef::as_ref),
-                "{text}"
-            );
+            assert_eq!(parsed_program.as_deref(), program.map(AsRef::as_ref), "{text}");
         }
     }
 }

@@ -37,10 +37,7 @@ pub fn find_readable_keys_and_writable_paths(
     for path in list_paths_trusted_by_root(settings, paths, program) {
         if non_root_has_permission(&path, libc::S_IWOTH) {
             warnings.push(InsecureFileWarning {
-                problem: format!(
-                    "other users can write `{}`, and so become root",
-                    path.display()
-                ),
+                problem: format!("other users can write `{}`, and so become root", path.display()),
                 fix: command!("chmod go-w", path_word(&path)).to_string(),
             });
         }

@@ -120,9 +120,8 @@ impl SetupPlan {
     ) -> Result<Self> {
         // Ignore errors in the settings file: they must not prevent removing the package.
         let file = SettingsFile::load_from_root(&paths.root);
-        let merged_options = file
-            .as_ref()
-            .map(|file| cli_options.with_defaults_from(&file.options));
+        let merged_options =
+            file.as_ref().map(|file| cli_options.with_defaults_from(&file.options));
         let options = merged_options.as_ref().unwrap_or(cli_options);
         // Build a context without any shared store or fabric, from just the state directory, the
         // engine and the host's name.
@@ -144,9 +143,7 @@ impl SetupPlan {
         steps.extend(plan_podman_plugin_removal(&paths));
         steps.extend(units::plan_unit_file_removal(&paths)?);
         steps.extend(compose_sidecar::plan_removal(&paths));
-        steps.extend(docker_plugin_stub::plan_write_if_docker_networks_remain(
-            &ctx, &paths,
-        )?);
+        steps.extend(docker_plugin_stub::plan_write_if_docker_networks_remain(&ctx, &paths)?);
         steps.extend(plan_docker_runtime_removal(&paths)?);
 
         Ok(Self {
@@ -173,31 +170,19 @@ impl SetupPlan {
         let podman = PodmanNetworkDirs::detect_under_root(&plan.paths.root);
         let mut removed_paths = vec![setup_paths.root.join(settings_file::SETTINGS_FILE)];
         removed_paths.extend(podman.read_netpipe_networks().into_keys());
-        removed_paths.extend(
-            podman
-                .plugin_symlink_path()
-                .filter(|link| link.is_symlink()),
-        );
+        removed_paths.extend(podman.plugin_symlink_path().filter(|link| link.is_symlink()));
 
         // The ordinary undo may have planned to keep some of these paths, so replace those steps.
-        plan.steps
-            .retain(|step| !removed_paths.contains(&step.path));
-        plan.steps
-            .extend(removed_paths.into_iter().map(SetupFileStep::plan_remove));
-        plan.steps
-            .extend(docker_plugin_stub::plan_removal_if_unused(
-                &plan.ctx,
-                setup_paths,
-            ));
+        plan.steps.retain(|step| !removed_paths.contains(&step.path));
+        plan.steps.extend(removed_paths.into_iter().map(SetupFileStep::plan_remove));
+        plan.steps.extend(docker_plugin_stub::plan_removal_if_unused(&plan.ctx, setup_paths));
         Ok(plan)
     }
 
     /// Returns the number of records that the host takes to a new store, or `None` if it does not
     /// change stores.
     pub fn count_moving_records(&self) -> Option<usize> {
-        self.store_move
-            .as_ref()
-            .map(StoreMove::count_records_to_move)
+        self.store_move.as_ref().map(StoreMove::count_records_to_move)
     }
 }
 
@@ -209,14 +194,9 @@ fn merge_options(
 ) -> Result<HostGlobalOptions> {
     let docker_config_engine = engine_socket::find_custom_socket_in_docker_config()
         .map(|socket| format!("unix://{}", socket.display()));
-    let mut options = cli_options
-        .with_defaults_from(&file.options)
-        .with_absolute_paths()?;
-    options.engine = cli_options
-        .engine
-        .clone()
-        .or(docker_config_engine)
-        .or(file.options.engine.clone());
+    let mut options = cli_options.with_defaults_from(&file.options).with_absolute_paths()?;
+    options.engine =
+        cli_options.engine.clone().or(docker_config_engine).or(file.options.engine.clone());
     options.remote.require_password_in_file()?;
     Ok(options)
 }
@@ -254,12 +234,7 @@ fn plan_integration_files(
     steps.extend(units::plan_unit_file_writes(paths, program, &hook_options)?);
     steps.extend(compose_sidecar::plan_install(ctx, options, paths, program)?);
     steps.extend(docker_plugin_stub::plan_removal(paths));
-    steps.extend(plan_docker_runtime(
-        paths,
-        program,
-        &hook_options,
-        adds_runtime,
-    )?);
+    steps.extend(plan_docker_runtime(paths, program, &hook_options, adds_runtime)?);
     Ok(steps)
 }
 
@@ -316,10 +291,7 @@ fn plan_docker_runtime_removal(paths: &SetupPaths) -> Result<Option<SetupFileSte
     let without_runtime = docker_daemon_json::render_without_runtime(&text)
         .map_err(|error| add_fix_file_hint(error, &path))?;
     if without_runtime == text {
-        return Ok(Some(SetupFileStep::new(
-            path,
-            SetupFileChangeKind::Unchanged,
-        )));
+        return Ok(Some(SetupFileStep::new(path, SetupFileChangeKind::Unchanged)));
     }
     SetupFileStep::plan_write(path, without_runtime).map(Some)
 }
@@ -380,10 +352,7 @@ fn list_dropped_store_settings(
     // Both lists name the same options in the same order. Find those that had a value, and have
     // none now.
     let mut dropped = Vec::new();
-    let pairs = new_options
-        .name_value_pairs()
-        .into_iter()
-        .zip(old_options.name_value_pairs());
+    let pairs = new_options.name_value_pairs().into_iter().zip(old_options.name_value_pairs());
     for ((key, new_value), (_, old_value)) in pairs {
         if key.starts_with("kv-") && old_value.is_some() && new_value.is_none() {
             dropped.push(key);
@@ -447,9 +416,7 @@ fn open_new_and_former_stores(
 }
 
 fn build_context(options: &HostGlobalOptions, interrupt: Interrupt) -> Result<Context> {
-    options
-        .to_settings_with_fabric()?
-        .build_context(StoreAccessMode::Report, interrupt)
+    options.to_settings_with_fabric()?.build_context(StoreAccessMode::Report, interrupt)
 }
 
 fn store_knows_host(ctx: &Context) -> bool {

@@ -59,26 +59,16 @@ fn list_containers_conf_files(root: &Path) -> Vec<PathBuf> {
     let mut drop_ins = BTreeMap::new();
     for config_dir in &config_dirs {
         for directory in ["containers.conf.d", "containers.rootful.conf.d"] {
-            let entries = fs::read_dir(config_dir.join(directory))
-                .into_iter()
-                .flatten()
-                .flatten();
+            let entries = fs::read_dir(config_dir.join(directory)).into_iter().flatten().flatten();
             for entry in entries {
                 drop_ins.insert(entry.file_name(), entry.path());
             }
         }
     }
 
-    let is_conf = |path: &PathBuf| {
-        path.extension()
-            .is_some_and(|extension| extension == "conf")
-    };
-    let main_files = config_dirs
-        .iter()
-        .map(|config_dir| config_dir.join("containers.conf"));
-    main_files
-        .chain(drop_ins.into_values().filter(is_conf))
-        .collect()
+    let is_conf = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "conf");
+    let main_files = config_dirs.iter().map(|config_dir| config_dir.join("containers.conf"));
+    main_files.chain(drop_ins.into_values().filter(is_conf)).collect()
 }
 
 /// Reads a JSON file. Returns `null` if the file is missing or invalid.
@@ -107,12 +97,8 @@ fn is_valid_network_name(name: &NetworkName) -> bool {
     let name = name.as_str();
     let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
     name.starts_with(is_alphanumeric)
-        && name
-            .chars()
-            .all(|c| is_alphanumeric(c) || "_-.".contains(c))
-        && RESERVED_NETWORK_NAMES
-            .split(' ')
-            .all(|reserved| reserved != name)
+        && name.chars().all(|c| is_alphanumeric(c) || "_-.".contains(c))
+        && RESERVED_NETWORK_NAMES.split(' ').all(|reserved| reserved != name)
 }
 
 impl PodmanNetworkDirs {
@@ -134,9 +120,7 @@ impl PodmanNetworkDirs {
         let mut podman = Self {
             networks: under_root(DEFAULT_NETWORK_CONFIG_DIR),
             plugins: DEFAULT_PLUGIN_DIRS.map(under_root).into(),
-            is_installed: PODMAN_BINARY_PATHS
-                .iter()
-                .any(|path| under_root(path).exists()),
+            is_installed: PODMAN_BINARY_PATHS.iter().any(|path| under_root(path).exists()),
             is_host: root == Path::new("/"),
         };
 
@@ -292,10 +276,8 @@ impl PodmanNetworkDirs {
     /// Links `program` into Podman's first plugin directory, unless one of those directories
     /// already has the plugin.
     fn ensure_plugin_symlink(&self, program: &Path) -> Result<()> {
-        let is_installed = self
-            .plugins
-            .iter()
-            .any(|directory| directory.join(DRIVER_NAME).exists());
+        let is_installed =
+            self.plugins.iter().any(|directory| directory.join(DRIVER_NAME).exists());
         if is_installed {
             return Ok(());
         }
@@ -322,11 +304,7 @@ impl PodmanNetworkDirs {
         };
         ctx.warn(format!(
             "network `{name}`: {reason}; give it a second name there: {}",
-            command!(
-                "podman network create -d netpipe -o",
-                format!("network={name}"),
-                "NAME"
-            )
+            command!("podman network create -d netpipe -o", format!("network={name}"), "NAME")
         ));
     }
 }

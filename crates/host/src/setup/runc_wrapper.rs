@@ -39,10 +39,7 @@ pub const HOOK_IGNORE_ERRORS_ENV_VAR: &str = "NETPIPE_HOOK_UNASKED";
 
 /// Adds the hook if a container is being created, then executes runc. Returns only on failure.
 pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
-    let WrapperArguments {
-        hook_options,
-        runc_arguments,
-    } = WrapperArguments::parse(arguments);
+    let WrapperArguments { hook_options, runc_arguments } = WrapperArguments::parse(arguments);
     if let Err(error) = add_hook_if_creating(&runc_arguments, &hook_options) {
         return error;
     }
@@ -65,9 +62,8 @@ impl WrapperArguments {
     fn parse(arguments: &[OsString]) -> Self {
         let mut parsed = Self::default();
         for argument in arguments {
-            let hook_option = argument
-                .to_str()
-                .and_then(|text| text.strip_prefix(HOOK_OPTION_PREFIX));
+            let hook_option =
+                argument.to_str().and_then(|text| text.strip_prefix(HOOK_OPTION_PREFIX));
             match hook_option {
                 Some(option) => parsed.hook_options.push(option.to_owned()),
                 None => parsed.runc_arguments.push(argument.clone()),
@@ -108,9 +104,7 @@ fn parse_bundle_dir(arguments: &[OsString]) -> Option<PathBuf> {
         if argument == "--bundle" || argument == "-b" {
             return remaining.next().map(PathBuf::from);
         }
-        let inline_path = argument
-            .to_str()
-            .and_then(|argument| argument.strip_prefix("--bundle="));
+        let inline_path = argument.to_str().and_then(|argument| argument.strip_prefix("--bundle="));
         if let Some(path) = inline_path {
             return Some(path.into());
         }
@@ -158,9 +152,7 @@ fn build_hook_json(program: &Path, options: &[String], unlabelled_id: Option<&st
         .filter(|(name, _)| is_netpipe_variable(name) || name == "PATH")
         .map(|(name, value)| format!("{}={}", name.to_string_lossy(), value.to_string_lossy()))
         .chain(unlabelled_id.map(|id| format!("{HOOK_IGNORE_ERRORS_ENV_VAR}={id}")));
-    let arguments = ["netpipe", "hook"]
-        .into_iter()
-        .chain(options.iter().map(String::as_str));
+    let arguments = ["netpipe", "hook"].into_iter().chain(options.iter().map(String::as_str));
 
     json!({
         "path": program,

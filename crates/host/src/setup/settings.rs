@@ -88,11 +88,7 @@ fn with_unix_line_endings(text: &str) -> String {
 }
 
 fn with_line_endings_of(model: &str, unix_text: String) -> String {
-    if model.contains("\r\n") {
-        unix_text.replace('\n', "\r\n")
-    } else {
-        unix_text
-    }
+    if model.contains("\r\n") { unix_text.replace('\n', "\r\n") } else { unix_text }
 }
 
 fn split_leading_comment(text: &str) -> (&str, &str) {
@@ -134,9 +130,8 @@ fn with_default_compaction_retention(
 /// Returns whether the settings decide the retention themselves: directly, through a configuration
 /// file, or by counting revisions instead of time.
 fn may_configure_retention(member: &KvServeSettings) -> bool {
-    let counts_revisions = member
-        .get("auto-compaction-mode")
-        .is_some_and(|mode| mode == "revision");
+    let counts_revisions =
+        member.get("auto-compaction-mode").is_some_and(|mode| mode == "revision");
     counts_revisions || member.contains_key(RETENTION_KEY) || member.contains_key("config-file")
 }
 
@@ -146,9 +141,7 @@ fn should_get_default_retention(
     former: Option<&KvServeSettings>,
 ) -> bool {
     if let Some(former) = former {
-        return former
-            .get(RETENTION_KEY)
-            .is_some_and(|retention| retention == DEFAULT_RETENTION);
+        return former.get(RETENTION_KEY).is_some_and(|retention| retention == DEFAULT_RETENTION);
     }
 
     // A server that has run before has left `member.json` in its data directory.
@@ -203,10 +196,7 @@ mod tests {
     #[test]
     fn only_changed_settings_are_written() {
         let before = "# ours\r\nkv-cacert='ca'\r\n# the store\r\nkv = 'a:1' # first\r\n";
-        assert_eq!(
-            render_changed_settings(before, "kv = ['a:1']\nkv-cacert = '/e/ca'"),
-            before
-        );
+        assert_eq!(render_changed_settings(before, "kv = ['a:1']\nkv-cacert = '/e/ca'"), before);
         assert_eq!(
             render_changed_settings(before, "kv = 'http://b:1'\nhost-name = 'h'"),
             "# ours\r\n# the store\r\nkv = [\"http://b:1\"] # first\r\nhost-name = \"h\"\r\n"

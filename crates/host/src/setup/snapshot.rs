@@ -52,11 +52,8 @@ impl SetupRollbackSnapshot {
     pub fn capture(setup_paths: SetupPaths, state_dir: &Path) -> Result<Self> {
         let file_paths = list_files_that_setup_may_change(&setup_paths, state_dir);
 
-        let mut missing_dirs = Vec::from_iter(
-            file_paths
-                .iter()
-                .flat_map(|path| list_missing_parent_dirs(path)),
-        );
+        let mut missing_dirs =
+            Vec::from_iter(file_paths.iter().flat_map(|path| list_missing_parent_dirs(path)));
         missing_dirs
             .extend(PodmanNetworkDirs::detect_under_root(&setup_paths.root).missing_directories());
         missing_dirs.sort_by(|a, b| b.cmp(a));
@@ -77,12 +74,7 @@ impl SetupRollbackSnapshot {
                 units.push(UnitStatus::query(name)?);
             }
         }
-        Ok(Self {
-            paths: setup_paths,
-            files,
-            missing_dirs,
-            units,
-        })
+        Ok(Self { paths: setup_paths, files, missing_dirs, units })
     }
 
     /// Stops the units that were not running, calls `restore_programs` to put back the executables

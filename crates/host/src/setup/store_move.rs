@@ -109,9 +109,7 @@ impl StoreMove {
             .check_no_conflicts(ctx, kv)
             .map_err(|error| error.with_hint("nothing was changed"))?;
         store_move.warn_of_unmoved_records(ctx)?;
-        store_move
-            .leftovers
-            .print_warnings(ctx, &store_move.taken_records);
+        store_move.leftovers.print_warnings(ctx, &store_move.taken_records);
 
         // Discard the warning that the new store lacks the host's changes: the move fixes that.
         ctx.records.take_warnings();
@@ -219,10 +217,7 @@ impl StoreMove {
 
     /// Counts the records to move, leaving out the entries of indexes.
     pub fn count_records_to_move(&self) -> usize {
-        self.moving_records
-            .keys()
-            .filter(|key| !keys::is_index_key(key))
-            .count()
+        self.moving_records.keys().filter(|key| !keys::is_index_key(key)).count()
     }
 
     /// Changes a list of the new store's networks into the list that the store will have after the
@@ -233,11 +228,7 @@ impl StoreMove {
             let mut outdated = self.leftovers.outdated.iter();
             outdated.all(|pair| pair.key != keys::network_key(name))
         });
-        networks.extend(
-            self.moving_records
-                .keys()
-                .filter_map(|key| keys::parse_network_name(key)),
-        );
+        networks.extend(self.moving_records.keys().filter_map(|key| keys::parse_network_name(key)));
         networks.sort();
         networks.dedup();
     }
@@ -469,11 +460,9 @@ fn uses_same_store(former: &Context, ctx: &Context) -> bool {
 
 /// An empty new store would hand out the addresses of running containers again.
 fn unreadable_store_error(error: Error) -> Error {
-    error
-        .with_prefix("cannot move this host's records out of the former store")
-        .with_hint(
-            "nothing was changed: to switch without them, edit `kv` in netpipe's settings file",
-        )
+    error.with_prefix("cannot move this host's records out of the former store").with_hint(
+        "nothing was changed: to switch without them, edit `kv` in netpipe's settings file",
+    )
 }
 
 fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Error {
@@ -569,9 +558,7 @@ fn local_kv_server_will_have_records(
     if former.records.is_shared() {
         return file.member.is_some() || is_taken_over_by_member(&former.state_dir);
     }
-    member
-        .or(file.member.as_ref())
-        .is_some_and(|member| !member.contains_key("data-dir"))
+    member.or(file.member.as_ref()).is_some_and(|member| !member.contains_key("data-dir"))
 }
 
 /// Opens a store without the journal and the local copy, which belong to the store named in the

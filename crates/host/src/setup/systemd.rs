@@ -102,11 +102,7 @@ fn filter_unit_names(
     units: &[UnitStatus],
     predicate: impl Fn(&UnitStatus) -> bool,
 ) -> Vec<&'static str> {
-    units
-        .iter()
-        .filter(|unit| predicate(unit))
-        .map(|unit| unit.name)
-        .collect()
+    units.iter().filter(|unit| predicate(unit)).map(|unit| unit.name).collect()
 }
 
 /// Enables and starts units. `units` has their earlier states, in start order. An outdated unit is
@@ -128,16 +124,11 @@ pub(super) fn enable_and_start_units(
 
     // Ignore errors: `reset-failed` fails for a unit that is not loaded, which has no failures to
     // reset.
-    let _ = run_systemctl(
-        &["reset-failed"],
-        &filter_unit_names(units, |unit| !unit.is_active()),
-    );
+    let _ = run_systemctl(&["reset-failed"], &filter_unit_names(units, |unit| !unit.is_active()));
 
     // An agent of the earlier program would undo the boot unit's repairs, and cut tenants off. In one
     // job, systemd stops it before that unit runs. A failure shows when each is started below.
-    let has_outdated_agent = units
-        .iter()
-        .any(|unit| unit.name == AGENT_UNIT && unit.is_outdated);
+    let has_outdated_agent = units.iter().any(|unit| unit.name == AGENT_UNIT && unit.is_outdated);
     let runs_boot_unit = units
         .iter()
         .any(|unit| unit.name == BOOT_UNIT && (!unit.is_active() || needs_restart(BOOT_UNIT)));
@@ -150,10 +141,7 @@ pub(super) fn enable_and_start_units(
     for unit in units {
         // Stop the agent first: systemd refuses to start a socket whose service is running.
         if unit.name == AGENT_SOCKET_UNIT && !unit.is_active() {
-            run_systemctl(
-                &["stop"],
-                &filter_unit_names(units, |unit| unit.name == AGENT_UNIT),
-            )?;
+            run_systemctl(&["stop"], &filter_unit_names(units, |unit| unit.name == AGENT_UNIT))?;
         }
 
         // Avoid restarting the agent's socket, so that Docker's calls queue in the socket while the
@@ -174,16 +162,12 @@ pub(super) fn enable_and_start_units(
 }
 
 pub fn restart(unit: &str) -> Result<()> {
-    run_systemctl(&["restart"], &[unit])
-        .map(drop)
-        .map_err(|_| start_failed_error(unit))
+    run_systemctl(&["restart"], &[unit]).map(drop).map_err(|_| start_failed_error(unit))
 }
 
 fn start_failed_error(unit: &str) -> Error {
-    Error::failed(format!("{unit} does not start")).with_hint(format!(
-        "for the cause, see: {}",
-        command!("journalctl -e -u", unit)
-    ))
+    Error::failed(format!("{unit} does not start"))
+        .with_hint(format!("for the cause, see: {}", command!("journalctl -e -u", unit)))
 }
 
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
@@ -215,10 +199,7 @@ pub(super) fn undo_start_and_enable(before: &[UnitStatus]) {
     let started_units = filter_unit_names(before, |unit| !unit.is_active());
     let _ = run_systemctl(&["stop"], &started_units);
     let _ = run_systemctl(&["reset-failed"], &started_units);
-    let _ = run_systemctl(
-        &["disable"],
-        &filter_unit_names(before, |unit| !unit.is_enabled()),
-    );
+    let _ = run_systemctl(&["disable"], &filter_unit_names(before, |unit| !unit.is_enabled()));
 }
 
 /// Enables the units that were enabled in `before`, and starts those that were active. Call this

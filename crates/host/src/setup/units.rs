@@ -65,11 +65,8 @@ pub(super) fn plan_unit_file_writes(
     options: &[String],
 ) -> Result<Vec<SetupFileStep>> {
     let program = program.display().to_string();
-    let command: Vec<_> = [program]
-        .iter()
-        .chain(options)
-        .map(|argument| quote_unit_arg(argument))
-        .collect();
+    let command: Vec<_> =
+        [program].iter().chain(options).map(|argument| quote_unit_arg(argument)).collect();
 
     let mut steps = Vec::new();
     for (name, template) in UNIT_TEMPLATES {
@@ -130,21 +127,15 @@ pub(super) fn plan_unit_file_removal(paths: &SetupPaths) -> Result<Vec<SetupFile
         });
     }
 
-    let drop_ins = [
-        paths.quadlet_drop_in(),
-        paths.podman_scopes_drop_in(),
-        paths.log_format_drop_in(),
-    ];
+    let drop_ins =
+        [paths.quadlet_drop_in(), paths.podman_scopes_drop_in(), paths.log_format_drop_in()];
     steps.extend(drop_ins.map(SetupFileStep::plan_remove));
     Ok(steps)
 }
 
 fn with_checksum_line(text: &str) -> String {
     let digest = Sha256::digest(text);
-    let checksum: String = digest[..4]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let checksum: String = digest[..4].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{text}{CHECKSUM_LINE_PREFIX}{checksum}\n")
 }
 
@@ -211,14 +202,8 @@ mod tests {
                        Type=notify\nExecStart=/opt/netpipe --kv http://a:1 agent\nWatchdogSec=3h\n\
                        Restart=always\nRestartSec=1\nKillMode=process\nNoNewPrivileges=yes\n";
         assert!(!is_edited(earlier, agent));
-        assert!(is_edited(
-            &format!("{earlier}Environment=NETPIPE_KV=b:1\n"),
-            agent
-        ));
-        assert!(is_edited(
-            &earlier.replace("a:1 agent", "a:1 agent --no-dns"),
-            agent
-        ));
+        assert!(is_edited(&format!("{earlier}Environment=NETPIPE_KV=b:1\n"), agent));
+        assert!(is_edited(&earlier.replace("a:1 agent", "a:1 agent --no-dns"), agent));
     }
 
     #[test]

@@ -47,10 +47,8 @@ pub fn lock_and_change_peers_or_vlans(
         // `replaces` holds the tunnel's previous settings while a change of its options is
         // unfinished.
         if record.replaces.is_some() {
-            return Err(
-                Error::conflict(format!("a command that changed `{name}` did not finish"))
-                    .with_hint("`netpipe check --repair` finishes it"),
-            );
+            return Err(Error::conflict(format!("a command that changed `{name}` did not finish"))
+                .with_hint("`netpipe check --repair` finishes it"));
         }
 
         let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
@@ -126,9 +124,7 @@ impl PeerAndVlanChange {
         let netlink = &mut ctx.open_host_netlink()?;
         let mut warnings = validate::check_peers_and_vlans(ctx, netlink, Some(before), &after)?;
         recorded_loops::check_tunnel(ctx, Some(before), &after)?;
-        warnings.extend(mtu::fit_record_to_path_mtu(
-            ctx, netlink, before, &mut after,
-        )?);
+        warnings.extend(mtu::fit_record_to_path_mtu(ctx, netlink, before, &mut after)?);
 
         Ok(Self {
             stored: before.clone(),
@@ -154,17 +150,12 @@ impl PeerAndVlanChange {
         )?;
         let peer_removals = self.plan_peer_removals(ctx);
         crate::bridge::host_paths::check_steps(ctx, &[&peer_removals[..], &remaining].concat())?;
-        Ok(PhasedSteps {
-            peer_removals,
-            remaining,
-        })
+        Ok(PhasedSteps { peer_removals, remaining })
     }
 
     /// Plans deleting each removed peer's link in a mesh, or else its VXLAN flood entry.
     fn plan_peer_removals(&self, ctx: &Context) -> Vec<Step> {
-        let Self {
-            outdated, after, ..
-        } = self;
+        let Self { outdated, after, .. } = self;
 
         if outdated.is_mesh() {
             let removed_links = outdated
@@ -185,12 +176,7 @@ impl PeerAndVlanChange {
             .peers
             .iter()
             .filter(|host| !after.peers.contains(host))
-            .map(|&host| {
-                Step::Tunnel(TunnelStep::DelPeer {
-                    name: after.name.clone(),
-                    host,
-                })
-            })
+            .map(|&host| Step::Tunnel(TunnelStep::DelPeer { name: after.name.clone(), host }))
             .collect()
     }
 
@@ -251,10 +237,7 @@ impl PeerAndVlanChange {
         for warning in self.warnings {
             ctx.warn(warning);
         }
-        Ok(TunnelAddOutcome {
-            record: self.after,
-            changed,
-        })
+        Ok(TunnelAddOutcome { record: self.after, changed })
     }
 
     /// Writes the firewall rules that must exist before a new link carries packets, runs `steps`,
@@ -317,21 +300,12 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
 
     // The tunnel's record names no bridge, so work out its MTU on a copy that has the bridge and
     // the VLANs.
-    let mut as_bridge_port = TunnelRecord {
-        bridge: Some(bridge.clone()),
-        vlans,
-        ..before.clone()
-    };
+    let mut as_bridge_port = TunnelRecord { bridge: Some(bridge.clone()), vlans, ..before.clone() };
     if let Some(warning) = validate::shared_mac_learning_warning(&as_bridge_port) {
         ctx.warn(warning);
     }
 
-    mtu::fit_record_to_path_mtu(
-        ctx,
-        &mut ctx.open_host_netlink()?,
-        &before,
-        &mut as_bridge_port,
-    )?;
+    mtu::fit_record_to_path_mtu(ctx, &mut ctx.open_host_netlink()?, &before, &mut as_bridge_port)?;
     // If the tags need room, store just the lower MTU in the real record, and lower the MTUs of the
     // bridge's containers too.
     if as_bridge_port.mtu != before.mtu {

@@ -102,11 +102,7 @@ pub fn reclaim_ips_and_plan_tunnel(
 
     let steps = plan_new_links(ctx, &record, bridge, existing_policy)?;
 
-    Ok(TunnelDraft {
-        record,
-        steps,
-        warnings,
-    })
+    Ok(TunnelDraft { record, steps, warnings })
 }
 
 /// Returns whether the requested name belongs to a fallback device, such as `gre0`, which the kernel
@@ -128,11 +124,8 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
     let existing_link = links::find(netlink, &spec.name)?;
 
     if is_name_reserved(spec, existing_link.as_ref()) {
-        return Err(Error::conflict(format!(
-            "the name `{}` is reserved by the kernel",
-            spec.name
-        ))
-        .with_hint("specify another name, such as tun1"));
+        return Err(Error::conflict(format!("the name `{}` is reserved by the kernel", spec.name))
+            .with_hint("specify another name, such as tun1"));
     }
 
     let Some(existing_link) = existing_link else {
@@ -169,11 +162,7 @@ fn plan_new_links(
     }
     super::reconcile::admit_linux_bridge(ctx, record, missing_link_state.bridge.as_ref())?;
     let link_states = vec![missing_link_state; record.per_link_records().len()];
-    Ok(plan::converge_all_links_steps(
-        old_record,
-        record,
-        &link_states,
-    ))
+    Ok(plan::converge_all_links_steps(old_record, record, &link_states))
 }
 
 /// Builds the record of a requested tunnel, without its MTU. `local` is the address from which the
@@ -217,9 +206,7 @@ pub fn predict_record(ctx: &Context, spec: &TunnelSpec) -> Option<TunnelRecord> 
     }
     let request = super::normalise_and_validate(ctx, spec).ok()?;
     let netlink = &mut ctx.open_host_netlink().ok()?;
-    let local = underlay::resolve_for_tunnel_spec(netlink, &request.spec)
-        .ok()?
-        .local;
+    let local = underlay::resolve_for_tunnel_spec(netlink, &request.spec).ok()?.local;
     build_pending_record(ctx, &request.spec, request.is_ovs, local).ok()
 }
 
@@ -238,22 +225,15 @@ fn find_requested_bridge(
         Some(link) => Err(linux_bridge::wrong_link_kind_error(name, &link, "a bridge")
             .with_hint("specify a bridge, or a new name that starts with `br` to create one")),
         None if name.as_str().starts_with("br") => Ok(None),
-        None => Err(
-            Error::not_found(format!("no such bridge on this host: {name}")).with_hint(format!(
-                "create it first: {}",
-                command!("netpipe bridge add", name)
-            )),
-        ),
+        None => Err(Error::not_found(format!("no such bridge on this host: {name}"))
+            .with_hint(format!("create it first: {}", command!("netpipe bridge add", name)))),
     }
 }
 
 fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
     let mut enable_commands = Vec::new();
     for family in IpFamily::ALL {
-        let has_route = spec
-            .routes
-            .iter()
-            .any(|route| IpFamily::from_ip(route.ip()) == family);
+        let has_route = spec.routes.iter().any(|route| IpFamily::from_ip(route.ip()) == family);
         if has_route
             && let Some(key) =
                 forwarding::find_disabled_sysctl(family, forwarding::DEFAULT_CONF_INTERFACE)
@@ -289,11 +269,7 @@ fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
             format!(
                 "this host's firewall may drop what is forwarded to {route}: if so, omit \
                      --route, and let its packets through as well: {}",
-                command!(
-                    "netpipe direct-route add",
-                    route,
-                    "via ADDRESS-OF-THE-OTHER-END"
-                )
+                command!("netpipe direct-route add", route, "via ADDRESS-OF-THE-OTHER-END")
             )
         })
         .collect()
@@ -422,17 +398,9 @@ fn describe_link_differences(recorded: &TunnelRecord, requested: &TunnelRecord) 
     let differences = [
         describe_difference("device", recorded.dev.as_ref(), requested.dev.as_ref()),
         describe_difference("MTU", Some(recorded.mtu), Some(requested.mtu)),
-        describe_difference(
-            "bridge",
-            recorded.bridge.as_ref(),
-            requested.bridge.as_ref(),
-        ),
+        describe_difference("bridge", recorded.bridge.as_ref(), requested.bridge.as_ref()),
         describe_difference("VLAN", recorded.vlan, requested.vlan),
-        describe_difference(
-            "trunk",
-            recorded.vlans.as_trunk(),
-            requested.vlans.as_trunk(),
-        ),
+        describe_difference("trunk", recorded.vlans.as_trunk(), requested.vlans.as_trunk()),
         describe_difference(
             "address list",
             format_list(&recorded.addresses),

@@ -43,11 +43,8 @@ pub fn dry_run_add(
         let netlink = &mut ctx.open_host_netlink()?;
         // Follow the same two paths as `lock_and_add`. `find` also sees an unrecorded Open vSwitch
         // tunnel, without giving it a record.
-        let existing_record = if *is_ovs {
-            find(ctx, &spec.name)?
-        } else {
-            ctx.registry()?.tunnel(&spec.name)?
-        };
+        let existing_record =
+            if *is_ovs { find(ctx, &spec.name)? } else { ctx.registry()?.tunnel(&spec.name)? };
         if let Some(record) = existing_record
             && existing_policy == ExistingTunnelPolicy::Respect
         {

@@ -51,9 +51,7 @@ impl CheckedTunnelUpdate {
             };
             // Replace the tunnel in the bridge's list with its new version, or leave it out if it
             // leaves that bridge.
-            bridge_mtus
-                .tunnels
-                .retain(|tunnel| tunnel.name != after.name);
+            bridge_mtus.tunnels.retain(|tunnel| tunnel.name != after.name);
             if after.bridge.as_ref() == Some(bridge) {
                 bridge_mtus.tunnels.push(after.clone());
             }
@@ -97,12 +95,7 @@ pub fn create_or_reconfigure_tunnel(
         update_if_options_differ(ctx, &spec.name, request, write_guards)
     })?;
     // The options already match, or the tunnel does not exist: a plain `add` handles both cases.
-    let Some(AppliedUpdate {
-        record,
-        warnings,
-        may_lower_bridge_mtu,
-    }) = update
-    else {
+    let Some(AppliedUpdate { record, warnings, may_lower_bridge_mtu }) = update else {
         return super::add(ctx, request, write_guards);
     };
 
@@ -117,10 +110,7 @@ pub fn create_or_reconfigure_tunnel(
         ctx.warn(warning);
     }
     super::warn_of_firewall_and_networkd(ctx, spec, &record);
-    Ok(TunnelAddOutcome {
-        record,
-        changed: true,
-    })
+    Ok(TunnelAddOutcome { record, changed: true })
 }
 
 struct AppliedUpdate {
@@ -151,11 +141,7 @@ fn update_if_options_differ(
         Ok(Some(update.after))
     })?;
 
-    Ok(changed_record.map(|record| AppliedUpdate {
-        record,
-        warnings,
-        may_lower_bridge_mtu,
-    }))
+    Ok(changed_record.map(|record| AppliedUpdate { record, warnings, may_lower_bridge_mtu }))
 }
 
 /// Plans [`create_or_reconfigure_tunnel`] for a recorded tunnel. Returns `None` if the tunnel
@@ -205,11 +191,7 @@ pub fn build_new_record_if_options_differ(
     let after = reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?;
     let steps = link_changes::plan_links_from_old_to_new_record(ctx, before, &after)?;
     bridge::host_paths::check_steps(ctx, &steps)?;
-    Ok(Some(CheckedTunnelUpdate {
-        after,
-        warnings: tunnel_draft.warnings,
-        reasons,
-    }))
+    Ok(Some(CheckedTunnelUpdate { after, warnings: tunnel_draft.warnings, reasons }))
 }
 
 /// Copies into a request without VLAN options the VLANs that `vlan add` gave the tunnel.
@@ -255,10 +237,8 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
     keep_mac(before, &mut after);
     keep_peer_order(before, &mut after);
     keep_lowered_mtu(before, &mut after);
-    let kept_hosts = before
-        .hosts
-        .iter()
-        .filter(|host| host.peer().is_some_and(|ip| after.has_remote(ip)));
+    let kept_hosts =
+        before.hosts.iter().filter(|host| host.peer().is_some_and(|ip| after.has_remote(ip)));
     after.add_hosts(Vec::from_iter(kept_hosts));
     after
 }
@@ -325,10 +305,7 @@ fn keep_lowered_mtu(before: &TunnelRecord, after: &mut TunnelRecord) {
 }
 
 fn has_same_peers(before: &TunnelRecord, after: &TunnelRecord) -> bool {
-    let kept_count = before
-        .remotes()
-        .filter(|host| after.has_remote(*host))
-        .count();
+    let kept_count = before.remotes().filter(|host| after.has_remote(*host)).count();
     kept_count == before.remotes().count() && kept_count == after.remotes().count()
 }
 
@@ -341,10 +318,7 @@ fn reorder_peers_to_avoid_renames(before: &TunnelRecord, after: &mut TunnelRecor
         choose_first_peer_avoiding_renames(&old_peers, &new_peers).or(after.encap.remote);
 
     after.encap.remote = first_peer;
-    after.peers = new_peers
-        .into_iter()
-        .filter(|host| Some(*host) != first_peer)
-        .collect();
+    after.peers = new_peers.into_iter().filter(|host| Some(*host) != first_peer).collect();
 }
 
 /// Chooses the first peer of a tunnel with one link per peer, so that no link has to be renamed.
@@ -383,10 +357,7 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     if !reasons.is_empty() {
         comparable_record.encap.remote = before.encap.remote;
     }
-    reasons.extend(draft::describe_differing_tunnel_options(
-        before,
-        &comparable_record,
-    ));
+    reasons.extend(draft::describe_differing_tunnel_options(before, &comparable_record));
 
     // VLANs from `netpipe vlan add` can differ without the trunk differing, and have not been
     // reported yet.
@@ -402,11 +373,8 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     if before.encap.local == after.encap.local
         && before.chosen_local.is_some() != after.chosen_local.is_some()
     {
-        let local_end_mode = if before.chosen_local.is_some() {
-            "follows the host's address"
-        } else {
-            "is fixed"
-        };
+        let local_end_mode =
+            if before.chosen_local.is_some() { "follows the host's address" } else { "is fixed" };
         reasons.push(format!("its local end {local_end_mode}"));
     }
     reasons
@@ -427,9 +395,6 @@ mod tests {
             choose_first_peer_avoiding_renames(&[first, second], &[second, added]),
             Some(added)
         );
-        assert_eq!(
-            choose_first_peer_avoiding_renames(&[first, second], &[second]),
-            None
-        );
+        assert_eq!(choose_first_peer_avoiding_renames(&[first, second], &[second]), None);
     }
 }

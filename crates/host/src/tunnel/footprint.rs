@@ -96,10 +96,7 @@ fn changes_only_tunnel(step: &Step) -> bool {
     matches!(
         step,
         Step::Tunnel(TunnelStep::Add(_) | TunnelStep::Mark { .. } | TunnelStep::AddPeer { .. })
-            | Step::Vlan(VlanStep::SetPortVlans {
-                is_bridge_itself: false,
-                ..
-            })
+            | Step::Vlan(VlanStep::SetPortVlans { is_bridge_itself: false, .. })
             | Step::SetMaster { .. }
             | Step::SetUp { .. }
             | Step::SetFlag { .. }

@@ -109,10 +109,7 @@ fn lock_and_add(
         let creation = lifecycle::create_reserved(ctx, netlink, None, record, steps, write_tables);
 
         // A bridge that comes with its tunnel has no other port, and so no loop to wait for.
-        let bridge_link = record
-            .bridge
-            .as_ref()
-            .and_then(|name| bridge_links.get(name));
+        let bridge_link = record.bridge.as_ref().and_then(|name| bridge_links.get(name));
         let is_overdue = bridge_link.is_some_and(Option::is_some) && Instant::now() >= deadline;
 
         let name = record.name.clone();
@@ -167,10 +164,7 @@ fn draft_independent_tunnels(
         if footprints.iter().any(is_dependent) {
             break;
         }
-        if footprints
-            .iter()
-            .all(|other| other.can_share_bridge(&footprint))
-        {
+        if footprints.iter().all(|other| other.can_share_bridge(&footprint)) {
             drafts.push(draft);
             footprints.push(footprint);
         } else {
@@ -231,9 +225,7 @@ fn cancel_reservations(ctx: &Context, drafts: &[TunnelDraft]) {
     for TunnelDraft { record, .. } in drafts {
         if let Err(error) = record.delete_record(&bulk_ctx) {
             let name = &record.name;
-            ctx.warn(format!(
-                "cannot delete the record of `{name}`: {error}; run `netpipe gc`"
-            ));
+            ctx.warn(format!("cannot delete the record of `{name}`: {error}; run `netpipe gc`"));
         }
     }
     if !drafts.is_empty() {

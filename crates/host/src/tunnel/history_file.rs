@@ -33,10 +33,5 @@ pub(super) fn write(ctx: &Context, tunnel: &IfName, history: &PeerHistory) -> Re
     file::create_private_dir(&directory)
         .or_fail_with(|| format!("cannot create `{}`", directory.display()))?;
     let bytes = encode(history)?;
-    file::write_atomically(
-        &path(ctx, tunnel),
-        &bytes,
-        FileMode::Private,
-        Durability::Synced,
-    )
+    file::write_atomically(&path(ctx, tunnel), &bytes, FileMode::Private, Durability::Synced)
 }

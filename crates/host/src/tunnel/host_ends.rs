@@ -41,10 +41,7 @@ impl Hosts {
         let own_addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
         Ok(Self {
             endpoints: registry.decode_once("host endpoints", || registry.host_endpoints())?,
-            own_addresses: own_addresses
-                .iter()
-                .map(|address| address.ip.ip())
-                .collect(),
+            own_addresses: own_addresses.iter().map(|address| address.ip.ip()).collect(),
         })
     }
 
@@ -79,15 +76,8 @@ impl Hosts {
         history.remember(&record.hosts);
         let locals = [record.encap.local, moved_local];
         let in_fabric = finder.own_fabric_address();
-        history
-            .fabric_locals
-            .extend(in_fabric.filter(|ip| locals.contains(&Some(*ip))));
-        Ok(Some(TunnelEnds {
-            hosts,
-            moved_local,
-            is_history_saved: history == saved,
-            history,
-        }))
+        history.fabric_locals.extend(in_fabric.filter(|ip| locals.contains(&Some(*ip))));
+        Ok(Some(TunnelEnds { hosts, moved_local, is_history_saved: history == saved, history }))
     }
 
     /// Finds a new local address in the cases in which the route to the first peer does not give it.
@@ -161,9 +151,7 @@ pub(super) fn describe_stale_ends(ctx: &Context, record: &TunnelRecord) -> Resul
     };
     let mut lines = Vec::from_iter(ends.hosts.iter().filter_map(describe));
     if let Some((from, to)) = record.encap.local.zip(ends.moved_local) {
-        lines.push(format!(
-            "it sends from {from}, but the host's address is {to}"
-        ));
+        lines.push(format!("it sends from {from}, but the host's address is {to}"));
     }
     Ok(lines)
 }

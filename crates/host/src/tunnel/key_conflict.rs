@@ -69,9 +69,7 @@ fn reject_key_in_use(
     let record_conflicts = |record: &&TunnelRecord| {
         record.name != tunnel_record.name
             && !record.ovs
-            && record
-                .per_link_encaps()
-                .any(|other| other.conflicts_with(encap))
+            && record.per_link_encaps().any(|other| other.conflicts_with(encap))
     };
     match records.iter().find(record_conflicts) {
         None => Ok(()),
@@ -171,16 +169,12 @@ fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
     let host_netns = Netns::current().ok()?;
     let search_netns = |path: PathBuf| {
         let netns = Netns::open(&path).ok()?;
-        let search_result = netns
-            .run_inside(|| find_moved_tunnel(encap, &host_netns))
-            .ok()?;
+        let search_result = netns.run_inside(|| find_moved_tunnel(encap, &host_netns)).ok()?;
         Some((path, search_result?.link.name))
     };
 
     other_netns::run_on_helper_thread(|| {
-        other_netns::list_netns_paths_except_current()
-            .into_iter()
-            .find_map(search_netns)
+        other_netns::list_netns_paths_except_current().into_iter().find_map(search_netns)
     })
 }
 

@@ -64,11 +64,7 @@ pub enum ExistingTunnelPolicy {
 
 impl ExistingTunnelPolicy {
     pub fn ignore_if(is_replaced: bool) -> Self {
-        if is_replaced {
-            Self::Ignore
-        } else {
-            Self::Respect
-        }
+        if is_replaced { Self::Ignore } else { Self::Respect }
     }
 }
 
@@ -171,10 +167,7 @@ fn lock_and_add(
         &tunnel_draft.steps,
         write_guards,
     );
-    Ok(TunnelAddOutcome {
-        record: finish_creation(ctx, tunnel_draft, creation)?,
-        changed: true,
-    })
+    Ok(TunnelAddOutcome { record: finish_creation(ctx, tunnel_draft, creation)?, changed: true })
 }
 
 /// Completes the `creation` of a new tunnel, or its error, while its locks are still held.
@@ -246,10 +239,7 @@ struct ValidatedRequest {
 /// vSwitch, the kind `gre` with `gretap`.
 fn normalise_and_validate(ctx: &Context, spec: &TunnelSpec) -> Result<ValidatedRequest> {
     let mut spec = spec.clone();
-    spec.bridge = spec
-        .bridge
-        .map(|name| ctx.canonical_link_name(&name))
-        .transpose()?;
+    spec.bridge = spec.bridge.map(|name| ctx.canonical_link_name(&name)).transpose()?;
 
     let is_ovs = match &spec.bridge {
         Some(bridge) => ovs_bridge::name_refers_to_ovs(ctx, bridge)?,
@@ -284,10 +274,7 @@ pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option
 /// Fails if a request without VLANs names an existing trunk tunnel that has no native (untagged)
 /// VLAN.
 pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> {
-    let trunk = ctx
-        .registry()?
-        .tunnel(&spec.name)?
-        .and_then(|record| record.vlans.as_trunk());
+    let trunk = ctx.registry()?.tunnel(&spec.name)?.and_then(|record| record.vlans.as_trunk());
 
     match trunk {
         Some(trunk) if trunk.native().is_none() && spec.vlans.is_empty() => Err(Error::conflict(
@@ -415,11 +402,8 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
         Some(_) if tunnel::is_fallback_device(name.as_str()) => Err(Error::conflict(
             "it is the kernel's fallback device, which carries no traffic and cannot be removed",
         )),
-        Some(_) => Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed").with_hint(
-                format!("remove it yourself: {}", command!("ip link del", name)),
-            ),
-        ),
+        Some(_) => Err(Error::conflict("it is not managed by netpipe, so it was not removed")
+            .with_hint(format!("remove it yourself: {}", command!("ip link del", name)))),
     }
 }
 
@@ -437,11 +421,9 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
     let mut entries = Vec::new();
     for record in ctx.registry()?.tunnel_record_results()? {
         match record {
-            Ok(record) => entries.push(take_links_of_record(
-                record,
-                &mut kernel_tunnels,
-                &mut ports,
-            )),
+            Ok(record) => {
+                entries.push(take_links_of_record(record, &mut kernel_tunnels, &mut ports))
+            }
             Err((_, error)) => ctx.warn(error.to_string()),
         }
     }
@@ -453,10 +435,7 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
         });
     }
     for port in ports {
-        entries.push(TunnelListEntry {
-            ovs_port: Some(port),
-            ..TunnelListEntry::default()
-        });
+        entries.push(TunnelListEntry { ovs_port: Some(port), ..TunnelListEntry::default() });
     }
 
     entries.sort_by(|a, b| a.name().cmp(b.name()));
@@ -473,9 +452,7 @@ fn take_links_of_record(
     // A kernel link is recognised by the alias that netpipe gave it. An Open vSwitch port must be
     // netpipe's (`owned`), and have one of the record's names.
     let is_recorded_link = |tunnel: &mut KernelTunnel| {
-        link_records
-            .iter()
-            .any(|link| tunnel.link.alias == Some(link.owner_mark()))
+        link_records.iter().any(|link| tunnel.link.alias == Some(link.owner_mark()))
     };
     let is_recorded_port = |port: &mut OvsTunnelPort| port.owned && record.has_link(&port.name);
     let matching_tunnels: Vec<_> = kernel_tunnels.extract_if(.., is_recorded_link).collect();
@@ -484,24 +461,14 @@ fn take_links_of_record(
     // If any link of the tunnel is missing, the entry shows just the record.
     let has_all_links = matching_tunnels.len() + matching_ports.len() == link_records.len();
     if !has_all_links {
-        return TunnelListEntry {
-            record: Some(record),
-            ..TunnelListEntry::default()
-        };
+        return TunnelListEntry { record: Some(record), ..TunnelListEntry::default() };
     }
 
     // A tunnel may have one link per peer. Show the link that has the tunnel's own name.
-    let kernel_tunnel = matching_tunnels
-        .into_iter()
-        .find(|tunnel| tunnel.link.alias == Some(record.owner_mark()));
-    let ovs_port = matching_ports
-        .into_iter()
-        .find(|port| port.name == record.name.as_str());
-    TunnelListEntry {
-        record: Some(record),
-        kernel_tunnel,
-        ovs_port,
-    }
+    let kernel_tunnel =
+        matching_tunnels.into_iter().find(|tunnel| tunnel.link.alias == Some(record.owner_mark()));
+    let ovs_port = matching_ports.into_iter().find(|port| port.name == record.name.as_str());
+    TunnelListEntry { record: Some(record), kernel_tunnel, ovs_port }
 }
 
 pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
@@ -509,9 +476,8 @@ pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Resul
     // only warn about it.
     ctx.registry()?.tunnel(name)?;
 
-    let entry = list_recorded_and_foreign(ctx)?
-        .into_iter()
-        .find(|entry| entry.name() == name.as_str());
+    let entry =
+        list_recorded_and_foreign(ctx)?.into_iter().find(|entry| entry.name() == name.as_str());
     entry.ok_or_else(|| {
         Error::not_found(format!("no such tunnel: {name}")).with_hint("see `netpipe tunnel list`")
     })
@@ -527,9 +493,9 @@ pub fn list_recorded_and_unrecorded_ovs(ctx: &Context) -> Result<Vec<TunnelRecor
 /// Finds a tunnel by name among this host's recorded tunnels and unrecorded Open vSwitch tunnels.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     match ctx.registry()?.tunnel(name)? {
-        None => Ok(ovs_tunnel::list_unrecorded(ctx)?
-            .into_iter()
-            .find(|record| record.name == *name)),
+        None => {
+            Ok(ovs_tunnel::list_unrecorded(ctx)?.into_iter().find(|record| record.name == *name))
+        }
         recorded => Ok(recorded),
     }
 }
@@ -538,19 +504,16 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
 /// may be changed only by a command that names the whole tunnel.
 pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.shared_tunnels()?;
-    let mesh_record = tunnels
-        .iter()
-        .find(|record| record.name != *name && record.has_link(name.as_str()));
+    let mesh_record =
+        tunnels.iter().find(|record| record.name != *name && record.has_link(name.as_str()));
     let Some(TunnelRecord { name: mesh, .. }) = mesh_record else {
         return Ok(());
     };
 
-    Err(
-        Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(format!(
-            "specify `{mesh}`; for its hosts, see `{}`",
-            command!("netpipe tunnel peer list", mesh)
-        )),
-    )
+    Err(Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(format!(
+        "specify `{mesh}`; for its hosts, see `{}`",
+        command!("netpipe tunnel peer list", mesh)
+    )))
 }
 
 /// Resumes the work of a killed command. Finishes a pending change of the tunnel, or raises the

@@ -84,20 +84,11 @@ pub(super) fn choose_for_new_tunnel(
         mtu_refit::fit_tunnel_to_bridge(ctx, &bridge, record)?;
         reject_narrow_link(ctx, &bridge, record)?;
         if record.port_mtu() < IPV6_MIN_MTU {
-            check_mtu_allows_ipv6(
-                &name,
-                &addresses::list_current(ctx, &name)?,
-                record.port_mtu(),
-            )?;
+            check_mtu_allows_ipv6(&name, &addresses::list_current(ctx, &name)?, record.port_mtu())?;
         }
     }
 
-    warnings.extend(larger_port_mtu_warning(
-        ctx,
-        netlink,
-        record,
-        &underlay_interface,
-    )?);
+    warnings.extend(larger_port_mtu_warning(ctx, netlink, record, &underlay_interface)?);
     Ok(warnings)
 }
 
@@ -110,16 +101,14 @@ fn reject_narrow_link(
     if !tunnel_to_limit(record).is_rigid {
         return Ok(());
     }
-    bridge
-        .reject_narrow_port(ctx, "a VXLAN tunnel with --dev", record.mtu)
-        .map_err(|error| {
-            // Lowering the bridge that carries the tunnel would only lower the tunnel further.
-            if record.dev == record.bridge {
-                error.replace_hints(mtu_refit::RIGID_TUNNEL_ADVICE)
-            } else {
-                error.with_hint(format!("or {}", mtu_refit::RIGID_TUNNEL_ADVICE))
-            }
-        })
+    bridge.reject_narrow_port(ctx, "a VXLAN tunnel with --dev", record.mtu).map_err(|error| {
+        // Lowering the bridge that carries the tunnel would only lower the tunnel further.
+        if record.dev == record.bridge {
+            error.replace_hints(mtu_refit::RIGID_TUNNEL_ADVICE)
+        } else {
+            error.with_hint(format!("or {}", mtu_refit::RIGID_TUNNEL_ADVICE))
+        }
+    })
 }
 
 /// Returns the record with a link MTU that suits its bridge now. Fails if plugging the link in would
@@ -223,16 +212,8 @@ fn require_minimum_mtu(
     record: &TunnelRecord,
     underlay_interface: &UnderlayInterface,
 ) -> Result<()> {
-    let carries_ipv6 = record
-        .addresses
-        .iter()
-        .chain(&record.routes)
-        .any(IpNetwork::is_ipv6);
-    let min_mtu = if carries_ipv6 {
-        IPV6_MIN_MTU
-    } else {
-        ETH_MIN_MTU
-    };
+    let carries_ipv6 = record.addresses.iter().chain(&record.routes).any(IpNetwork::is_ipv6);
+    let min_mtu = if carries_ipv6 { IPV6_MIN_MTU } else { ETH_MIN_MTU };
     if record.mtu >= min_mtu {
         return Ok(());
     }

@@ -21,9 +21,7 @@ pub fn keep_unnamed_options(
     let mut spec = named.clone();
     keep_destinations(record, &mut spec);
 
-    spec.local = spec
-        .local
-        .or(encap.local.filter(|_| record.chosen_local.is_none()));
+    spec.local = spec.local.or(encap.local.filter(|_| record.chosen_local.is_none()));
     spec.dev = spec.dev.or_else(|| record.dev.clone());
     spec.ttl = spec.ttl.or(Some(encap.ttl));
     spec.tos = spec.tos.or(Some(encap.tos));
@@ -34,9 +32,7 @@ pub fn keep_unnamed_options(
     if spec.kind.is_gre() && encap.kind.is_gre() {
         spec.key = spec.key.or(encap.id.map(TunnelKey));
     } else if !spec.kind.is_gre() && !encap.kind.is_gre() {
-        let own_port = encap
-            .port
-            .filter(|_| encap.port != encap.kind.default_udp_port());
+        let own_port = encap.port.filter(|_| encap.port != encap.kind.default_udp_port());
         spec.vni = spec.vni.or(encap.id.map(Vni));
         spec.port = spec.port.or(own_port.map(UdpPort));
     }

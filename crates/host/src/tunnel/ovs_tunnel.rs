@@ -93,17 +93,10 @@ pub(super) fn plan_create_or_update_ports(
 
     // A new port copies the VLANs of the tunnel's existing ports, because the record may not list
     // them all.
-    let sibling_vlan = existing_ports
-        .iter()
-        .flatten()
-        .find_map(|port| port.row.access_or_trunk_vlan());
+    let sibling_vlan =
+        existing_ports.iter().flatten().find_map(|port| port.row.access_or_trunk_vlan());
 
-    let planner = PortPlanner {
-        old_record,
-        record,
-        bridge_name,
-        bridge: &bridge,
-    };
+    let planner = PortPlanner { old_record, record, bridge_name, bridge: &bridge };
     for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
         if let Some(existing_port) = existing_port {
             steps.extend(planner.plan_update(link, &existing_port)?);
@@ -210,13 +203,7 @@ fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     let mac = linux_bridge::default_mac(ctx, &bridge.name);
     let mtu = None;
     let accept_ra = linux_bridge::read_default_accept_ra();
-    Ok(plan::create_bridge_steps(
-        bridge,
-        store,
-        mac,
-        mtu,
-        accept_ra.as_deref(),
-    ))
+    Ok(plan::create_bridge_steps(bridge, store, mac, mtu, accept_ra.as_deref()))
 }
 
 /// Plans disabling `accept_ra` on an automatically created bridge and setting it up, if a killed
@@ -232,9 +219,8 @@ fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<S
 
     let name = &bridge.name;
     let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
-    let mut steps: Vec<_> = disable_accept_ra_step(name, accept_ra.as_deref())
-        .into_iter()
-        .collect();
+    let mut steps: Vec<_> =
+        disable_accept_ra_step(name, accept_ra.as_deref()).into_iter().collect();
     steps.push(Step::new_link_up(NetnsSide::Host, name));
     Ok(steps)
 }
@@ -310,9 +296,7 @@ fn desired_trunk(
     let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, default_pvid);
     let merged_vlans = record.vlans.applied_to(unrecorded_vlans, default_pvid);
 
-    let trunk = merged_vlans
-        .as_trunk()
-        .or_else(|| record.vlans.as_trunk())?;
+    let trunk = merged_vlans.as_trunk().or_else(|| record.vlans.as_trunk())?;
     Some(PortVlanMode::Trunk(trunk))
 }
 
@@ -321,10 +305,7 @@ fn desired_trunk(
 pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
     let mut netlink = ctx.open_host_netlink()?;
     let existing_link = links::find(&mut netlink, name)?;
-    let link_spec = LinkSpec {
-        kind: Some(LinkKind::Ovs),
-        name: name.clone(),
-    };
+    let link_spec = LinkSpec { kind: Some(LinkKind::Ovs), name: name.clone() };
 
     let bridge = ovs::resolve_link_spec_as_bridge(
         &mut netlink,
@@ -363,11 +344,7 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
 fn build_interface_options(link: &TunnelRecord) -> BTreeMap<String, String> {
     let encap = &link.encap;
     let format_or_inherit = |number: u8, inherit_value: u8| {
-        if number == inherit_value {
-            "inherit".to_owned()
-        } else {
-            number.to_string()
-        }
+        if number == inherit_value { "inherit".to_owned() } else { number.to_string() }
     };
     let mut options = BTreeMap::new();
     let mut set_option = |key: &str, value: String| {
@@ -441,12 +418,8 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         return Ok(Vec::new());
     }
 
-    let mut steps = Vec::from_iter(
-        record
-            .per_link_records()
-            .iter()
-            .map(|link| plan_port_deletion(ctx, link)),
-    );
+    let mut steps =
+        Vec::from_iter(record.per_link_records().iter().map(|link| plan_port_deletion(ctx, link)));
 
     // If no attachment uses the bridge, try deleting it too. The step's `mark` and `only_unused`
     // restrict that to an automatically created bridge without ports or addresses.
@@ -469,14 +442,8 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
             ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?
         && port.owner_mark() != Some(TUNNEL_OWNER_MARK)
     {
-        return Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed").with_hint(
-                format!(
-                    "remove it yourself: {}",
-                    command!("ovs-vsctl del-port", name)
-                ),
-            ),
-        );
+        return Err(Error::conflict("it is not managed by netpipe, so it was not removed")
+            .with_hint(format!("remove it yourself: {}", command!("ovs-vsctl del-port", name))));
     }
     Ok(())
 }
@@ -486,20 +453,16 @@ pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
         _ if spec.first_destination().is_none() => {
             ("needs --remote", "specify the other host's address")
         }
-        TunnelSpec { dev: Some(_), .. } => (
-            "takes no --dev",
-            "the kernel's route to the remote selects it; see `ip route get`",
-        ),
+        TunnelSpec { dev: Some(_), .. } => {
+            ("takes no --dev", "the kernel's route to the remote selects it; see `ip route get`")
+        }
         TunnelSpec { mtu: Some(_), .. } => (
             "has no MTU of its own",
             "pass --mtu to `netpipe attach` instead, if the derived MTU is too large",
         ),
-        TunnelSpec {
-            learning: false, ..
-        } => (
-            "does not learn MACs, so --no-learning has no effect",
-            "omit it",
-        ),
+        TunnelSpec { learning: false, .. } => {
+            ("does not learn MACs, so --no-learning has no effect", "omit it")
+        }
         _ => return Ok(()),
     };
     Err(Error::usage(format!("an Open vSwitch tunnel {problem}")).with_hint(hint))
@@ -516,9 +479,7 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
     let mut ports = Vec::new();
     for bridge in ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)? {
         for port in bridge.ports_except_local() {
-            let Some(interface) = port
-                .first_interface()
-                .filter(|interface| interface.is_tunnel())
+            let Some(interface) = port.first_interface().filter(|interface| interface.is_tunnel())
             else {
                 continue;
             };
@@ -529,9 +490,7 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
             ports.push(OvsTunnelPort {
                 name: port.name.clone(),
                 bridge: bridge.name.clone(),
-                vlan: port
-                    .access_or_trunk_vlan()
-                    .and_then(|vlan| vlan.access_vlan()),
+                vlan: port.access_or_trunk_vlan().and_then(|vlan| vlan.access_vlan()),
                 encap: parse_encap_options(kind, &interface.options),
                 mtu: ovs::compute_tunnel_mtu(&mut netlink, interface),
                 owned: port.owner_mark() == Some(TUNNEL_OWNER_MARK),

@@ -44,30 +44,26 @@ pub fn add(
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<bool> {
     let peer_ip = peer.peer().unwrap_or(peer.named);
-    with_error_context(
-        &format!("cannot add the peer {peer_ip} to `{name}`"),
-        || {
-            check_tunnel_endpoint("the peer", peer_ip, "specify another host's address")?;
-            transition::await_or_finish_pending_change(ctx, name, write_guards)?;
+    with_error_context(&format!("cannot add the peer {peer_ip} to `{name}`"), || {
+        check_tunnel_endpoint("the peer", peer_ip, "specify another host's address")?;
+        transition::await_or_finish_pending_change(ctx, name, write_guards)?;
 
-            let outcome =
-                amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
-                    check_supports_peers(record)?;
-                    let mut after = record.clone();
-                    if let Some(address) = peer.peer() {
-                        after.add_remote(address);
-                    }
-                    after.add_hosts(&peer.host);
-                    PeerAndVlanChange::new(ctx, record, after)
-                })?;
+        let outcome = amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
+            check_supports_peers(record)?;
+            let mut after = record.clone();
+            if let Some(address) = peer.peer() {
+                after.add_remote(address);
+            }
+            after.add_hosts(&peer.host);
+            PeerAndVlanChange::new(ctx, record, after)
+        })?;
 
-            super::hosts::note_or_warn(ctx);
-            crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-                collector.check_tunnel(name.as_str(), &outcome.record.encap, &[peer_ip])
-            });
-            Ok(outcome.changed)
-        },
-    )
+        super::hosts::note_or_warn(ctx);
+        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+            collector.check_tunnel(name.as_str(), &outcome.record.encap, &[peer_ip])
+        });
+        Ok(outcome.changed)
+    })
 }
 
 /// Removes a peer, and returns whether it existed.
@@ -81,20 +77,17 @@ pub fn delete(
     host: IpAddr,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<bool> {
-    with_error_context(
-        &format!("cannot remove the peer {host} of `{name}`"),
-        || {
-            // If `host` is the `--remote` and another peer exists, that peer takes its place. In
-            // every other case, this changes nothing and returns `None`.
-            let promoted = transition::change_tunnel(ctx, name, write_guards, |record| {
-                Ok(with_next_peer_as_remote(record, host))
-            })?;
-            if promoted.is_some() {
-                return Ok(true);
-            }
-            remove_additional_peer(ctx, name, host, write_guards)
-        },
-    )
+    with_error_context(&format!("cannot remove the peer {host} of `{name}`"), || {
+        // If `host` is the `--remote` and another peer exists, that peer takes its place. In
+        // every other case, this changes nothing and returns `None`.
+        let promoted = transition::change_tunnel(ctx, name, write_guards, |record| {
+            Ok(with_next_peer_as_remote(record, host))
+        })?;
+        if promoted.is_some() {
+            return Ok(true);
+        }
+        remove_additional_peer(ctx, name, host, write_guards)
+    })
 }
 
 /// Returns the record in which the next peer has replaced `leaving_ip` as the `--remote`. Returns
@@ -152,20 +145,14 @@ fn remove_additional_peer(
 fn cannot_remove_remote_error(name: &IfName) -> Error {
     Error::conflict("it is the --remote of the tunnel")
         .with_hint("to replace it, repeat `netpipe tunnel add` with another --remote and --exact")
-        .with_hint(format!(
-            "or remove the tunnel: {}",
-            command!("netpipe tunnel del", name)
-        ))
+        .with_hint(format!("or remove the tunnel: {}", command!("netpipe tunnel del", name)))
 }
 
 /// Lists the tunnel's recorded peers, the live peers that are not recorded, and the absent hosts.
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
     let record = super::find(ctx, name)?.ok_or_else(|| amend::tunnel_not_found_error(name))?;
     let live_peers = read_live_peers(ctx, &record)?;
-    let unrecorded = live_peers
-        .iter()
-        .copied()
-        .filter(|host| !record.has_remote(*host));
+    let unrecorded = live_peers.iter().copied().filter(|host| !record.has_remote(*host));
 
     let peers = record.remotes().chain(unrecorded).map(|host| TunnelPeer {
         host,
@@ -204,11 +191,7 @@ fn read_live_peers(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> 
         underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, record)?
             .into_iter();
     Ok(match record.encap.kind {
-        TunnelKind::Vxlan => link_states
-            .flat_map(|kernel_state| kernel_state.peers)
-            .collect(),
-        _ => link_states
-            .filter_map(|kernel_state| kernel_state.tunnel?.encap.remote)
-            .collect(),
+        TunnelKind::Vxlan => link_states.flat_map(|kernel_state| kernel_state.peers).collect(),
+        _ => link_states.filter_map(|kernel_state| kernel_state.tunnel?.encap.remote).collect(),
     })
 }

@@ -61,9 +61,7 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     if limits.default_mtus().link == mtu
         && let Err(error) = bridge_mtus.update_router_link_mtus(ctx)
     {
-        ctx.warn(format!(
-            "the gateways on `{bridge}` may keep their MTU: {error}"
-        ));
+        ctx.warn(format!("the gateways on `{bridge}` may keep their MTU: {error}"));
     }
 }
 
@@ -84,9 +82,7 @@ fn list_attachments_to_lower(
 
     let mut to_lower = Vec::new();
     for record in ctx.registry()?.attachments_on_link(bridge)? {
-        let mtu = record
-            .mtu
-            .min(limits.narrowest_tunnel(record.access_vlan()));
+        let mtu = record.mtu.min(limits.narrowest_tunnel(record.access_vlan()));
         let port_mtu = resize_record(&limits, &record, mtu).port_mtu();
         if mtu < record.mtu || port_mtu < record.port_mtu() {
             to_lower.push((record, mtu));

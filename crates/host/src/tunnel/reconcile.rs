@@ -155,43 +155,26 @@ fn describe_drift_of_links(ctx: &Context, record: &TunnelRecord) -> Result<Vec<S
     // it lacks.
     if problems.is_empty() {
         problems = describe_missing_settings(ctx, &mut netlink, record)?;
-        problems.extend(crate::bridge::mtu_refit::describe_narrow_tunnel_port(
-            ctx, record,
-        )?);
+        problems.extend(crate::bridge::mtu_refit::describe_narrow_tunnel_port(ctx, record)?);
     }
 
-    problems.extend(address_drift::describe_dad_failures(
-        &mut netlink,
-        name,
-        &record.addresses,
-    )?);
+    problems.extend(address_drift::describe_dad_failures(&mut netlink, name, &record.addresses)?);
 
     let current = find_current_paths(&mut netlink, record)?;
-    let is_recorded = |path: &&PeerPath| {
-        record
-            .path_to(path.peer)
-            .is_some_and(|old| old.links == path.links)
-    };
+    let is_recorded =
+        |path: &&PeerPath| record.path_to(path.peer).is_some_and(|old| old.links == path.links);
     if let Some(path) = current.paths.iter().find(|path| !is_recorded(path)) {
-        problems.push(format!(
-            "its record lacks the interface that leads to {}",
-            path.peer
-        ));
+        problems.push(format!("its record lacks the interface that leads to {}", path.peer));
     }
     problems.extend(current.detours.first().map(format_detour));
-    let record = &TunnelRecord {
-        paths: current.paths,
-        ..record.clone()
-    };
+    let record = &TunnelRecord { paths: current.paths, ..record.clone() };
 
     // Compare the address from which the tunnel sends with the host's addresses now. The host may
     // have moved to another one, as after a new DHCP lease, or have lost it without a replacement.
     match underlay::detect_moved_or_lost_source_ip(&mut netlink, record)? {
         SourceAddressStatus::Recorded => {}
         SourceAddressStatus::Moved { from, to } => {
-            problems.push(format!(
-                "it sends from {from}, but the host's address is {to}"
-            ));
+            problems.push(format!("it sends from {from}, but the host's address is {to}"));
         }
         SourceAddressStatus::Lost(local) => problems.push(format_lost_local_address(local)),
     }
@@ -210,11 +193,7 @@ fn describe_missing_settings(
     // `SetAdmin` only keeps a link down while it joins its bridge, so it stands for no difference.
     steps.retain(|step| !matches!(step, Step::Lan(HostIpConfigStep::SetAdmin { .. })));
 
-    Ok(steps
-        .iter()
-        .chain(&route_steps)
-        .map(describe_drift_fixed_by_step)
-        .collect())
+    Ok(steps.iter().chain(&route_steps).map(describe_drift_fixed_by_step).collect())
 }
 
 /// Describes the kernel links that are missing or have other endpoints. For an Open vSwitch tunnel,
@@ -247,11 +226,7 @@ fn describe_broken_links(
 }
 
 fn format_detour(detour: &Detour) -> String {
-    let Detour {
-        peer,
-        route_link,
-        recorded_links,
-    } = detour;
+    let Detour { peer, route_link, recorded_links } = detour;
     let expected = if recorded_links.is_empty() {
         "the network of the tunnel's address".into()
     } else {
@@ -375,10 +350,8 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         })?;
         // If a link is still missing or wrong after the steps, the repair cannot fix it.
         if let Some(problem) = describe_broken_links(ctx, netlink, &updated_record)?.pop() {
-            return Err(Error::failed(problem).with_hint(format!(
-                "recreate it: {}",
-                command!("netpipe tunnel del", self.name)
-            )));
+            return Err(Error::failed(problem)
+                .with_hint(format!("recreate it: {}", command!("netpipe tunnel del", self.name))));
         }
 
         let route_steps = address_drift::plan_missing_subnet_routes(
@@ -389,10 +362,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         run_steps_or_roll_back(ctx, netlink, &route_steps)?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &updated_record.name);
 
-        if let Some(detour) = find_current_paths(netlink, &updated_record)?
-            .detours
-            .first()
-        {
+        if let Some(detour) = find_current_paths(netlink, &updated_record)?.detours.first() {
             return Err(Error::failed(format_detour(detour)).with_hint(
                 "restore the route, or repeat `netpipe tunnel add` with --exact and another --local",
             ));
@@ -434,10 +404,8 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
         return Ok(None);
     };
 
-    Ok(
-        lifecycle::finish_or_undo_interrupted_record(ctx, &mut ctx.open_host_netlink()?, &record)?
-            .into_remaining_record(),
-    )
+    Ok(lifecycle::finish_or_undo_interrupted_record(ctx, &mut ctx.open_host_netlink()?, &record)?
+        .into_remaining_record())
 }
 
 /// Returns a copy of the record in which the facts about the host are up to date:
@@ -460,11 +428,7 @@ pub(super) fn record_with_current_boot_and_local_ip(
     let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.port_mtu());
 
     let is_same_boot = record.boot_id == ctx.boot_id()?;
-    let recorded_bridge_mtu = if is_same_boot {
-        record.bridge_mtu
-    } else {
-        None
-    };
+    let recorded_bridge_mtu = if is_same_boot { record.bridge_mtu } else { None };
 
     let mut after = TunnelRecord {
         boot_id: ctx.boot_id()?.to_owned(),

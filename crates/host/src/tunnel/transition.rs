@@ -156,13 +156,9 @@ pub(super) fn list_bridges_with_mtu_change<'r>(
 impl TunnelTransition<'_> {
     /// Replaces `stored_record` with the pending record: `after`, with `before` embedded in it.
     fn write_record(self, stored_record: &TunnelRecord) -> Result<()> {
-        let pending_record = TunnelRecord {
-            replaces: Some(Box::new(self.before.clone())),
-            ..self.after.clone()
-        };
-        self.ctx
-            .registry()?
-            .update_record(stored_record, &pending_record)
+        let pending_record =
+            TunnelRecord { replaces: Some(Box::new(self.before.clone())), ..self.after.clone() };
+        self.ctx.registry()?.update_record(stored_record, &pending_record)
     }
 
     /// Returns the stored record, or `None` if another command has changed or removed it since this
@@ -195,9 +191,7 @@ impl TunnelTransition<'_> {
         Err(match self.undo() {
             Ok(()) => error.with_hint("the previous tunnel has been restored"),
             Err(undo_error) => error
-                .with_hint(format!(
-                    "the previous tunnel could not be restored: {undo_error}"
-                ))
+                .with_hint(format!("the previous tunnel could not be restored: {undo_error}"))
                 .with_hint("run `netpipe check --repair`"),
         })
     }
@@ -213,12 +207,8 @@ impl TunnelTransition<'_> {
     /// Restores the old tunnel by running the change in reverse.
     fn undo(self) -> Result<()> {
         let lock = self.ctx.lock_tunnel(&self.after.name)?;
-        let reverse = Self {
-            before: self.after,
-            after: self.before,
-            mode: TransitionMode::Undo,
-            ..self
-        };
+        let reverse =
+            Self { before: self.after, after: self.before, mode: TransitionMode::Undo, ..self };
         // Make the reverse change pending first, so that a repair would finish the undo if this
         // command is killed.
         let stored_record = self.read_record()?.ok_or_else(concurrent_change_error)?;
@@ -230,15 +220,8 @@ impl TunnelTransition<'_> {
     }
 
     fn lock_bridges(self) -> Result<Vec<FileLock>> {
-        let names = self
-            .before
-            .bridge
-            .iter()
-            .chain(&self.after.bridge)
-            .collect();
-        let (locks, _links) = self
-            .ctx
-            .lock_links(&mut self.ctx.open_host_netlink()?, &names)?;
+        let names = self.before.bridge.iter().chain(&self.after.bridge).collect();
+        let (locks, _links) = self.ctx.lock_links(&mut self.ctx.open_host_netlink()?, &names)?;
         Ok(locks)
     }
 
@@ -299,16 +282,11 @@ impl TunnelTransition<'_> {
     }
 
     fn plan_link_steps(self) -> Result<Vec<Step>> {
-        let Self {
-            ctx, before, after, ..
-        } = self;
+        let Self { ctx, before, after, .. } = self;
         let mut steps = link_changes::plan_links_from_old_to_new_record(ctx, before, after)?;
         // A command that was killed while removing addresses may have left `promote_secondaries` on.
         if self.mode == TransitionMode::Resumed && !after.ovs {
-            steps.extend(addresses::plan_promote_secondaries_reset(
-                &after.name,
-                &before.addresses,
-            ));
+            steps.extend(addresses::plan_promote_secondaries_reset(&after.name, &before.addresses));
         }
         Ok(steps)
     }
@@ -329,20 +307,13 @@ impl TunnelTransition<'_> {
         // Plan and apply the new record a second time to restore routes: the kernel deletes a
         // link's routes together with its last IPv4 address.
         let mut netlink = ctx.open_host_netlink()?;
-        executor.run_steps(&reconcile::plan_converge_to_record(
-            ctx,
-            &mut netlink,
-            after,
-            after,
-        )?)
+        executor.run_steps(&reconcile::plan_converge_to_record(ctx, &mut netlink, after, after)?)
     }
 
     /// Updates the MTUs of the bridges and their ports. Then marks the tunnel change as complete,
     /// by clearing `replaces` in the stored record.
     fn update_mtus_and_commit(self) -> Result<()> {
-        let Self {
-            ctx, before, after, ..
-        } = self;
+        let Self { ctx, before, after, .. } = self;
 
         // No tunnel or bridge lock is held here, because each container has to be locked first.
         for bridge in list_bridges_with_mtu_change(before, after) {
@@ -359,10 +330,7 @@ impl TunnelTransition<'_> {
         let _bridge_locks = self.lock_bridges()?;
         let record = self.read_record()?.ok_or_else(concurrent_change_error)?;
         self.remove_old_bridge_settings()?;
-        let committed_record = TunnelRecord {
-            replaces: None,
-            ..record.clone()
-        };
+        let committed_record = TunnelRecord { replaces: None, ..record.clone() };
         ctx.registry()?.update_record(&record, &committed_record)?;
         // Until now, the table has also allowed the peers of the old record.
         tunnel_firewall::sync_table(&ctx.to_uninterruptible())
@@ -371,9 +339,7 @@ impl TunnelTransition<'_> {
     /// Removes bridge settings that only the tunnel's old configuration needed, and an automatic
     /// bridge that is now unused.
     fn remove_old_bridge_settings(self) -> Result<()> {
-        let Self {
-            ctx, before, after, ..
-        } = self;
+        let Self { ctx, before, after, .. } = self;
 
         if let Some(bridge) = &before.bridge {
             self.clean_up_old_bridge(bridge)?;
@@ -395,9 +361,7 @@ impl TunnelTransition<'_> {
     /// Turns off VLAN filtering that only the old tunnel needed, and deletes the bridge if it was
     /// created automatically and is now unused.
     fn clean_up_old_bridge(self, bridge: &IfName) -> Result<()> {
-        let Self {
-            ctx, before, after, ..
-        } = self;
+        let Self { ctx, before, after, .. } = self;
         let recorded_config = bridge_record::find(ctx, bridge)?.and_then(|record| record.config);
         let is_filtering_configured = recorded_config.is_some_and(|config| config.vlans.is_some());
 
@@ -406,9 +370,7 @@ impl TunnelTransition<'_> {
         if before.port_vlans().is_some() && !is_filtering_configured {
             steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
         }
-        steps.extend(link_changes::plan_unused_bridge_deletion(
-            ctx, before, after,
-        )?);
+        steps.extend(link_changes::plan_unused_bridge_deletion(ctx, before, after)?);
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
         bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
         Ok(())

@@ -22,10 +22,8 @@ use netpipe_sys::{bridge_vlan, fdb};
 /// them, but that have no record, not even an unreadable one.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     let records = ctx.registry()?.tunnel_record_results()?.into_iter();
-    let unreadable_names: Vec<_> = records
-        .filter_map(|result| result.err())
-        .map(|(name, _error)| name)
-        .collect();
+    let unreadable_names: Vec<_> =
+        records.filter_map(|result| result.err()).map(|(name, _error)| name).collect();
     let kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?);
 
     let mut names = Vec::new();
@@ -111,10 +109,7 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     };
 
     let all_tunnels = tunnel::list(&mut netlink).or_fail_with(|| format_lookup_error(name))?;
-    if all_tunnels
-        .iter()
-        .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
-    {
+    if all_tunnels.iter().any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name)) {
         // This is an additional per-peer link of a tunnel. It is recorded together with that
         // tunnel's first link.
         return Ok(());
@@ -122,9 +117,7 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
 
     let key = keys::tunnel_key(&ctx.host, name);
     if let Some(value) = ctx.records.journal_records().get(&key) {
-        return ctx
-            .registry()?
-            .insert_record(&decode::<TunnelRecord>(&key, value)?);
+        return ctx.registry()?.insert_record(&decode::<TunnelRecord>(&key, value)?);
     }
 
     insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &all_tunnels)
@@ -196,9 +189,8 @@ fn read_bridge_port_vlans(
     port: &Link,
     host_links: &[Link],
 ) -> Result<VlanEdits> {
-    let filtering_bridge = host_links
-        .iter()
-        .find(|link| Some(link.index) == port.master && link.vlan_filtering);
+    let filtering_bridge =
+        host_links.iter().find(|link| Some(link.index) == port.master && link.vlan_filtering);
     let Some(bridge) = filtering_bridge else {
         return Ok(VlanEdits::default());
     };

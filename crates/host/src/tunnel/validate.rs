@@ -24,10 +24,7 @@ pub(super) fn check_peers_and_vlans(
     before: Option<&TunnelRecord>,
     record: &TunnelRecord,
 ) -> Result<Vec<String>> {
-    record
-        .encap
-        .kind
-        .check_peer_count(record.peers.len(), record.ovs)?;
+    record.encap.kind.check_peer_count(record.peers.len(), record.ovs)?;
 
     let mut warnings = Vec::new();
     // `peers` has the remote hosts besides the first one, which is `encap.remote`.
@@ -65,10 +62,7 @@ fn adds_peers_or_changes_vlans(before: Option<&TunnelRecord>, record: &TunnelRec
         return true;
     };
     old_record.vlans != record.vlans
-        || record
-            .peers
-            .iter()
-            .any(|peer| !old_record.has_remote(*peer))
+        || record.peers.iter().any(|peer| !old_record.has_remote(*peer))
 }
 
 fn reject_used_keys_of_new_links(
@@ -96,9 +90,8 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
     // A multicast group stands for any number of hosts.
     let has_several_hosts = remote.iter().chain(&record.peers).count() > 1
         || remote.is_some_and(|ip| ip.is_multicast());
-    let has_several_vlans = record
-        .port_vlans()
-        .is_some_and(|vlans| vlans.all_vlans().ids().count() > 1);
+    let has_several_vlans =
+        record.port_vlans().is_some_and(|vlans| vlans.all_vlans().ids().count() > 1);
 
     (record.encap.learning && !record.ovs && has_several_hosts && has_several_vlans).then(|| {
         format!(
@@ -111,15 +104,10 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
 
 fn check_peer_address(record: &TunnelRecord, peer: IpAddr) -> Result<()> {
     check_tunnel_endpoint("the peer", peer, "specify another host's address")?;
-    let local_differs = record
-        .encap
-        .local
-        .is_some_and(|ip| ip.is_ipv6() != peer.is_ipv6());
+    let local_differs = record.encap.local.is_some_and(|ip| ip.is_ipv6() != peer.is_ipv6());
     if local_differs || peer.is_ipv6() != record.encap.is_over_ipv6() {
-        return Err(
-            Error::usage("the tunnel's other endpoints have a different address family")
-                .with_hint("specify an address of that family"),
-        );
+        return Err(Error::usage("the tunnel's other endpoints have a different address family")
+            .with_hint("specify an address of that family"));
     }
     Ok(())
 }
@@ -194,13 +182,9 @@ fn check_can_filter_vlans(
 /// Fails if an attachment is an isolated port of the bridge. Such a port could not reach the hosts
 /// behind a tunnel that has one port per peer (a mesh).
 fn reject_isolated_attachments(ctx: &Context, bridge_name: &IfName) -> Result<()> {
-    let isolated = ctx
-        .registry()?
-        .find_attachments_on_link(bridge_name, |attachment| {
-            attachment
-                .bridge_flags
-                .contains(&BridgeOrPortFlag::Isolated)
-        })?;
+    let isolated = ctx.registry()?.find_attachments_on_link(bridge_name, |attachment| {
+        attachment.bridge_flags.contains(&BridgeOrPortFlag::Isolated)
+    })?;
     let Some(attachment) = isolated.first() else {
         return Ok(());
     };

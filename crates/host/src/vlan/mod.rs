@@ -65,10 +65,7 @@ struct EditReplacement {
 
 impl EditReplacement {
     fn of_all(recorded: VlanEdits, new: &VlanEdits) -> Self {
-        Self {
-            to_undo: recorded,
-            new: new.clone(),
-        }
+        Self { to_undo: recorded, new: new.clone() }
     }
 }
 
@@ -168,10 +165,7 @@ fn plan_tunnel_change(
     compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
 ) -> Result<PeerAndVlanChange> {
     let EditReplacement { to_undo, new } = compute_edits(&record.vlans)?;
-    let after = TunnelRecord {
-        vlans: new,
-        ..record.clone()
-    };
+    let after = TunnelRecord { vlans: new, ..record.clone() };
     let mut change = PeerAndVlanChange::new(ctx, record, after)?;
     // Removals are planned against `outdated`, so this also removes requested VLANs that were never
     // recorded.
@@ -260,11 +254,7 @@ fn compute_edits_of_present_or_missing_port(
         Err(error) if error.kind() == ErrorKind::NotFound && op == VlanOp::Del => {
             let mut after = edits.clone();
             after.added.remove(&request.vlans);
-            if after == *edits {
-                Err(error)
-            } else {
-                Ok(after)
-            }
+            if after == *edits { Err(error) } else { Ok(after) }
         }
         result => result,
     }
@@ -284,10 +274,8 @@ fn compute_linux_port_edits(
     let default_pvid = bridge.link.default_pvid;
     // Start from the port's VLANs as they should be now: the kernel's, with the recorded edits
     // applied.
-    let old_vlans = edits.applied_to(
-        read_port_vlans(&mut ctx.open_host_netlink()?, &port)?,
-        default_pvid,
-    );
+    let old_vlans =
+        edits.applied_to(read_port_vlans(&mut ctx.open_host_netlink()?, &port)?, default_pvid);
     let new_vlans = match op {
         VlanOp::Add => compute_vlans_after_add(&old_vlans, request)?,
         VlanOp::Del => compute_vlans_after_delete(&old_vlans, request, &bridge, &port)?,
@@ -344,12 +332,12 @@ fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> R
     {
         let bridge = &request.bridge;
         let port = &request.port;
-        return Err(
-            Error::conflict(format!("it is already in VLAN {id}, untagged")).with_hint(format!(
+        return Err(Error::conflict(format!("it is already in VLAN {id}, untagged")).with_hint(
+            format!(
                 "pass --untagged too, or remove the VLAN first: {}",
                 command!("netpipe vlan del", bridge, port, id)
-            )),
-        );
+            ),
+        ));
     }
 
     let mut after = before.clone();
@@ -406,10 +394,7 @@ fn find_tunnel_for_port(
     port: &IfName,
 ) -> Result<Option<TunnelRecord>> {
     crate::tunnel::reject_mesh_peer_link(ctx, port)?;
-    Ok(ctx
-        .registry()?
-        .tunnel(port)?
-        .filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
+    Ok(ctx.registry()?.tunnel(port)?.filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
 }
 
 fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
@@ -465,10 +450,7 @@ fn require_port_of_given_bridge<'a>(
                 command!("netpipe bridge show", bridge_name)
             )),
         None => Error::not_found(format!("no such link on this host: {name}"))
-            .with_hint(format!(
-                "see `{}`",
-                command!("netpipe bridge show", bridge_name)
-            ))
+            .with_hint(format!("see `{}`", command!("netpipe bridge show", bridge_name)))
             .with_hint("for a container, pass --vlan to its `netpipe attach` command"),
     })
 }
@@ -508,10 +490,12 @@ fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     let record = ctx.registry()?.tunnel(port)?;
     match record.filter(|record| record.vlan.is_some()) {
         None => Ok(()),
-        Some(_) => Err(Error::conflict(format!(
-            "the port is the tunnel `{port}`, which has a VLAN"
-        ))
-        .with_hint("repeat `netpipe tunnel add` with another --vlan or --trunk, and --exact")),
+        Some(_) => {
+            Err(Error::conflict(format!("the port is the tunnel `{port}`, which has a VLAN"))
+                .with_hint(
+                    "repeat `netpipe tunnel add` with another --vlan or --trunk, and --exact",
+                ))
+        }
     }
 }
 
@@ -546,11 +530,8 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
         let host_end = record.host_ifname.as_ref()?.to_string();
         Some((host_end, record))
     };
-    let mut records: HashMap<_, _> = attachments
-        .records
-        .into_iter()
-        .filter_map(key_by_host_end)
-        .collect();
+    let mut records: HashMap<_, _> =
+        attachments.records.into_iter().filter_map(key_by_host_end).collect();
 
     let mut entries = Vec::new();
     for member in list_vlan_memberships(&mut netlink)? {
@@ -559,19 +540,11 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
         };
         let record = records.remove(&member.name);
         let attachment = record.filter(|record| record.link.as_str() == bridge.name);
-        entries.push(VlanListEntry {
-            bridge,
-            member,
-            attachment,
-        });
+        entries.push(VlanListEntry { bridge, member, attachment });
     }
 
     entries.sort_by_key(|entry| {
-        (
-            entry.member.bridge,
-            !entry.member.is_bridge_itself(),
-            entry.member.index,
-        )
+        (entry.member.bridge, !entry.member.is_bridge_itself(), entry.member.index)
     });
     Ok(entries)
 }

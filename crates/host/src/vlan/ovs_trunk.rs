@@ -43,12 +43,8 @@ pub(super) fn require_vlans_as_requested(
     let Some(settings) = needed_settings else {
         return Ok(());
     };
-    Err(
-        Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(format!(
-            "do it yourself: {}",
-            command!("ovs-vsctl set port", port, ..settings)
-        )),
-    )
+    Err(Error::conflict("netpipe does not change the trunks of Open vSwitch")
+        .with_hint(format!("do it yourself: {}", command!("ovs-vsctl set port", port, ..settings))))
 }
 
 /// The VLAN settings of an Open vSwitch port (`vlan_mode` in ovs-vswitchd.conf.db(5)).
@@ -67,19 +63,11 @@ impl<'a> PortVlanSettings<'a> {
     fn from_row(port: &'a OvsPortRow) -> Self {
         // Without an explicit mode, Open vSwitch treats a port with a tag as an access port, and
         // any other as a trunk.
-        let default_mode = if port.tag.is_some() {
-            "access"
-        } else {
-            "trunk"
-        };
+        let default_mode = if port.tag.is_some() { "access" } else { "trunk" };
         let mode = port.vlan_mode.as_deref().unwrap_or(default_mode);
         let is_trunk = mode == "trunk" || mode.starts_with("native-");
         let trunks = if is_trunk {
-            port.trunks
-                .iter()
-                .copied()
-                .filter_map(VlanId::new)
-                .collect()
+            port.trunks.iter().copied().filter_map(VlanId::new).collect()
         } else {
             VlanSet::default()
         };

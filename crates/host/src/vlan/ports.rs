@@ -102,16 +102,9 @@ pub(super) fn plan(
     let steps = recorded_vlans::plan_port_vlan_changes(ctx, &record_after, to_undo)?;
     bridge::host_paths::check_steps(ctx, &steps)?;
     // A killed command may have recorded VLANs that it has neither set nor probed.
-    let adds_vlans = records_new_vlans
-        || steps
-            .iter()
-            .any(|step| adds_recorded_vlan(step, &record_after));
-    Ok(PortsChange {
-        record_before,
-        record_after,
-        adds_vlans,
-        steps,
-    })
+    let adds_vlans =
+        records_new_vlans || steps.iter().any(|step| adds_recorded_vlan(step, &record_after));
+    Ok(PortsChange { record_before, record_after, adds_vlans, steps })
 }
 
 fn adds_recorded_vlan(step: &Step, record: &BridgeRecord) -> bool {

@@ -72,9 +72,7 @@ pub struct AddedHost {
 
 impl FabricAddReport {
     fn newly_added_hosts(&self) -> impl Iterator<Item = &AddedHost> {
-        self.hosts
-            .iter()
-            .filter(|host| host.action == HostDeployOutcome::Added)
+        self.hosts.iter().filter(|host| host.action == HostDeployOutcome::Added)
     }
 }
 
@@ -105,10 +103,7 @@ fn print_local_warnings(ctx: &Context) {
 
 impl FabricAddCommand<'_> {
     fn fabric_monitor(&self) -> FabricMonitor<'_> {
-        FabricMonitor {
-            options: self.options,
-            interrupt: self.interrupt,
-        }
+        FabricMonitor { options: self.options, interrupt: self.interrupt }
     }
 
     /// Adds the hosts, after creating a fabric on this host if it is in none. `report` lists what
@@ -148,9 +143,7 @@ impl FabricAddCommand<'_> {
 
     fn add_progress_hints(&self, mut error: Error, report: &FabricAddReport) -> Error {
         let added = join_with_commas(
-            report
-                .newly_added_hosts()
-                .map(|host| escape_and_truncate(&host.host)),
+            report.newly_added_hosts().map(|host| escape_and_truncate(&host.host)),
         );
         if !added.is_empty() {
             error = error.with_hint(format!("added: {added}"));
@@ -159,9 +152,7 @@ impl FabricAddCommand<'_> {
         // The hosts are handled in order and each success is reported, so the rest of the list is
         // what remains.
         let remaining = join_with_commas(&self.destinations[report.hosts.len()..]);
-        error.with_hint(format!(
-            "not added: {remaining}; run the same command again to continue"
-        ))
+        error.with_hint(format!("not added: {remaining}; run the same command again to continue"))
     }
 
     fn add_hosts(&self, hosts: Vec<CheckedHost>, report: &mut FabricAddReport) -> Result<()> {
@@ -186,17 +177,13 @@ impl FabricAddCommand<'_> {
             None => None,
         };
 
-        if let Some(current) = existing_fabric
-            .as_ref()
-            .map(FabricPreflightConfig::transport)
+        if let Some(current) = existing_fabric.as_ref().map(FabricPreflightConfig::transport)
             && let Some(requested) = self.transport.filter(|&requested| requested != current)
         {
-            return Err(
-                Error::conflict(format!("the fabric uses {current}")).with_hint(format!(
-                    "leave --transport out, or first change it: {}",
-                    command!("netpipe fabric init --transport", requested)
-                )),
-            );
+            return Err(Error::conflict(format!("the fabric uses {current}")).with_hint(format!(
+                "leave --transport out, or first change it: {}",
+                command!("netpipe fabric init --transport", requested)
+            )));
         }
 
         // Creating a fabric starts the agent through systemd. In any other case, the agent must be
@@ -226,22 +213,14 @@ impl FabricAddCommand<'_> {
             InstallerSession::open(&label, Some(destination), self.releases, self.interrupt)?;
 
         let earlier = Vec::from_iter(
-            earlier_hosts
-                .iter()
-                .map(|host| (&*host.session.label, &host.session.facts)),
+            earlier_hosts.iter().map(|host| (&*host.session.label, &host.session.facts)),
         );
         if !known_hosts.check_host_needs_join(&session.facts, &earlier)? {
-            return Ok(CheckedHost {
-                session,
-                method: None,
-            });
+            return Ok(CheckedHost { session, method: None });
         }
 
         let method = checks::choose_install_method(&session.facts, session.is_package)?;
-        Ok(CheckedHost {
-            session,
-            method: Some(method),
-        })
+        Ok(CheckedHost { session, method: Some(method) })
     }
 
     /// Connects to all new hosts, and checks them and this host. Changes nothing except the hosts'
@@ -338,16 +317,8 @@ impl FabricAddCommand<'_> {
             ),
             None => {
                 let address = self.read_fabric_address(&name)?;
-                let version = session
-                    .facts
-                    .installed
-                    .take()
-                    .map(|program| program.version);
-                (
-                    address,
-                    version.unwrap_or_default(),
-                    HostDeployOutcome::Unchanged,
-                )
+                let version = session.facts.installed.take().map(|program| program.version);
+                (address, version.unwrap_or_default(), HostDeployOutcome::Unchanged)
             }
         };
 
@@ -356,32 +327,21 @@ impl FabricAddCommand<'_> {
         let save_destination = |options: HostGlobalOptions| {
             ssh_destination::save(&options.state_dir_or_default(), &name, destination)
         };
-        if let Err(error) = self
-            .options
-            .with_settings_file_defaults()
-            .and_then(save_destination)
-        {
+        if let Err(error) = self.options.with_settings_file_defaults().and_then(save_destination) {
             print(&format!("warning: {error}"));
         }
 
-        Ok(AddedHost {
-            host: name,
-            destination: destination.to_string(),
-            address,
-            version,
-            action,
-        })
+        Ok(AddedHost { host: name, destination: destination.to_string(), address, version, action })
     }
 
     fn read_fabric_address(&self, name: &str) -> Result<IpAddr> {
-        self.fabric_monitor()
-            .poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
-                let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
-                match hosts.get(name) {
-                    Some((_, tunnel_endpoint)) => Ok(tunnel_endpoint.address),
-                    None => Err(Error::failed("it has just left the fabric")),
-                }
-            })
+        self.fabric_monitor().poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
+            let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
+            match hosts.get(name) {
+                Some((_, tunnel_endpoint)) => Ok(tunnel_endpoint.address),
+                None => Err(Error::failed("it has just left the fabric")),
+            }
+        })
     }
 
     /// Installs netpipe on the host and joins it to the fabric, rolling back on failure. Returns
@@ -438,10 +398,7 @@ impl FabricAddCommand<'_> {
         let interrupt = &Interrupt::default();
         FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
             let admin = FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
-            let is_unused = admin
-                .list_valid_tokens()?
-                .iter()
-                .any(|(id, _)| *id == token.id());
+            let is_unused = admin.list_valid_tokens()?.iter().any(|(id, _)| *id == token.id());
             if is_unused {
                 return admin.revoke_token(token.id());
             }
@@ -482,9 +439,8 @@ impl FabricAddCommand<'_> {
     fn warn_of_faults(&self) {
         print("waiting until the fabric is ready");
         let monitor = self.fabric_monitor();
-        if let Ok(ctx) = monitor
-            .wait_until_stable(MIN_HEALTHY_DURATION)
-            .and_then(|_| monitor.open_context())
+        if let Ok(ctx) =
+            monitor.wait_until_stable(MIN_HEALTHY_DURATION).and_then(|_| monitor.open_context())
         {
             for text in health::HealthReport::collect_problem_messages(&ctx) {
                 print(&format!("warning: {text}"));

@@ -82,15 +82,11 @@ impl BinaryInstallUndoLog {
             InstallMethod::Copy(path) => {
                 let staged_member = find_raft_member_binary(&staged);
                 let member = find_raft_member_binary(path);
-                self.copy_with_backup(&staged_member, &member)
-                    .or_file_error("write", &member)?;
-                self.copy_with_backup(&staged, path)
-                    .or_file_error("write", path)
+                self.copy_with_backup(&staged_member, &member).or_file_error("write", &member)?;
+                self.copy_with_backup(&staged, path).or_file_error("write", path)
             }
             InstallMethod::Package => {
-                let backup = self
-                    .package
-                    .insert(deb_package::PackageBackup::save(&staged)?);
+                let backup = self.package.insert(deb_package::PackageBackup::save(&staged)?);
                 backup.install_new_package(&staged)
             }
         }
@@ -99,10 +95,7 @@ impl BinaryInstallUndoLog {
     /// Replaces `destination` atomically, because a container engine may run it at any moment. The
     /// new file is created in the destination's directory, so that it gets the right SELinux label.
     fn copy_with_backup(&mut self, source: &Path, destination: &Path) -> std::io::Result<()> {
-        let missing = destination
-            .ancestors()
-            .skip(1)
-            .take_while(|directory| !directory.exists());
+        let missing = destination.ancestors().skip(1).take_while(|directory| !directory.exists());
         self.directories.extend(missing.map(Path::to_owned));
         destination.parent().map_or(Ok(()), fs::create_dir_all)?;
 
@@ -119,10 +112,8 @@ impl BinaryInstallUndoLog {
 
         // Record the file before committing: the commit can fail before or after its rename, and
         // `undo` handles both.
-        self.files.push(WrittenFile {
-            path: destination.into(),
-            backup: had_file.then_some(backup),
-        });
+        self.files
+            .push(WrittenFile { path: destination.into(), backup: had_file.then_some(backup) });
         new_file.commit(Durability::Synced)
     }
 
@@ -136,9 +127,7 @@ impl BinaryInstallUndoLog {
     /// Restores the previous package or files. `may_purge` allows purging a newly installed
     /// package, which deletes netpipe's records and settings.
     pub fn undo(self, may_purge: bool) -> Result<()> {
-        let mut outcome = self
-            .package
-            .map_or(Ok(()), |package| package.restore(may_purge));
+        let mut outcome = self.package.map_or(Ok(()), |package| package.restore(may_purge));
         for WrittenFile { path, backup } in self.files.iter().rev() {
             outcome = outcome.and(restore_file(path, backup.as_deref()));
         }

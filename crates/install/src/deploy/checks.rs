@@ -72,9 +72,8 @@ impl KnownFabricHosts {
         if facts.machine == self.machine {
             return Err(Error::usage("it is this host").with_hint("list only the other hosts"));
         }
-        if let Some((label, _)) = earlier_hosts
-            .iter()
-            .find(|(_, earlier_facts)| earlier_facts.machine == facts.machine)
+        if let Some((label, _)) =
+            earlier_hosts.iter().find(|(_, earlier_facts)| earlier_facts.machine == facts.machine)
         {
             let message = format!("it is the same machine as `{label}`");
             return Err(Error::usage(message).with_hint("list each host once"));
@@ -101,13 +100,10 @@ impl KnownFabricHosts {
                 "if this machine replaces that host: {}",
                 command!("netpipe host del").operand(&facts.name)
             );
-            return Err(Error::conflict(message)
-                .with_hint(rename_hint)
-                .with_hint(remove_hint));
+            return Err(Error::conflict(message).with_hint(rename_hint).with_hint(remove_hint));
         }
-        if let Some((label, _)) = earlier_hosts
-            .iter()
-            .find(|(_, earlier_facts)| earlier_facts.name == facts.name)
+        if let Some((label, _)) =
+            earlier_hosts.iter().find(|(_, earlier_facts)| earlier_facts.name == facts.name)
         {
             let message = format!("the list already has a host named `{name}`, which is `{label}`");
             return Err(Error::conflict(message).with_hint(rename_hint));
@@ -123,10 +119,8 @@ impl KnownFabricHosts {
 
         let option = ShellCommand::default().option("--ssh", Some(format!("{name}=USER@HOST")));
         let actual_name = escape_and_truncate(&facts.name);
-        Err(Error::conflict(format!(
-            "the destination is another machine, named `{actual_name}`"
-        ))
-        .with_hint(format!("specify the right one: {option}")))
+        Err(Error::conflict(format!("the destination is another machine, named `{actual_name}`"))
+            .with_hint(format!("specify the right one: {option}")))
     }
 }
 
@@ -188,11 +182,9 @@ fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result
         Ok(InstallMethod::Keep(path))
     } else {
         let version = escape_and_truncate(&installed.version);
-        Err(
-            Error::conflict(format!("it has netpipe {version} from a Debian package")).with_hint(
-                format!("pass the package of {VERSION} with --from, or install that package there"),
-            ),
-        )
+        Err(Error::conflict(format!("it has netpipe {version} from a Debian package")).with_hint(
+            format!("pass the package of {VERSION} with --from, or install that package there"),
+        ))
     }
 }
 
@@ -241,31 +233,13 @@ mod tests {
         let mut without_engine = sample_host_facts("h4", "m4", None);
         without_engine.has_engine = false;
         for (facts, expected_message) in [
-            (
-                sample_host_facts("h1", "m1", Some((FABRIC_ID, 1))),
-                "is this host",
-            ),
-            (
-                sample_host_facts("h3", "m3", None),
-                "same machine as `first`",
-            ),
-            (
-                sample_host_facts("h1", "m4", None),
-                "same host name as this host",
-            ),
+            (sample_host_facts("h1", "m1", Some((FABRIC_ID, 1))), "is this host"),
+            (sample_host_facts("h3", "m3", None), "same machine as `first`"),
+            (sample_host_facts("h1", "m4", None), "same host name as this host"),
             (sample_host_facts("h3", "m4", None), "the list already has"),
-            (
-                sample_host_facts("h2", "m4", None),
-                "the fabric already has",
-            ),
-            (
-                sample_host_facts("h2", "m4", Some((FABRIC_ID, 7))),
-                "the fabric already has",
-            ),
-            (
-                sample_host_facts("h2", "m4", Some((HexBytes32([2; 32]), 2))),
-                "another fabric",
-            ),
+            (sample_host_facts("h2", "m4", None), "the fabric already has"),
+            (sample_host_facts("h2", "m4", Some((FABRIC_ID, 7))), "the fabric already has"),
+            (sample_host_facts("h2", "m4", Some((HexBytes32([2; 32]), 2))), "another fabric"),
             (without_engine, "neither Docker nor Podman"),
         ] {
             let error = decide(&facts).unwrap_err().to_string();
@@ -296,10 +270,7 @@ mod tests {
             choose_install_method(&facts, false).unwrap(),
             InstallMethod::Copy(DEFAULT_PROGRAM_PATH.into())
         );
-        assert_eq!(
-            choose_install_method(&facts, true).unwrap(),
-            InstallMethod::Package
-        );
+        assert_eq!(choose_install_method(&facts, true).unwrap(), InstallMethod::Package);
 
         let keep = InstallMethod::Keep("/p".into());
         let copy = InstallMethod::Copy("/p".into());
@@ -319,11 +290,7 @@ mod tests {
                 is_same,
                 is_running: true,
             });
-            assert_eq!(
-                choose_install_method(&facts, has_package).ok(),
-                expected,
-                "{facts:?}"
-            );
+            assert_eq!(choose_install_method(&facts, has_package).ok(), expected, "{facts:?}");
         }
     }
 }

@@ -30,9 +30,7 @@ pub fn check_new_hosts_can_reach_fabric(
     fail_or_warn(obstacles, &addresses)?;
 
     if !new_hosts.is_empty()
-        && let Some(warning) = requirements
-            .transport()
-            .unencrypted_traffic_warning(&addresses.list)
+        && let Some(warning) = requirements.transport().unencrypted_traffic_warning(&addresses.list)
     {
         print(&format!("warning: {warning}; {ENCRYPT_HINT}"));
     }
@@ -88,11 +86,7 @@ fn predict_peer_source_ips_after_nat(receiver: IpAddr, hosts: &[IpAddr]) -> Vec<
             ip
         }
     };
-    hosts
-        .iter()
-        .filter(|ip| **ip != receiver)
-        .map(source_as_seen)
-        .collect()
+    hosts.iter().filter(|ip| **ip != receiver).map(source_as_seen).collect()
 }
 
 /// If the new host `host` cannot reach this host's own address, plans the new fabric's manager at
@@ -123,8 +117,7 @@ fn plan_manager_at_nat_ip_if_unreachable(
 }
 
 fn can_reach_manager(host: &mut InstallerSession, requirements: &FabricPreflightConfig) -> bool {
-    host.send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
-        .is_ok()
+    host.send_and_expect_done(&InstallerRequest::Connect(requirements.clone())).is_ok()
 }
 
 /// Returns the hint for a host that cannot reach any manager. A different manager address is
@@ -178,10 +171,7 @@ fn collect_addresses(
     // address may have to change because of NAT.
     let mut addresses = if ctx.membership.is_some() {
         let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
-        hosts
-            .values()
-            .map(|(_, tunnel_endpoint)| tunnel_endpoint.address)
-            .collect()
+        hosts.values().map(|(_, tunnel_endpoint)| tunnel_endpoint.address).collect()
     } else {
         for host in &mut *new_hosts {
             plan_manager_at_nat_ip_if_unreachable(requirements, host);
@@ -214,19 +204,14 @@ fn find_obstacles(
     addresses: &HostAddresses,
 ) -> Result<Obstacles> {
     // Without a fabric, this host's address is the first in the list.
-    let local_address = ctx
-        .membership
-        .as_ref()
-        .map_or(addresses.list[0], |membership| membership.address);
+    let local_address =
+        ctx.membership.as_ref().map_or(addresses.list[0], |membership| membership.address);
     let local_peers = predict_peer_source_ips_after_nat(local_address, addresses.of_new_hosts());
     let local_rules = requirements.check_firewall(ctx, &local_peers);
     let mut obstacles = Obstacles {
         // `blocked` may also hold the sample addresses that stand in for NAT. Only a real host's
         // address counts.
-        is_local_path_blocked: local_rules
-            .blocked
-            .iter()
-            .any(|ip| addresses.list.contains(ip)),
+        is_local_path_blocked: local_rules.blocked.iter().any(|ip| addresses.list.contains(ip)),
         missing_rules: vec![("this host".to_owned(), local_rules)],
         connect_error: None,
     };
@@ -239,9 +224,7 @@ fn find_obstacles(
             if host_rules.blocked.contains(&local_address) {
                 obstacles.is_local_path_blocked = true;
             }
-            obstacles
-                .missing_rules
-                .push((format!("`{}`", host.label), host_rules));
+            obstacles.missing_rules.push((format!("`{}`", host.label), host_rules));
         }
 
         if obstacles.connect_error.is_some() {

@@ -37,18 +37,12 @@ impl PackageBackup {
             Some(directory) if is_installed => Some(repack_installed_package(directory)?),
             _ => None,
         };
-        Ok(Self {
-            status,
-            package,
-            is_replaced: false,
-        })
+        Ok(Self { status, package, is_replaced: false })
     }
 
     pub fn install_new_package(&mut self, staged: &Path) -> Result<()> {
         let result = run_dpkg_command(
-            Command::new("dpkg")
-                .arg("--install")
-                .arg(staged_package_path(staged)),
+            Command::new("dpkg").arg("--install").arg(staged_package_path(staged)),
         );
 
         // A failed dpkg run may have changed nothing, for example if its database was locked, so
@@ -86,10 +80,7 @@ fn run_dpkg_command(command: &mut Command) -> Result<String> {
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let words = Vec::from_iter(stderr.split_whitespace().take(MAX_QUOTED_WORDS));
-        return Err(Error::failed(format!(
-            "{name} has failed: {}",
-            words.join(" ")
-        )));
+        return Err(Error::failed(format!("{name} has failed: {}", words.join(" "))));
     }
 
     Ok(String::from_utf8_lossy_owned(output.stdout))

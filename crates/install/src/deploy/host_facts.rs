@@ -107,11 +107,7 @@ fn find_installed_path() -> Option<PathBuf> {
 }
 
 fn query_version(program: &Path) -> Option<String> {
-    let output = Command::new(program)
-        .arg("--version")
-        .stdin(Stdio::null())
-        .output()
-        .ok()?;
+    let output = Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
     let stdout = String::from_utf8_lossy(&output.stdout);
     let version = stdout.trim().strip_prefix("netpipe ")?;
     Some(version.into())
@@ -121,10 +117,7 @@ fn query_version(program: &Path) -> Option<String> {
 fn are_programs_identical(installed: &Path, staged: &Path) -> bool {
     let is_equal = |left: &Path, right: &Path| are_files_equal(left, right).unwrap_or(false);
     is_equal(installed, staged)
-        && is_equal(
-            &find_raft_member_binary(installed),
-            &find_raft_member_binary(staged),
-        )
+        && is_equal(&find_raft_member_binary(installed), &find_raft_member_binary(staged))
 }
 
 fn do_services_run(program: &Path, state_dir: &Path) -> bool {

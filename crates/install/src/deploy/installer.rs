@@ -40,11 +40,7 @@ impl InstallLock {
     fn acquire() -> Result<Self> {
         loop {
             let mut options = fs::File::options();
-            let file = options
-                .append(true)
-                .create(true)
-                .mode(0o600)
-                .open(LOCK_FILE);
+            let file = options.append(true).create(true).mode(0o600).open(LOCK_FILE);
             let file = file.or_fail_with(|| format!("cannot create `{LOCK_FILE}`"))?;
 
             if let Some(lock) = Self::lock_opened_file(file, Path::new(LOCK_FILE))? {
@@ -66,10 +62,7 @@ impl InstallLock {
             return Ok(None);
         }
 
-        Ok(Some(Self {
-            _lock: lock,
-            path: path.to_owned(),
-        }))
+        Ok(Some(Self { _lock: lock, path: path.to_owned() }))
     }
 }
 
@@ -103,11 +96,7 @@ pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -
         input.or_fail_with(|| "cannot read stdin".into())?,
     ));
 
-    let mut installer = Installer {
-        options,
-        write,
-        pending: None,
-    };
+    let mut installer = Installer { options, write, pending: None };
 
     // The installer speaks first: it describes this host without being asked.
     installer.send_reply(&match read_host_facts(options, &interrupt) {
@@ -159,12 +148,7 @@ impl Installer<'_> {
                 requirements.check_manager_reachable()?;
                 Ok(InstallerReply::Done)
             }
-            InstallerRequest::Install {
-                method,
-                token,
-                advertise,
-                ..
-            } => {
+            InstallerRequest::Install { method, token, advertise, .. } => {
                 self.install(&method, token.as_deref(), advertise)?;
                 Ok(InstallerReply::Done)
             }
@@ -201,10 +185,7 @@ impl Installer<'_> {
         advertise: Option<IpAddr>,
     ) -> Result<()> {
         let lock = InstallLock::acquire()?;
-        let state_dir = self
-            .options
-            .with_settings_file_defaults()?
-            .state_dir_or_default();
+        let state_dir = self.options.with_settings_file_defaults()?.state_dir_or_default();
 
         // A host that is told to join may still have the files of a membership that the fabric no
         // longer lists.
@@ -221,11 +202,7 @@ impl Installer<'_> {
         if !matches!(method, InstallMethod::Keep(_)) {
             self.send_progress("installing the programs");
         }
-        let pending = self.pending.insert(UncommittedInstall {
-            baseline,
-            programs,
-            _lock: lock,
-        });
+        let pending = self.pending.insert(UncommittedInstall { baseline, programs, _lock: lock });
         pending.programs.install(method)?;
 
         let program = method.program_path();
@@ -290,10 +267,7 @@ impl Installer<'_> {
         let output = child.wait_with_output().or_file_error("run", program)?;
 
         let stderr = String::from_utf8_lossy(&output.stderr);
-        for text in stderr
-            .lines()
-            .filter_map(|line| line.strip_prefix("warning: "))
-        {
+        for text in stderr.lines().filter_map(|line| line.strip_prefix("warning: ")) {
             self.send_reply(&InstallerReply::Warning(text.into()));
         }
 
@@ -305,12 +279,7 @@ impl Installer<'_> {
 
     /// Rolls back the pending installation, if there is one. Holds its lock until that is done.
     fn undo(&mut self) -> Result<()> {
-        let Some(UncommittedInstall {
-            baseline,
-            programs,
-            _lock,
-        }) = self.pending.take()
-        else {
+        let Some(UncommittedInstall { baseline, programs, _lock }) = self.pending.take() else {
             return Ok(());
         };
         // The programs' package may be purged, with netpipe's records and settings, only if netpipe
@@ -325,10 +294,7 @@ fn parse_error_from_stderr(stderr: &str, code: Option<i32>) -> Error {
     // The output has any warnings, then `error: ` with the message, and then one `hint: ` for each
     // hint.
     let message = stderr.split_once("error: ").map(|(_, rest)| rest);
-    let mut parts = message
-        .unwrap_or("netpipe has crashed")
-        .trim_end()
-        .split("\nhint: ");
+    let mut parts = message.unwrap_or("netpipe has crashed").trim_end().split("\nhint: ");
     let message = parts.next().unwrap_or_default();
 
     let error = match code {
@@ -372,9 +338,6 @@ mod tests {
         assert_eq!(error.to_string(), "two\n  conflicts");
         assert_eq!(error.hints(), ["rename"]);
         assert_eq!(error.exit_code(), 3);
-        assert_eq!(
-            parse_error_from_stderr("", None).to_string(),
-            "netpipe has crashed"
-        );
+        assert_eq!(parse_error_from_stderr("", None).to_string(), "netpipe has crashed");
     }
 }

@@ -55,8 +55,7 @@ pub fn finding_to_error(problem: &Finding) -> Error {
 impl FabricMonitor<'_> {
     pub fn open_context(&self) -> Result<Context> {
         capability::require_root()?;
-        self.options
-            .build_context(StoreAccessMode::Report, self.interrupt.clone())
+        self.options.build_context(StoreAccessMode::Report, self.interrupt.clone())
     }
 
     /// Reads this host's identity, and the names and numbers of its fabric's hosts. The list is
@@ -66,18 +65,12 @@ impl FabricMonitor<'_> {
         let hosts = match ctx.membership {
             Some(_) => {
                 let FabricHosts(records) = FabricHosts::read(ctx.records.kv()?)?;
-                records
-                    .into_iter()
-                    .map(|(name, (node, _))| (name, node.number))
-                    .collect()
+                records.into_iter().map(|(name, (node, _))| (name, node.number)).collect()
             }
             None => BTreeMap::new(),
         };
         Ok(KnownFabricHosts {
-            id: ctx
-                .membership
-                .as_ref()
-                .map(|membership| membership.fabric.id),
+            id: ctx.membership.as_ref().map(|membership| membership.fabric.id),
             machine: host_facts::running_system_id(&ctx)?,
             name: ctx.host.clone(),
             hosts,
@@ -168,11 +161,7 @@ impl FabricMonitor<'_> {
         known_problems: &[FindingId],
         timeout: Duration,
     ) -> Result<()> {
-        let mut watch = UpgradeWatch {
-            host_name: name,
-            known_problems,
-            observation: None,
-        };
+        let mut watch = UpgradeWatch { host_name: name, known_problems, observation: None };
         let result = self.poll_until_ok(timeout, MIN_HEALTHY_DURATION, |ctx| {
             watch.require_no_new_problem(ctx)?;
             require_upgraded_agent(ctx, name)
@@ -203,13 +192,10 @@ impl UpgradeWatch<'_> {
     fn require_no_new_problem(&mut self, ctx: &Context) -> Result<()> {
         // Take `observation` out of `self`, so that an early return resets it. The problem that
         // causes such a return may have hidden that a container is missing from service discovery.
-        let mut observation = self
-            .observation
-            .take()
-            .unwrap_or_else(|| DiscoveryObservation {
-                started: Instant::now(),
-                debouncer: ProblemDebouncer::default(),
-            });
+        let mut observation = self.observation.take().unwrap_or_else(|| DiscoveryObservation {
+            started: Instant::now(),
+            debouncer: ProblemDebouncer::default(),
+        });
 
         let health =
             HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
@@ -220,9 +206,8 @@ impl UpgradeWatch<'_> {
         // A fault, or any problem but incomplete discovery, fails the check at once.
         let fabric_status = health.fabric.ok_or_else(not_in_fabric_error)?;
         let faults = fabric_status?.faults;
-        let other_problem = findings
-            .iter()
-            .find(|finding| finding.code != Some(FindingCode::DiscoveryIncomplete));
+        let other_problem =
+            findings.iter().find(|finding| finding.code != Some(FindingCode::DiscoveryIncomplete));
         if let Some(problem) = faults.first().or(other_problem) {
             return Err(finding_to_error(problem));
         }
@@ -230,10 +215,8 @@ impl UpgradeWatch<'_> {
         // Only incomplete discovery can be left. The debouncer decides whether it has lasted long
         // enough to count, and returns a pause if it needs another round.
         let elapsed = observation.started.elapsed();
-        let is_undecided = observation
-            .debouncer
-            .record_check_round(&mut findings, elapsed)
-            .is_some();
+        let is_undecided =
+            observation.debouncer.record_check_round(&mut findings, elapsed).is_some();
         let problem = findings.iter().find(|finding| finding.is_problem());
         // Keep the observation for the next check, unless it has just confirmed a problem.
         if is_undecided || problem.is_none() {
@@ -257,24 +240,16 @@ impl UpgradeWatch<'_> {
 
 fn require_upgraded_agent(ctx: &Context, name: &str) -> Result<()> {
     let agents = host::list_running_agents(ctx.records.kv()?)?;
-    if agents
-        .get(name)
-        .is_some_and(|agent| agent.release == VERSION)
-    {
+    if agents.get(name).is_some_and(|agent| agent.release == VERSION) {
         return Ok(());
     }
-    Err(Error::failed(format!(
-        "no agent of version {VERSION} runs there"
-    )))
+    Err(Error::failed(format!("no agent of version {VERSION} runs there")))
 }
 
 /// Returns whether the fabric runs its own store, and has yet to promote hosts to voters.
 fn lacks_voters(ctx: &Context, status: &FabricStatus) -> bool {
     let hosts = &status.hosts;
-    let voters = hosts
-        .iter()
-        .filter(|host| host.role == FabricHostRole::Voter)
-        .count();
+    let voters = hosts.iter().filter(|host| host.role == FabricHostRole::Voter).count();
     // A host behind NAT is no candidate for a vote.
     let candidates = hosts.iter().filter(|host| !host.behind_nat).count();
     let runs_embedded_store =
@@ -284,10 +259,7 @@ fn lacks_voters(ctx: &Context, status: &FabricStatus) -> bool {
 
 /// Returns the likeliest reason why the host `name` has not joined: its own fault, or else any.
 fn explain_unfinished_join(status: &FabricStatus, name: &str) -> Error {
-    let host_fault = status
-        .faults
-        .iter()
-        .find(|fault| fault.host.as_deref() == Some(name));
+    let host_fault = status.faults.iter().find(|fault| fault.host.as_deref() == Some(name));
     match host_fault.or(status.faults.first()) {
         Some(fault) => finding_to_error(fault),
         None => Error::failed("it does not appear in `netpipe fabric status`"),

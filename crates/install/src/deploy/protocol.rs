@@ -98,10 +98,7 @@ pub struct InterruptibleLineReader<R> {
 
 impl<R: Read + AsFd> InterruptibleLineReader<R> {
     pub fn new(input: R) -> Self {
-        Self {
-            input,
-            buffer: Vec::new(),
-        }
+        Self { input, buffer: Vec::new() }
     }
 
     /// Waits until the input is readable. Returns false if `timeout` passes first.

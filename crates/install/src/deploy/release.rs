@@ -28,20 +28,12 @@ struct Layout {
     member: &'static str,
 }
 
-const PACKAGE_LAYOUTS: &[Layout] = &[Layout {
-    netpipe: "./usr/bin/netpipe",
-    member: "./usr/lib/netpipe/netpipe-member",
-}];
+const PACKAGE_LAYOUTS: &[Layout] =
+    &[Layout { netpipe: "./usr/bin/netpipe", member: "./usr/lib/netpipe/netpipe-member" }];
 
 const ARCHIVE_LAYOUTS: &[Layout] = &[
-    Layout {
-        netpipe: "bin/netpipe",
-        member: "bin/netpipe-member",
-    },
-    Layout {
-        netpipe: "./bin/netpipe",
-        member: "./bin/netpipe-member",
-    },
+    Layout { netpipe: "bin/netpipe", member: "bin/netpipe-member" },
+    Layout { netpipe: "./bin/netpipe", member: "./bin/netpipe-member" },
 ];
 
 pub(super) struct ReleaseBinaries {
@@ -88,11 +80,7 @@ fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
 pub(super) fn find_raft_member_binary(program: &Path) -> PathBuf {
     let candidates = ["netpipe-member", "../lib/netpipe/netpipe-member"];
     let [sibling, in_lib_dir] = candidates.map(|candidate| program.with_file_name(candidate));
-    if !sibling.exists() && in_lib_dir.exists() {
-        in_lib_dir
-    } else {
-        sibling
-    }
+    if !sibling.exists() && in_lib_dir.exists() { in_lib_dir } else { sibling }
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>> {
@@ -132,9 +120,7 @@ fn extract_from_package(package: fs::File, name: &str) -> Result<Option<Vec<u8>>
 /// the input pipe, on which dpkg-deb could otherwise block.
 fn extract_with_tar(mut tar: Command, name: &str) -> Result<Option<Vec<u8>>> {
     let tar_failed = || "cannot run tar".to_owned();
-    tar.args(["-xOf", "-", name])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
+    tar.args(["-xOf", "-", name]).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = tar.spawn().or_fail_with(tar_failed)?;
 
     // The pipe closes after this read, which ends a tar that has more to write.
@@ -146,15 +132,9 @@ fn extract_with_tar(mut tar: Command, name: &str) -> Result<Option<Vec<u8>>> {
 
 fn read_bounded(mut stream: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    stream
-        .by_ref()
-        .take(MAX_FILE_BYTES)
-        .read_to_end(&mut bytes)?;
+    stream.by_ref().take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     if stream.read(&mut [0])? > 0 {
-        return Err(io::Error::other(format!(
-            "it is larger than {} MiB",
-            MAX_FILE_BYTES >> 20
-        )));
+        return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     Ok(bytes)
 }
@@ -166,11 +146,7 @@ impl ReleaseBinaries {
         let source = format!("`{}`", path.display());
         let magic = file::read_first_bytes(path, 8).or_file_error("read", path)?;
         let is_package = magic == DEBIAN_PACKAGE_MAGIC;
-        let layouts = if is_package {
-            PACKAGE_LAYOUTS
-        } else {
-            ARCHIVE_LAYOUTS
-        };
+        let layouts = if is_package { PACKAGE_LAYOUTS } else { ARCHIVE_LAYOUTS };
 
         for layout in layouts {
             if let Some(netpipe) = read_file_from_archive(path, is_package, layout.netpipe)?
@@ -178,19 +154,11 @@ impl ReleaseBinaries {
                 && let Some(architecture) = parse_elf_arch(&netpipe)
             {
                 let package = if is_package {
-                    fs::File::open(path)
-                        .and_then(read_bounded)
-                        .or_file_error("read", path)?
+                    fs::File::open(path).and_then(read_bounded).or_file_error("read", path)?
                 } else {
                     Vec::new()
                 };
-                let release = Self {
-                    source,
-                    netpipe,
-                    member,
-                    package,
-                    is_package,
-                };
+                let release = Self { source, netpipe, member, package, is_package };
                 return Ok((architecture, release));
             }
         }
@@ -308,10 +276,7 @@ mod tests {
         assert_eq!(releases.for_architecture(machine).unwrap().source, "own");
         assert!(releases.for_architecture("armv7l").is_err());
 
-        releases.from_files.insert(
-            uname_to_release_arch(machine),
-            sample_release("file", false),
-        );
+        releases.from_files.insert(uname_to_release_arch(machine), sample_release("file", false));
         assert_eq!(releases.for_architecture(machine).unwrap().source, "file");
     }
 
@@ -321,19 +286,11 @@ mod tests {
             .merge_archive_and_package(sample_release("b", false))
             .unwrap();
         assert!(merged.source == "b" && !merged.package.is_empty());
-        assert!(
-            merged
-                .merge_archive_and_package(sample_release("c", true))
-                .is_none()
-        );
+        assert!(merged.merge_archive_and_package(sample_release("c", true)).is_none());
 
         let mut other_release = sample_release("c", true);
         other_release.netpipe.push(1);
-        assert!(
-            sample_release("a", false)
-                .merge_archive_and_package(other_release)
-                .is_none()
-        );
+        assert!(sample_release("a", false).merge_archive_and_package(other_release).is_none());
         assert!(
             sample_release("a", false)
                 .merge_archive_and_package(sample_release("b", false))

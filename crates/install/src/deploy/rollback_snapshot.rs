@@ -54,10 +54,7 @@ fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf>
 /// contacting the fabric's managers.
 pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
     let progress = &|_: &str| ();
-    let wait = DrainWaitOptions {
-        timeout: Duration::ZERO,
-        progress,
-    };
+    let wait = DrainWaitOptions { timeout: Duration::ZERO, progress };
     netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
 }
 
@@ -84,11 +81,8 @@ impl PreInstallSnapshot {
         // Iterate in reverse, because a directory sorts before its entries.
         let entries_first = current_backups.iter().rev();
         for path in entries_first.filter(|path| !self.backups.contains(*path)) {
-            let removed = if path.is_dir() {
-                fs::remove_dir_all(path)
-            } else {
-                fs::remove_file(path)
-            };
+            let removed =
+                if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
             removed.or_file_error("remove", path)?;
         }
         Ok(())
@@ -113,9 +107,8 @@ impl PreInstallSnapshot {
             // The installation has started the agent. Remove its Docker networks now, because
             // Docker can remove them only while the agent is running.
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt);
-            _suspend_lock = ctx
-                .and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx))
-                .ok();
+            _suspend_lock =
+                ctx.and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx)).ok();
         }
 
         outcome = outcome.and(self.snapshot.restore(restore_programs));

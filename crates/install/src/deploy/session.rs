@@ -77,12 +77,8 @@ exit
 /// SSH options that keep the user's settings from adding a terminal, a command or port forwardings,
 /// and that detect a lost connection. Authentication and host key checking follow the user's
 /// settings.
-const SSH_OPTIONS: [&str; 4] = [
-    "-T",
-    "-oRemoteCommand=none",
-    "-oClearAllForwardings=yes",
-    "-oServerAliveInterval=15",
-];
+const SSH_OPTIONS: [&str; 4] =
+    ["-T", "-oRemoteCommand=none", "-oClearAllForwardings=yes", "-oServerAliveInterval=15"];
 
 const SSH_LOGIN_HINT: &str = "check that `ssh` alone can log in there from this shell";
 
@@ -141,11 +137,7 @@ impl InstallerSession {
         }
 
         let mut shell = RemoteShell::start(command, interrupt)?;
-        let Login {
-            machine,
-            client,
-            server,
-        } = shell.become_root(label)?;
+        let Login { machine, client, server } = shell.become_root(label)?;
         let release = releases.for_architecture(&machine)?;
         shell.upload_and_start_installer(label, release)?;
 
@@ -280,10 +272,7 @@ impl RemoteShell {
         let error_context = || format!("cannot run {program}");
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = spawned.or_fail_with(error_context)?;
-        let output = child
-            .stdout
-            .take()
-            .ok_or_else(|| Error::failed(error_context()))?;
+        let output = child.stdout.take().ok_or_else(|| Error::failed(error_context()))?;
 
         Ok(Self {
             input: child.stdin.take(),
@@ -366,9 +355,7 @@ impl RemoteShell {
     /// Receives the next marker line, which must start with `keyword`, and returns the rest of it.
     fn expect_message(&mut self, keyword: &str) -> Result<String> {
         let message = self.receive_message()?;
-        let rest = message
-            .strip_prefix(keyword)
-            .ok_or_else(unexpected_reply_error)?;
+        let rest = message.strip_prefix(keyword).ok_or_else(unexpected_reply_error)?;
         Ok(rest.trim().into())
     }
 
@@ -387,16 +374,11 @@ impl RemoteShell {
 
         let mut prompt = format!("Password for sudo on {label}: ");
         loop {
-            let message = self
-                .receive_message()
-                .map_err(|error| self.explain_sudo_refusal(error))?;
+            let message =
+                self.receive_message().map_err(|error| self.explain_sudo_refusal(error))?;
             match Vec::from_iter(message.split(' '))[..] {
                 ["root", "Linux", machine] => {
-                    return Ok(Login {
-                        machine: machine.into(),
-                        client,
-                        server,
-                    });
+                    return Ok(Login { machine: machine.into(), client, server });
                 }
                 ["root", ..] => return Err(Error::failed("it does not run Linux")),
                 ["password"] => {
@@ -482,10 +464,7 @@ impl RemoteShell {
                 "{source} has version {}, and this program has {VERSION}",
                 escape_and_truncate(remote_version)
             ),
-            None => format!(
-                "the programs of {source} do not run there: {}",
-                self.last_line
-            ),
+            None => format!("the programs of {source} do not run there: {}", self.last_line),
         };
         Err(Error::failed(problem).with_hint(hint))
     }
@@ -505,10 +484,7 @@ impl Drop for RemoteShell {
             if !self.has_logged_in() || !timer.sleep_before_retry().unwrap_or(false) {
                 // Use SIGTERM rather than SIGKILL, so that ssh can restore the terminal after a
                 // prompt.
-                let _ = kill(
-                    Pid::from_raw(self.child.id().cast_signed()),
-                    Signal::SIGTERM,
-                );
+                let _ = kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGTERM);
                 return;
             }
         }

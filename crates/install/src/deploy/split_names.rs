@@ -45,9 +45,7 @@ pub fn reject_split_names(records: &[AttachmentRecord], hosts: &[&DeployHostFact
                 format!("`{container}` on `{host}`")
             }));
             let name = escape_and_truncate(name);
-            splits.push(format!(
-                "`{name}` in network `{network}` leads to {holders}"
-            ));
+            splits.push(format!("`{name}` in network `{network}` leads to {holders}"));
         }
     }
     if splits.is_empty() {
@@ -58,12 +56,12 @@ pub fn reject_split_names(records: &[AttachmentRecord], hosts: &[&DeployHostFact
         "containers with their own volumes share a name across hosts, and only one would keep it",
     );
     let error = splits.into_iter().fold(error, Error::with_hint);
-    Err(error
-        .with_hint("remove the unwanted copies, and pass --no-deps to Compose")
-        .with_hint(format!(
+    Err(error.with_hint("remove the unwanted copies, and pass --no-deps to Compose").with_hint(
+        format!(
             "give replicas the label {REPLICAS_LABEL}=true; with devices, which need the new \
              release for that, install it on one host at a time, and then add the label"
-        )))
+        ),
+    ))
 }
 
 #[cfg(test)]

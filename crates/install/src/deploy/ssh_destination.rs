@@ -59,10 +59,7 @@ impl FromStr for SshDestination {
             return Err(invalid_value_error(text, "a valid SSH destination", hint));
         }
 
-        Ok(Self {
-            user: user.map(Into::into),
-            host: bare_host.into(),
-        })
+        Ok(Self { user: user.map(Into::into), host: bare_host.into() })
     }
 }
 
@@ -101,14 +98,9 @@ impl SshDestination {
 /// Loads the destinations that `fabric add` has used on this host, by host name. A missing or
 /// damaged file counts as empty.
 pub(super) fn load_saved(state_dir: &Path) -> BTreeMap<String, SshDestination> {
-    let text = FabricFileName::Destinations
-        .read(state_dir)
-        .unwrap_or_default();
+    let text = FabricFileName::Destinations.read(state_dir).unwrap_or_default();
     let destinations: BTreeMap<String, String> = serde_json::from_str(&text).unwrap_or_default();
-    destinations
-        .into_iter()
-        .filter_map(|(name, text)| Some((name, text.parse().ok()?)))
-        .collect()
+    destinations.into_iter().filter_map(|(name, text)| Some((name, text.parse().ok()?))).collect()
 }
 
 pub(super) fn save(state_dir: &Path, name: &str, destination: &SshDestination) -> Result<()> {
@@ -116,9 +108,7 @@ pub(super) fn save(state_dir: &Path, name: &str, destination: &SshDestination) -
     destinations.insert(name.into(), destination.clone());
 
     let destinations = BTreeMap::from_iter(
-        destinations
-            .iter()
-            .map(|(name, destination)| (name, destination.to_string())),
+        destinations.iter().map(|(name, destination)| (name, destination.to_string())),
     );
     let text = serde_json::to_vec(&destinations)
         .or_fail_with(|| "cannot save the SSH destination".into())?;
@@ -138,10 +128,7 @@ mod tests {
             ("root@[2001:db8::1]", "root@2001:db8::1"),
             ("2001:db8::1", "2001:db8::1"),
         ] {
-            assert_eq!(
-                text.parse::<SshDestination>().unwrap().to_string(),
-                expected
-            );
+            assert_eq!(text.parse::<SshDestination>().unwrap().to_string(), expected);
         }
     }
 

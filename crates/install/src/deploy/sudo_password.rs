@@ -16,11 +16,8 @@ pub fn prompt_on_terminal(prompt: &str, interrupt: &Interrupt) -> Result<String>
                 "run the command at a terminal, log in as root, or allow sudo without a password",
             )
     };
-    let terminal = File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/tty")
-        .map_err(|_| no_password_error())?;
+    let terminal =
+        File::options().read(true).write(true).open("/dev/tty").map_err(|_| no_password_error())?;
 
     let error_context = || "cannot hide the password".to_owned();
     let original_settings = tcgetattr(&terminal).or_fail_with(error_context)?;

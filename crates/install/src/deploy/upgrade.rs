@@ -67,12 +67,10 @@ fn add_progress_hints(
     if !upgraded_names.is_empty() {
         error = error.with_hint(format!("upgraded: {}", format_names(upgraded_names)));
     }
-    error
-        .with_hint(format!("not upgraded: {}", format_names(remaining_names)))
-        .with_hint(
-            "see `journalctl -u netpipe-agent` on that host, and run the same \
+    error.with_hint(format!("not upgraded: {}", format_names(remaining_names))).with_hint(
+        "see `journalctl -u netpipe-agent` on that host, and run the same \
              command again to continue",
-        )
+    )
 }
 
 /// Chooses the first that exists of `explicit` (from `--ssh`), `saved` (by `fabric add`) and the
@@ -95,10 +93,7 @@ fn choose_ssh_destination(
 
 impl FabricUpgradeCommand<'_> {
     fn fabric_monitor(&self) -> FabricMonitor<'_> {
-        FabricMonitor {
-            options: self.options,
-            interrupt: self.interrupt,
-        }
+        FabricMonitor { options: self.options, interrupt: self.interrupt }
     }
 
     /// Upgrades all hosts. Each finished host is appended to `report`, even if it needed no change,
@@ -144,10 +139,7 @@ impl FabricUpgradeCommand<'_> {
         let host_names = Vec::from_iter(status.hosts.iter().map(|host| &host.name));
         self.reject_unknown_destinations(&host_names)?;
 
-        let state_dir = self
-            .options
-            .with_settings_file_defaults()?
-            .state_dir_or_default();
+        let state_dir = self.options.with_settings_file_defaults()?.state_dir_or_default();
         let saved_destinations = ssh_destination::load_saved(&state_dir);
 
         // `false` sorts first, so this host comes last.
@@ -178,11 +170,7 @@ impl FabricUpgradeCommand<'_> {
     }
 
     fn reject_unknown_destinations(&self, host_names: &[&String]) -> Result<()> {
-        let Some(name) = self
-            .destinations
-            .keys()
-            .find(|name| !host_names.contains(name))
-        else {
+        let Some(name) = self.destinations.keys().find(|name| !host_names.contains(name)) else {
             return Ok(());
         };
         let message = format!(
@@ -233,9 +221,7 @@ impl FabricUpgradeCommand<'_> {
 
         let mut checked_hosts = Vec::new();
         for (name, destination) in &ordered_hosts {
-            let old_version = agents
-                .get(name)
-                .map_or_default(|agent| agent.release.clone());
+            let old_version = agents.get(name).map_or_default(|agent| agent.release.clone());
             let checked = self
                 .connect_and_check_host(name, destination.as_ref(), &known_hosts, old_version)
                 .map_err(|error| cannot_upgrade_error(name, error))?;
@@ -259,27 +245,15 @@ impl FabricUpgradeCommand<'_> {
         let session = self.open_session(name, destination)?;
         known_hosts.require_expected_host(name, &session.facts)?;
         let method = checks::choose_install_method(&session.facts, session.is_package)?;
-        Ok(CheckedHost {
-            session,
-            method,
-            from: old_version,
-        })
+        Ok(CheckedHost { session, method, from: old_version })
     }
 
     /// Installs the new binaries on one host, waits until it is healthy, and commits. Rolls the
     /// host back on failure.
     fn upgrade_host(&self, name: &str, host: CheckedHost) -> Result<UpgradedHost> {
-        let CheckedHost {
-            mut session,
-            method,
-            from,
-        } = host;
+        let CheckedHost { mut session, method, from } = host;
         self.interrupt.fail_if_interrupted()?;
-        let report_entry = |action| UpgradedHost {
-            host: name.into(),
-            from: from.clone(),
-            action,
-        };
+        let report_entry = |action| UpgradedHost { host: name.into(), from: from.clone(), action };
 
         // `Keep` means that the host has the new programs already, for example from an earlier run
         // of this command. If it runs them too, there is nothing to do.
@@ -299,14 +273,10 @@ impl FabricUpgradeCommand<'_> {
             commit_timeout: self.timeout + COMMIT_TIMEOUT_MARGIN,
         };
         let health_result = session.send_and_expect_done(&request).and_then(|()| {
-            print(&format!(
-                "{}: waiting until the host is healthy",
-                session.label
-            ));
+            print(&format!("{}: waiting until the host is healthy", session.label));
             // Problems that the host had before the upgrade are not held against the new release.
             let known_problems = &session.facts.problems;
-            self.fabric_monitor()
-                .wait_until_upgraded(name, known_problems, self.timeout)
+            self.fabric_monitor().wait_until_upgraded(name, known_problems, self.timeout)
         });
         let error = match health_result {
             Ok(()) => {
@@ -321,10 +291,7 @@ impl FabricUpgradeCommand<'_> {
         } else {
             "has its earlier programs again"
         };
-        Err(session.undo(
-            error,
-            &format!("`{}` {rollback_state}", escape_and_truncate(name)),
-        ))
+        Err(session.undo(error, &format!("`{}` {rollback_state}", escape_and_truncate(name))))
     }
 }
 
@@ -352,9 +319,6 @@ mod tests {
             assert_eq!(destination.unwrap().unwrap().to_string(), expected);
         }
 
-        assert_eq!(
-            choose_ssh_destination(None, None, None, Some("c")).unwrap(),
-            None
-        );
+        assert_eq!(choose_ssh_destination(None, None, None, Some("c")).unwrap(), None);
     }
 }

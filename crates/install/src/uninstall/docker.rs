@@ -24,11 +24,8 @@ impl fmt::Display for DockerNetworkToRemove {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Docker's network {}", escape_and_truncate(&self.name))?;
         if !self.containers.is_empty() {
-            let names: Vec<_> = self
-                .containers
-                .iter()
-                .map(|name| escape_and_truncate(name))
-                .collect();
+            let names: Vec<_> =
+                self.containers.iter().map(|name| escape_and_truncate(name)).collect();
             write!(f, ", which disconnects {}", names.join(", "))?;
         }
         Ok(())
@@ -44,9 +41,7 @@ fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
         sockets.extend(engine_socket::find(ctx.engine.as_deref()));
     }
 
-    mirrored_network::running_docker_sockets(&sockets)
-        .cloned()
-        .collect()
+    mirrored_network::running_docker_sockets(&sockets).cloned().collect()
 }
 
 fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
@@ -104,10 +99,7 @@ pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
             let _ = engine.disconnect_container(name, container, &ctx.interrupt);
         }
 
-        let context = format!(
-            "cannot remove Docker's network `{}`",
-            escape_and_truncate(name)
-        );
+        let context = format!("cannot remove Docker's network `{}`", escape_and_truncate(name));
         let removed = engine.remove_network(name, &ctx.interrupt);
         removed.map_err(|error| error.with_prefix(&context))?;
     }

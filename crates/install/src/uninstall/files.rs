@@ -21,10 +21,7 @@ fn is_default_state_dir(state_dir: &Path) -> bool {
 /// Describes the removal of the state directory for the user. Returns `None` if the directory is
 /// missing, or is a custom one, which is kept.
 pub(super) fn describe_state_dir_removal(state_dir: &Path) -> Option<String> {
-    let text = format!(
-        "{}, with its records, keys and backups",
-        state_dir.display()
-    );
+    let text = format!("{}, with its records, keys and backups", state_dir.display());
     (is_default_state_dir(state_dir) && state_dir.exists()).then_some(text)
 }
 
@@ -87,11 +84,7 @@ fn remove_state_dir(state_dir: &Path, warn: &dyn Fn(&str)) -> Result<()> {
 /// Does nothing for a custom state directory, or if the backups are on another file system.
 pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
     let path = membership::backup_dir_path(state_dir);
-    let device = |path: &Path| {
-        fs::symlink_metadata(path)
-            .ok()
-            .map(|metadata| metadata.dev())
-    };
+    let device = |path: &Path| fs::symlink_metadata(path).ok().map(|metadata| metadata.dev());
     if is_default_state_dir(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
         fs::remove_dir_all(&path).or_file_error("remove", &path)?;
     }

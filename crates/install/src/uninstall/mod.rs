@@ -61,19 +61,14 @@ impl Uninstaller {
                 "remove the member from its cluster (netpipe kv member remove), or \
                          return the last member's records to its host (netpipe kv take-back)",
             )
-            .with_hint(format!(
-                "then delete the table [member] in `{}`",
-                file.path.display()
-            )));
+            .with_hint(format!("then delete the table [member] in `{}`", file.path.display())));
         }
 
         Ok(Self { options, paths })
     }
 
     fn open_context(&self, access_mode: StoreAccessMode, interrupt: &Interrupt) -> Result<Context> {
-        self.options
-            .to_settings_with_fabric()?
-            .build_context(access_mode, interrupt.clone())
+        self.options.to_settings_with_fabric()?.build_context(access_mode, interrupt.clone())
     }
 
     fn plan_setup_undo(&self, interrupt: &Interrupt) -> Result<SetupPlan> {
@@ -101,15 +96,10 @@ impl Uninstaller {
         }
 
         removals.extend(
-            docker::list_networks_or_fail_if_daemon_down(&ctx)?
-                .iter()
-                .map(ToString::to_string),
+            docker::list_networks_or_fail_if_daemon_down(&ctx)?.iter().map(ToString::to_string),
         );
-        removals.extend(
-            network_objects::list_in_removal_order(&ctx)?
-                .iter()
-                .map(ToString::to_string),
-        );
+        removals
+            .extend(network_objects::list_in_removal_order(&ctx)?.iter().map(ToString::to_string));
         if let Some(pid) = agent::running_pid(&ctx.state_dir) {
             removals.push(format!("the running agent, process {pid}"));
         }
@@ -129,10 +119,8 @@ impl Uninstaller {
         // The *journal* is a file that records this host's writes to the store. Its path is noted
         // three times: now, after leaving the fabric, and with the host's own store. The files at
         // those paths are deleted at the end.
-        let initial_journal = self
-            .open_context(StoreAccessMode::Report, interrupt)?
-            .records
-            .journal_path();
+        let initial_journal =
+            self.open_context(StoreAccessMode::Report, interrupt)?.records.journal_path();
         let mut journals = vec![initial_journal];
 
         // An interrupted `join` or `leave` can leave fabric files without a membership, and
@@ -215,23 +203,15 @@ impl Uninstaller {
     #[cfg(not(feature = "cluster"))]
     #[allow(clippy::unused_self, reason = "it stands in for the method above")]
     fn leave_fabric(&self, _interrupt: &Interrupt, _warn: &dyn Fn(&str)) -> Result<()> {
-        Err(Error::usage(
-            "this netpipe was built without fabrics, and cannot leave one",
-        ))
+        Err(Error::usage("this netpipe was built without fabrics, and cannot leave one"))
     }
 }
 
 /// Returns whether the host is in a fabric, or has files from an unfinished attempt to join or
 /// leave one.
 fn has_fabric_files(state_dir: &Path) -> bool {
-    let fabric_files = [
-        FabricFileName::Membership,
-        FabricFileName::Leaving,
-        FabricFileName::Key,
-    ];
-    fabric_files
-        .iter()
-        .any(|file| file.path(state_dir).exists())
+    let fabric_files = [FabricFileName::Membership, FabricFileName::Leaving, FabricFileName::Key];
+    fabric_files.iter().any(|file| file.path(state_dir).exists())
 }
 
 /// Passes the warnings in `ctx` on to `warn`, and returns `result` with a hint added to its error.

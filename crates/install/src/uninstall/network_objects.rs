@@ -39,11 +39,7 @@ impl fmt::Display for ObjectToRemove {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Attachment(record) => {
-                write!(
-                    f,
-                    "interface {} of {}",
-                    record.owner.ifname, record.owner.target
-                )
+                write!(f, "interface {} of {}", record.owner.ifname, record.owner.target)
             }
             Self::Route(subnet) => write!(f, "direct route {subnet}"),
             Self::Tunnel(name) => write!(f, "tunnel {name}"),
@@ -82,11 +78,7 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
             }
         }
     } else {
-        objects.extend(
-            networks
-                .into_iter()
-                .map(|(name, _)| ObjectToRemove::Network(name)),
-        );
+        objects.extend(networks.into_iter().map(|(name, _)| ObjectToRemove::Network(name)));
     }
 
     let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
@@ -100,34 +92,23 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
 
 /// Lists the bridges that have a record, or that netpipe has labelled as its own.
 fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
-    let bridge_records = ctx
-        .registry()?
-        .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
+    let bridge_records =
+        ctx.registry()?.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     // Skip a record that has just the VLANs of ports, and says nothing about the bridge itself.
-    let bridge_records = bridge_records
-        .into_iter()
-        .flatten()
-        .filter(BridgeRecord::records_bridge_itself);
+    let bridge_records =
+        bridge_records.into_iter().flatten().filter(BridgeRecord::records_bridge_itself);
     let mut names = BTreeSet::from_iter(bridge_records.map(|record| record.name));
 
     let mut marked_links = links::list(&mut ctx.open_host_netlink()?)?;
     marked_links.retain(|link| {
         link.is_bridge() && link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
     });
-    names.extend(
-        marked_links
-            .iter()
-            .filter_map(|link| link.name.parse().ok()),
-    );
+    names.extend(marked_links.iter().filter_map(|link| link.name.parse().ok()));
 
     if ctx.has_ovs() {
         let mut ovs_bridges = ovs_bridge::list(ctx)?;
         ovs_bridges.retain(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge));
-        names.extend(
-            ovs_bridges
-                .iter()
-                .filter_map(|state| state.bridge.name.parse().ok()),
-        );
+        names.extend(ovs_bridges.iter().filter_map(|state| state.bridge.name.parse().ok()));
     }
     Ok(names)
 }
@@ -187,11 +168,7 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     };
     // Podman's disconnect may already have removed the attachment.
     if ctx.registry()?.attachment(&record.owner)?.is_some() {
-        detach::detach_interfaces(
-            &ctx.for_origin(RequestOrigin::Driver(call)),
-            target,
-            &selector,
-        )?;
+        detach::detach_interfaces(&ctx.for_origin(RequestOrigin::Driver(call)), target, &selector)?;
     }
     Ok(())
 }

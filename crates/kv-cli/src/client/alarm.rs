@@ -66,10 +66,7 @@ impl PrintableResponse for pb::AlarmResponse {
             json_object! { "memberID": alarm.member_id, "alarm": i64::from(alarm.alarm) }
                 .without_default_fields()
         });
-        json_with_header(
-            self.header,
-            json_object! { "alarms": OrderedJson::from_items(alarms) },
-        )
+        json_with_header(self.header, json_object! { "alarms": OrderedJson::from_items(alarms) })
     }
 
     fn to_json(&self) -> OrderedJson {

@@ -59,10 +59,7 @@ pub(super) async fn next_announced_address_set(
     watcher: &mut KeyRangeWatcher<'_>,
 ) -> Result<BTreeSet<AnnouncedAddress>> {
     let kvs = watcher.next_snapshot().await?.kvs;
-    Ok(kvs
-        .iter()
-        .filter_map(|kv| parse_announcement_key(&kv.key))
-        .collect())
+    Ok(kvs.iter().filter_map(|kv| parse_announcement_key(&kv.key)).collect())
 }
 
 /// Parses a key of the form `services/NAME/ADDRESS`, which may have more parts after the address.
@@ -89,9 +86,8 @@ impl PrintableResponse for Vec<AnnouncedAddress> {
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
-        let rows = self
-            .iter()
-            .map(|announced| vec![announced.service.clone(), announced.address.clone()]);
+        let rows =
+            self.iter().map(|announced| vec![announced.service.clone(), announced.address.clone()]);
         Some(("SERVICE|ADDRESS", rows.collect()))
     }
 

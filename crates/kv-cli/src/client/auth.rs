@@ -63,11 +63,7 @@ async fn ensure_root_role_and_enable(
     };
 
     let json = json_object! { "enabled": true };
-    printer.print(&SuccessMessage::new(
-        response.header,
-        "Authentication Enabled",
-        json,
-    ))
+    printer.print(&SuccessMessage::new(response.header, "Authentication Enabled", json))
 }
 
 async fn create_and_grant_root_role(remote: &KvServerConnection) -> Result<()> {
@@ -80,18 +76,13 @@ async fn create_and_grant_root_role(remote: &KvServerConnection) -> Result<()> {
         return Err(error);
     }
 
-    let grant = pb::AuthUserGrantRoleRequest {
-        user: name(),
-        role: name(),
-    };
+    let grant = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
     call_rpc!(remote.call_at_most_once(auth.user_grant_role(grant)))?;
     Ok(())
 }
 
 fn is_missing_root_role_error(error: &Error) -> bool {
-    error
-        .to_string()
-        .contains("root user does not have root role")
+    error.to_string().contains("root user does not have root role")
 }
 
 impl PrintableResponse for pb::AuthStatusResponse {

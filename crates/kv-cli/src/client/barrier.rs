@@ -118,11 +118,7 @@ fn wait_for_gate(
 }
 
 fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> {
-    printer.print(&SuccessMessage::new(
-        None,
-        state,
-        json_object! { "state": state },
-    ))
+    printer.print(&SuccessMessage::new(None, state, json_object! { "state": state }))
 }
 
 /// Waits until `count` programs have reached the barrier.
@@ -193,10 +189,7 @@ struct LastRelease {
 impl RendezvousBarrier {
     async fn wait_until_released(&self, remote: &KvServerConnection, own_key: &[u8]) -> Result<()> {
         // One range covers `<NAME>/gone` and all waiters, because `gone` sorts before `here`.
-        let range = (
-            self.released_key.clone(),
-            prefix_range_end(&self.waiters_prefix),
-        );
+        let range = (self.released_key.clone(), prefix_range_end(&self.waiters_prefix));
         let mut changes = KeyRangeWatcher::new(remote, range);
         loop {
             let snapshot = changes.next_snapshot().await?;
@@ -214,10 +207,7 @@ impl RendezvousBarrier {
             return LastRelease::default();
         };
         let text = std::str::from_utf8(&released.value).unwrap_or_default();
-        LastRelease {
-            released_up_to: text.parse().unwrap_or(0),
-            written_at: released.mod_revision,
-        }
+        LastRelease { released_up_to: text.parse().unwrap_or(0), written_at: released.mod_revision }
     }
 
     fn is_waiter_released(&self, own_key: &[u8], kvs: &KeyValueSlice) -> Result<bool> {
@@ -230,10 +220,7 @@ impl RendezvousBarrier {
     /// Builds the transaction that releases the next group, or returns `None` if the group is not
     /// complete.
     fn build_group_release_txn(&self, kvs: &KeyValueSlice) -> Option<pb::TxnRequest> {
-        let LastRelease {
-            released_up_to,
-            written_at,
-        } = self.find_last_release(kvs);
+        let LastRelease { released_up_to, written_at } = self.find_last_release(kvs);
         let mut waiting: Vec<i64> = kvs
             .iter()
             .filter(|kv| kv.key.starts_with(&self.waiters_prefix))

@@ -123,9 +123,8 @@ impl CheckPerfArgs {
         let duration = self.duration;
         let seconds = usize::try_from(duration.as_secs()).unwrap_or(usize::MAX);
         let bar = printer.out.progress_bar(seconds, "seconds");
-        let client_tasks = clients
-            .iter()
-            .map(|client| self.send_rate_limited_puts(client, limiter, results));
+        let client_tasks =
+            clients.iter().map(|client| self.send_rate_limited_puts(client, limiter, results));
         let progress_task = async {
             let start = Instant::now();
             while start.elapsed() < duration {
@@ -157,10 +156,8 @@ impl CheckPerfArgs {
 
     /// Fails if any key exists below the prefix, because the cleanup would delete it.
     async fn require_empty_prefix(&self, remote: &KvServerConnection) -> Result<()> {
-        let keys = RangeRequest::for_range(
-            self.prefix.clone(),
-            prefix_range_end(self.prefix.as_bytes()),
-        );
+        let keys =
+            RangeRequest::for_range(self.prefix.clone(), prefix_range_end(self.prefix.as_bytes()));
         let request = pb::RangeRequest::from(keys.with_limit(1));
         let response = call_rpc!(remote.call_at_most_once(kv.range(request)))?;
         if response.kvs.is_empty() {
@@ -168,12 +165,10 @@ impl CheckPerfArgs {
         }
 
         let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
-        Err(
-            Error::conflict(format!("prefix `{prefix}` has keys")).with_hint(format!(
-                "delete them: {}",
-                command!("netpipe kv del --prefix").operand(&self.prefix)
-            )),
-        )
+        Err(Error::conflict(format!("prefix `{prefix}` has keys")).with_hint(format!(
+            "delete them: {}",
+            command!("netpipe kv del --prefix").operand(&self.prefix)
+        )))
     }
 
     async fn send_rate_limited_puts(

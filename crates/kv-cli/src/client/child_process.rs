@@ -60,9 +60,7 @@ impl SpawnedCommand {
     }
 
     pub async fn wait_for_exit(self) -> Result<ExitStatus> {
-        let Self {
-            name, mut child, ..
-        } = self;
+        let Self { name, mut child, .. } = self;
         tokio::task::spawn_blocking(move || child.wait())
             .await
             .map_err(io::Error::other)
@@ -149,9 +147,7 @@ impl SignalableChild {
 
     /// Waits for the program to exit, and returns its status as a shell reports it.
     pub async fn wait_for_exit(&mut self) -> Result<u8> {
-        self.wait_for_exit_status()
-            .await
-            .map(exit_status_to_shell_code)
+        self.wait_for_exit_status().await.map(exit_status_to_shell_code)
     }
 
     pub async fn wait_for_exit_status(&mut self) -> Result<ExitStatus> {

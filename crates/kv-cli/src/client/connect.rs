@@ -62,13 +62,7 @@ pub struct KvConnectionArgs {
     #[arg(env = "ETCDCTL_COMMAND_TIMEOUT")]
     pub command_timeout: Option<Duration>,
     /// The output format, as for etcdctl
-    #[arg(
-        short,
-        long,
-        global = true,
-        value_name = "FORM",
-        default_value = "simple"
-    )]
+    #[arg(short, long, global = true, value_name = "FORM", default_value = "simple")]
     #[arg(env = "ETCDCTL_WRITE_OUT")]
     pub write_out: WriteOutFormat,
     /// Print keys, values and ids in hexadecimal
@@ -150,11 +144,8 @@ impl KvConnectionArgs {
             };
             return KvClientConfig::parse_endpoints(&format!("srv:{domain}{name}")).map(Some);
         }
-        let endpoints = self
-            .endpoints
-            .iter()
-            .map(|url| url.trim().parse())
-            .collect::<Result<Vec<_>>>()?;
+        let endpoints =
+            self.endpoints.iter().map(|url| url.trim().parse()).collect::<Result<Vec<_>>>()?;
         Ok((!endpoints.is_empty()).then(|| KvClientConfig::new(endpoints)))
     }
 

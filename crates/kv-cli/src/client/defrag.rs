@@ -38,9 +38,7 @@ impl DefragArgs {
                 match &outcome {
                     Ok(()) => {
                         let prefix = "Finished defragmenting etcd member";
-                        printer
-                            .out
-                            .print_line(&format!("{prefix}[{name}]. took {elapsed}"));
+                        printer.out.print_line(&format!("{prefix}[{name}]. took {elapsed}"));
                     }
                     Err(error) => {
                         failed += 1;
@@ -64,16 +62,8 @@ impl DefragArgs {
 
 pub async fn defragment_endpoint(remote: Result<KvServerConnection>) -> Result<()> {
     let remote = remote?;
-    let call = || async {
-        remote
-            .maintenance()
-            .defragment(pb::DefragmentRequest {})
-            .await
-    };
+    let call = || async { remote.maintenance().defragment(pb::DefragmentRequest {}).await };
     // Apply no default timeout: after a timeout, netpipe would go on to defragment the next member,
     // and two members would be unresponsive at once.
-    remote
-        .with_command_timeout_if_set(remote.call_at_most_once(call))
-        .await
-        .map(drop)
+    remote.with_command_timeout_if_set(remote.call_at_most_once(call)).await.map(drop)
 }

@@ -30,11 +30,7 @@ pub struct KvDelArgs {
 impl KvDelArgs {
     pub fn into_request(self) -> pb::DeleteRangeRequest {
         let (key, range_end) = self.keys.into_key_range();
-        pb::DeleteRangeRequest {
-            key,
-            range_end,
-            prev_kv: self.prev_kv,
-        }
+        pb::DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv }
     }
 
     pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
@@ -60,10 +56,7 @@ impl PrintableResponse for pb::DeleteRangeResponse {
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let kvs = OrderedJson::from_items(self.prev_kvs.iter().map(kv_to_etcdctl_json));
-        json_with_header(
-            self.header,
-            json_object! { "deleted": self.deleted, "prev_kvs": kvs },
-        )
+        json_with_header(self.header, json_object! { "deleted": self.deleted, "prev_kvs": kvs })
     }
 
     fn to_json(&self) -> OrderedJson {

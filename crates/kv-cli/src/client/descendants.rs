@@ -28,9 +28,7 @@ impl Descendants {
         prctl::set_child_subreaper(true).or_fail_with(|| "cannot adopt processes".into())?;
         let children = fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
         let pids = children.split_whitespace().flat_map(str::parse);
-        Ok(Self {
-            inherited: pids.map(Pid::from_raw).collect(),
-        })
+        Ok(Self { inherited: pids.map(Pid::from_raw).collect() })
     }
 
     pub fn send_signal(&self, signal: Signal) {

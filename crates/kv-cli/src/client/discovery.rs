@@ -32,9 +32,8 @@ impl ClusterDiscoverySubcommand {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
         let Self::New { size } = self;
         let urls = server.client_config().endpoints.iter();
-        let urls: Vec<_> = urls
-            .map(|url| url.format_url(server.client_config().tls.is_configured()))
-            .collect();
+        let urls: Vec<_> =
+            urls.map(|url| url.format_url(server.client_config().tls.is_configured())).collect();
 
         // Each `RandomState` has new keys, so the hashes serve as random numbers.
         let random = || RandomState::new().hash_one(size);

@@ -83,9 +83,7 @@ async fn lead_until_signal_then_resign(
     if let SessionStopReason::Lost(error) = session.hold_until_stopped(drop).await {
         return Err(error);
     }
-    let request = ResignRequest {
-        leader: Some(leader),
-    };
+    let request = ResignRequest { leader: Some(leader) };
     call_rpc!(remote.call_at_most_once(election.resign(request))).map(drop)
 }
 

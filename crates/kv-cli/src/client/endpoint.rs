@@ -161,10 +161,7 @@ async fn check_read_and_alarms(remote: Result<KvServerConnection>) -> Result<()>
     if names.is_empty() {
         Ok(())
     } else {
-        Err(Error::failed(format!(
-            "Active Alarm(s): {}",
-            names.join(" ")
-        )))
+        Err(Error::failed(format!("Active Alarm(s): {}", names.join(" "))))
     }
 }
 
@@ -173,20 +170,14 @@ fn print_health_report(healths: &Vec<EndpointHealth>, printer: ResponsePrinter<'
         for health in healths {
             if let Some(error) = &health.error {
                 let problem = "is unhealthy: failed to commit proposal";
-                printer
-                    .out
-                    .print_warning(&format!("{} {problem}: {error}", health.endpoint));
+                printer.out.print_warning(&format!("{} {problem}: {error}", health.endpoint));
             }
         }
     }
 
     let is_unhealthy = healths.iter().any(|health| health.error.is_some());
     printer.print(healths)?;
-    if is_unhealthy {
-        Err(Error::failed("the cluster is unhealthy"))
-    } else {
-        Ok(())
-    }
+    if is_unhealthy { Err(Error::failed("the cluster is unhealthy")) } else { Ok(()) }
 }
 
 impl PrintableResponse for Vec<EndpointHealth> {

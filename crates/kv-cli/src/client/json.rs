@@ -129,9 +129,7 @@ pub fn header_to_json(header: Option<ResponseHeader>) -> OrderedJson {
 
 pub fn json_with_header(header: Option<ResponseHeader>, fields: OrderedJson) -> OrderedJson {
     let header = header.map(|_| header_to_json(header));
-    json_object! { "header": header }
-        .with_fields(fields)
-        .without_default_fields()
+    json_object! { "header": header }.with_fields(fields).without_default_fields()
 }
 
 /// Builds a response object that starts with its header, for responses about members. With `hex`,
@@ -152,9 +150,7 @@ pub fn json_with_header_maybe_hex(
     };
     let rest = json_object! { "revision": hex_header.revision, "raft_term": hex_header.raft_term }
         .without_default_fields();
-    json_object! { "header": ids.with_fields(rest) }
-        .with_fields(fields)
-        .without_default_fields()
+    json_object! { "header": ids.with_fields(rest) }.with_fields(fields).without_default_fields()
 }
 
 pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
@@ -204,8 +200,7 @@ mod tests {
             .without_default_fields();
         let bytes = OrderedJson::text_or_base64_field("text", "text_base64", b"\xff");
         let text = serde_json::to_string(
-            &set.with_fields(json_object! { "no": false })
-                .with_fields(bytes),
+            &set.with_fields(json_object! { "no": false }).with_fields(bytes),
         )
         .unwrap();
         assert_eq!(text, r#"{"z":1,"a":["x"],"no":false,"text_base64":"/w=="}"#);

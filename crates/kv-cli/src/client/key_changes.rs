@@ -114,10 +114,7 @@ impl ExactlyOnceWriteStore {
         (key, end): (Vec<u8>, Vec<u8>),
         revision: i64,
     ) -> Result<()> {
-        let server = self
-            .server
-            .clone()
-            .ok_or_else(|| server_required_error(command))?;
+        let server = self.server.clone().ok_or_else(|| server_required_error(command))?;
         let waker = WatchWaker::new().or_fail_with(|| "cannot watch the store".into())?;
 
         let watch = server.watch(&KeyRange::new(key, end), revision + 1, &waker);

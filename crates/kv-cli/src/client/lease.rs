@@ -181,8 +181,7 @@ impl KvServerConnection {
         id: i64,
         timeout: Duration,
     ) -> Result<pb::LeaseKeepAliveResponse> {
-        self.call_with_failover(|| self.renew_lease(id, timeout))
-            .await
+        self.call_with_failover(|| self.renew_lease(id, timeout)).await
     }
 }
 
@@ -247,13 +246,8 @@ struct TimeToLiveOutput {
 
 impl PrintableResponse for TimeToLiveOutput {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        let pb::LeaseTimeToLiveResponse {
-            id,
-            ttl,
-            granted_ttl: granted,
-            keys,
-            ..
-        } = &self.response;
+        let pb::LeaseTimeToLiveResponse { id, ttl, granted_ttl: granted, keys, .. } =
+            &self.response;
         if *granted == 0 && *ttl == -1 {
             return output.push_line(format!("lease {id:016x} already expired"));
         }
@@ -318,19 +312,13 @@ impl PrintableResponse for pb::LeaseLeasesResponse {
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
-        let leases = self
-            .leases
-            .iter()
-            .map(|lease| json_object! { "id": lease.id });
+        let leases = self.leases.iter().map(|lease| json_object! { "id": lease.id });
         header_to_json(self.header)
             .with_fields(json_object! { "leases": OrderedJson::from_items(leases) })
     }
 
     fn to_json(&self) -> OrderedJson {
-        let leases = self
-            .leases
-            .iter()
-            .map(|lease| json::lease_id_to_hex_or_null_json(lease.id));
+        let leases = self.leases.iter().map(|lease| json::lease_id_to_hex_or_null_json(lease.id));
         json_object! { "leases": OrderedJson::from_items(leases) }
     }
 }

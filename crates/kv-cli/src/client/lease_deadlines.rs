@@ -22,10 +22,7 @@ impl LeaseDeadlines {
     pub fn new(sent_at: Duration, ttl_seconds: i64) -> Self {
         let seconds = ttl_seconds.clamp(0, u32::MAX.into()).unsigned_abs();
         let ttl = Duration::from_secs(seconds);
-        Self {
-            stop_at: sent_at + ttl * 2 / 3,
-            kill_at: sent_at + ttl * 5 / 6,
-        }
+        Self { stop_at: sent_at + ttl * 2 / 3, kill_at: sent_at + ttl * 5 / 6 }
     }
 
     pub fn is_overdue(self) -> bool {

@@ -64,11 +64,7 @@ impl KvLockArgs {
         }
 
         let released = session.revoke_lease().await;
-        outcome.and(if has_command {
-            warn_if_unlock_failed(released, printer)
-        } else {
-            released
-        })
+        outcome.and(if has_command { warn_if_unlock_failed(released, printer) } else { released })
     }
 }
 
@@ -88,9 +84,7 @@ async fn hold_then_unlock(
         return outcome;
     }
 
-    let request = UnlockRequest {
-        key: lock_response.key,
-    };
+    let request = UnlockRequest { key: lock_response.key };
     let unlocked = call_rpc!(remote.call_at_most_once(lock.unlock(request))).map(drop);
     outcome.and(match command {
         [] => unlocked,
@@ -117,9 +111,7 @@ async fn print_key_and_wait_for_signal(
     let request = pb::RangeRequest::from(RangeRequest::for_key(lock_response.key.clone()));
     let response = call_rpc!(remote.call_at_most_once(kv.range(request)))?;
     if response.kvs.is_empty() {
-        return Err(Error::failed(
-            "the lock was lost right after it was acquired",
-        ));
+        return Err(Error::failed("the lock was lost right after it was acquired"));
     }
 
     printer.print_stream_item(&response)?;
@@ -137,10 +129,7 @@ async fn run_command_under_lock(
 ) -> Result<()> {
     let revision = header_revision(lock_response.header);
     let key = OsString::from_vec(lock_response.key.clone());
-    let variables = [
-        ("ETCD_LOCK_KEY", key),
-        ("ETCD_LOCK_REV", revision.to_string().into()),
-    ];
+    let variables = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string().into())];
     let descendants = Descendants::adopt()?;
     let (mut guard, sender) = lock_guard::start_guard(command, &variables)?;
 
@@ -175,11 +164,8 @@ async fn run_command_under_lock(
             }
         }
     }
-    let status = if session.is_lost() {
-        LOCK_LOST_STATUS
-    } else {
-        exit_status_to_shell_code(status)
-    };
+    let status =
+        if session.is_lost() { LOCK_LOST_STATUS } else { exit_status_to_shell_code(status) };
     printer.out.set_exit_status(status);
     Ok(())
 }

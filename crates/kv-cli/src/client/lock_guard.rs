@@ -64,10 +64,7 @@ pub fn start_guard(
         .arg(reader.as_raw_fd().to_string())
         .args(command)
         .envs(variables.iter().cloned());
-    let sender = DeadlineSender {
-        writer,
-        _reader: reader,
-    };
+    let sender = DeadlineSender { writer, _reader: reader };
     Ok((SpawnedCommand::spawn(&mut guard)?.into(), sender))
 }
 

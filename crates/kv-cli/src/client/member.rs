@@ -74,11 +74,7 @@ Example:
 impl MemberSubcommand {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let (id, action, header, members) = match self {
-            Self::Add {
-                name,
-                peer_urls,
-                learner,
-            } => {
+            Self::Add { name, peer_urls, learner } => {
                 let added =
                     MemberAddOutput::send_add_request(&remote, name, peer_urls, learner).await?;
                 return printer.print(&added);
@@ -86,19 +82,15 @@ impl MemberSubcommand {
             Self::List { consistency } => {
                 let linearizable = consistency == ReadConsistency::Linearizable;
                 let request = pb::MemberListRequest { linearizable };
-                return printer.print(&call_rpc!(
-                    remote.call_at_most_once(cluster.member_list(request))
-                )?);
+                return printer
+                    .print(&call_rpc!(remote.call_at_most_once(cluster.member_list(request)))?);
             }
             Self::Remove { member: id } => {
                 let request = pb::MemberRemoveRequest { id };
                 let response = call_rpc!(remote.call_at_most_once(cluster.member_remove(request)))?;
                 (id, "removed from", response.header, response.members)
             }
-            Self::Update {
-                member: id,
-                peer_urls: peer_ur_ls,
-            } => {
+            Self::Update { member: id, peer_urls: peer_ur_ls } => {
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls };
                 let response = call_rpc!(remote.call_at_most_once(cluster.member_update(request)))?;
                 (id, "updated in", response.header, response.members)
@@ -130,16 +122,9 @@ impl MemberAddOutput {
         is_learner: bool,
     ) -> Result<Self> {
         let peer_ur_ls = peer_urls.clone();
-        let request = pb::MemberAddRequest {
-            peer_ur_ls,
-            is_learner,
-        };
+        let request = pb::MemberAddRequest { peer_ur_ls, is_learner };
         let response = call_rpc!(remote.call_at_most_once(cluster.member_add(request)))?;
-        Ok(Self {
-            response,
-            name,
-            peer_urls,
-        })
+        Ok(Self { response, name, peer_urls })
     }
 
     fn added_member(&self) -> pb::Member {
@@ -151,11 +136,7 @@ impl MemberAddOutput {
         let mut entries = Vec::new();
         for member in &self.response.members {
             // The new member has no name in the cluster until it starts.
-            let name = if member.id == new_id {
-                &self.name
-            } else {
-                &member.name
-            };
+            let name = if member.id == new_id { &self.name } else { &member.name };
             for url in &member.peer_ur_ls {
                 entries.push(format!("{name}={url}"));
             }
@@ -181,16 +162,8 @@ impl PrintableResponse for MemberAddOutput {
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
-        let pb::MemberAddResponse {
-            header,
-            member,
-            members,
-        } = &self.response;
-        let members = if member.is_some() {
-            members.as_slice()
-        } else {
-            &[]
-        };
+        let pb::MemberAddResponse { header, member, members } = &self.response;
+        let members = if member.is_some() { members.as_slice() } else { &[] };
         let members = members.iter();
         let fields = json_object! {
             "member": member.as_ref().map(|member| member_to_etcdctl_json(member, hex)),
@@ -253,10 +226,9 @@ impl PrintableResponse for pb::MemberListResponse {
         for member in &self.members {
             output.push_id_field("ID", member.id);
             output.push_field("Name", format_go_quoted(member.name.as_bytes()));
-            for (name, urls) in [
-                ("PeerURL", &member.peer_ur_ls),
-                ("ClientURL", &member.client_ur_ls),
-            ] {
+            for (name, urls) in
+                [("PeerURL", &member.peer_ur_ls), ("ClientURL", &member.client_ur_ls)]
+            {
                 for url in urls {
                     output.push_field(name, format_go_quoted(url.as_bytes()));
                 }
@@ -272,10 +244,7 @@ impl PrintableResponse for pb::MemberListResponse {
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
-        let members = self
-            .members
-            .iter()
-            .map(|member| member_to_etcdctl_json(member, hex));
+        let members = self.members.iter().map(|member| member_to_etcdctl_json(member, hex));
         json_with_header_maybe_hex(
             hex,
             self.header,
@@ -295,11 +264,7 @@ fn header_cluster_id(header: Option<pb::ResponseHeader>) -> u64 {
 
 fn format_member_rows(response: &pb::MemberListResponse) -> Vec<Vec<String>> {
     let row = |member: &pb::Member| {
-        let status = if member.name.is_empty() {
-            "unstarted"
-        } else {
-            "started"
-        };
+        let status = if member.name.is_empty() { "unstarted" } else { "started" };
         vec![
             format!("{:x}", member.id),
             status.to_owned(),

@@ -177,12 +177,8 @@ impl KvClientCommand {
         out: &ConsolePrinter,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
-        let printer = ResponsePrinter {
-            out,
-            format: connect.write_out,
-            hex: connect.hex,
-            value_only: false,
-        };
+        let printer =
+            ResponsePrinter { out, format: connect.write_out, hex: connect.hex, value_only: false };
 
         // Note now whether the user named a server, because the next line may fill in the endpoints
         // of a server on this host.
@@ -291,10 +287,8 @@ struct LocalMember {
 /// store, even if it is down. Without one, a maintenance command gets a running server that has its
 /// own data directory.
 fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMember> {
-    let probe = |socket: PathBuf| LocalMember {
-        is_running: UnixStream::connect(&socket).is_ok(),
-        socket,
-    };
+    let probe =
+        |socket: PathBuf| LocalMember { is_running: UnixStream::connect(&socket).is_ok(), socket };
 
     if is_taken_over_by_member(state_dir) {
         return Some(probe(local_member::host_store_socket_path(state_dir)));
@@ -320,11 +314,7 @@ fn use_local_member(connect: &mut KvConnectionArgs, member: &LocalMember) {
     } else {
         client_config.endpoints.remove(0);
     }
-    connect.endpoints = client_config
-        .endpoints
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    connect.endpoints = client_config.endpoints.iter().map(ToString::to_string).collect();
 
     // The user's own TLS options win. The certificate and its key are filled in only as a pair.
     let tls = client_config.tls;

@@ -18,19 +18,13 @@ pub fn read_from_stdin() -> Result<String> {
         .or_fail_with(|| "cannot read the password from stdin".into())?;
 
     let password = line.trim_end_matches(['\r', '\n']);
-    if password.is_empty() {
-        Err(Error::usage("empty password"))
-    } else {
-        Ok(password.to_owned())
-    }
+    if password.is_empty() { Err(Error::usage("empty password")) } else { Ok(password.to_owned()) }
 }
 
 pub fn prompt_without_echo(prompt: &str) -> Result<String> {
     if !io::stdin().is_terminal() {
-        return Err(
-            Error::usage("cannot prompt for the password without a terminal")
-                .with_hint("pass the password as NAME:PASSWORD, or with the password option"),
-        );
+        return Err(Error::usage("cannot prompt for the password without a terminal")
+            .with_hint("pass the password as NAME:PASSWORD, or with the password option"));
     }
 
     let echo_off = EchoOffGuard::disable_echo()?;
@@ -43,14 +37,9 @@ pub fn prompt_without_echo(prompt: &str) -> Result<String> {
 
 pub fn prompt_and_confirm(account: &str) -> Result<String> {
     let first = prompt_without_echo(&format!("Password of {account}: "))?;
-    let second = prompt_without_echo(&format!(
-        "Type password of {account} again for confirmation: "
-    ))?;
-    if first == second {
-        Ok(first)
-    } else {
-        Err(Error::usage("given passwords are different"))
-    }
+    let second =
+        prompt_without_echo(&format!("Type password of {account} again for confirmation: "))?;
+    if first == second { Ok(first) } else { Err(Error::usage("given passwords are different")) }
 }
 
 /// Turns off the terminal's echo until dropped. Holds the settings to restore.

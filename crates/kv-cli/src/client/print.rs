@@ -163,11 +163,8 @@ impl ResponsePrinter<'_> {
     }
 
     fn print_etcdctl_format(&self, response: &dyn PrintableResponse) -> Result<()> {
-        let mut output = OutputBuffer {
-            hex: self.hex,
-            value_only: self.value_only,
-            ..OutputBuffer::default()
-        };
+        let mut output =
+            OutputBuffer { hex: self.hex, value_only: self.value_only, ..OutputBuffer::default() };
 
         match self.format {
             WriteOutFormat::Simple => response.write_simple_format(&mut output),
@@ -186,10 +183,8 @@ impl ResponsePrinter<'_> {
 
         if output.is_format_unsupported {
             let format = format!("{:?}", self.format).to_lowercase();
-            return Err(
-                Error::usage(format!("this subcommand has no output format `{format}`"))
-                    .with_hint("use `--write-out simple`, `--write-out json` or `--json`"),
-            );
+            return Err(Error::usage(format!("this subcommand has no output format `{format}`"))
+                .with_hint("use `--write-out simple`, `--write-out json` or `--json`"));
         }
         self.out.print_bytes(&output.text);
         Ok(())

@@ -75,10 +75,8 @@ pub fn read_value_from_stdin() -> Result<Vec<u8>> {
     let value = file::read_stream_truncated(io::stdin(), MAX_VALUE_BYTES + 1)
         .or_fail_with(|| "cannot read the value from stdin".into())?;
     match value.len() as u64 {
-        0 => Err(
-            Error::usage("no value was given as an argument or on stdin")
-                .with_hint("for an empty value, pass '' as the argument"),
-        ),
+        0 => Err(Error::usage("no value was given as an argument or on stdin")
+            .with_hint("for an empty value, pass '' as the argument")),
         1..=MAX_VALUE_BYTES => Ok(value),
         _ => Err(Error::usage("the value is longer than 16 MiB")),
     }

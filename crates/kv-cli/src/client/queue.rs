@@ -87,9 +87,8 @@ impl QueueSubcommand {
 
         match self {
             Self::Push { value, .. } => {
-                let value = value.map_or_else(read_value_from_stdin, |value| {
-                    Ok(os_string_into_bytes(value))
-                })?;
+                let value = value
+                    .map_or_else(read_value_from_stdin, |value| Ok(os_string_into_bytes(value)))?;
                 let revision = push_entry(&store, &name, &value)?;
                 printer.print(&SuccessMessage::new(
                     None,
@@ -135,9 +134,7 @@ impl QueuePopArgs {
         }
 
         let all_entries = all_entries_range_request(name);
-        let oldest_entries = all_entries
-            .clone()
-            .sorted_by(SortTarget::Create, SortOrder::Ascend);
+        let oldest_entries = all_entries.clone().sorted_by(SortTarget::Create, SortOrder::Ascend);
         let oldest_entries = oldest_entries.with_limit(self.when_size);
 
         loop {
@@ -179,9 +176,8 @@ impl QueuePopArgs {
 /// Deletes all `entries` in one transaction, unless one has changed. Returns whether they were
 /// deleted.
 fn delete_if_unchanged(store: &ExactlyOnceWriteStore, entries: &[KeyValue]) -> Result<bool> {
-    let unchanged = entries
-        .iter()
-        .map(|kv| Compare::mod_revision_equals(kv.key.clone(), kv.mod_revision));
+    let unchanged =
+        entries.iter().map(|kv| Compare::mod_revision_equals(kv.key.clone(), kv.mod_revision));
     let deletes = entries.iter().map(|kv| Op::delete(kv.key.clone()));
     Ok(store.kv.txn(&Txn::when(unchanged).then(deletes))?.succeeded)
 }

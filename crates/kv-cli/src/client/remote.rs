@@ -83,8 +83,7 @@ impl KvServerConnector {
         F: Future<Output = Result<T>>,
     {
         let connected = KvServerConnection::connect(self.client_config, self.command_timeout);
-        self.runtime
-            .block_on(async { work(connected.await?).await })
+        self.runtime.block_on(async { work(connected.await?).await })
     }
 
     /// Connects to each endpoint separately, and runs `work` with the results. With `cluster`, uses
@@ -98,8 +97,7 @@ impl KvServerConnector {
         F: Future<Output = Result<T>>,
     {
         let endpoints = connect_all_endpoints(self.client_config, self.command_timeout, cluster);
-        self.runtime
-            .block_on(async { work(endpoints.await?).await })
+        self.runtime.block_on(async { work(endpoints.await?).await })
     }
 
     pub fn run_with_endpoint_urls<T, F>(
@@ -127,11 +125,7 @@ async fn connect_all_endpoints(
         let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
         urls.collect()
     } else {
-        client_config
-            .endpoints
-            .iter()
-            .map(ToString::to_string)
-            .collect()
+        client_config.endpoints.iter().map(ToString::to_string).collect()
     };
     Ok(connect_to_each_url(client_config, command_timeout, names).await)
 }
@@ -171,11 +165,7 @@ impl KvServerConnection {
         command_timeout: Option<Duration>,
     ) -> Result<Self> {
         let connection = client_config.connect().await?;
-        Ok(Self {
-            client_config,
-            command_timeout,
-            connection,
-        })
+        Ok(Self { client_config, command_timeout, connection })
     }
 
     pub fn client_config(&self) -> &KvClientConfig {
@@ -300,12 +290,8 @@ async fn run_with_timeout<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let timed_out = |_| {
-        Err(
-            Error::unreachable(format!("no response within {timeout:?}"))
-                .with_hint("increase --command-timeout"),
-        )
+        Err(Error::unreachable(format!("no response within {timeout:?}"))
+            .with_hint("increase --command-timeout"))
     };
-    tokio::time::timeout(timeout, work)
-        .await
-        .unwrap_or_else(timed_out)
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(timed_out)
 }

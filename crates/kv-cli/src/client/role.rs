@@ -102,15 +102,11 @@ impl RoleSubcommand {
             }
             Self::List => {
                 let request = pb::AuthRoleListRequest {};
-                printer.print(&call_rpc!(
-                    remote.call_at_most_once(auth.role_list(request))
-                )?)
+                printer.print(&call_rpc!(remote.call_at_most_once(auth.role_list(request)))?)
             }
-            Self::GrantPermission {
-                role,
-                permission,
-                keys,
-            } => grant_permission(&remote, role, permission, keys, printer).await,
+            Self::GrantPermission { role, permission, keys } => {
+                grant_permission(&remote, role, permission, keys, printer).await
+            }
             Self::RevokePermission { role, keys } => {
                 revoke_permission(&remote, role, keys, printer).await
             }
@@ -135,24 +131,13 @@ async fn grant_permission(
         PermissionTypeArg::Readwrite => Type::Readwrite,
     };
     let (key, range_end) = keys_to_permission_range(keys);
-    let perm = Permission {
-        perm_type: kind.into(),
-        key,
-        range_end,
-    };
+    let perm = Permission { perm_type: kind.into(), key, range_end };
 
     let json = role_name_to_json(&role)
         .with_fields(json_object! { "permission": permission_to_json(&perm) });
-    let request = pb::AuthRoleGrantPermissionRequest {
-        name: role.clone(),
-        perm: Some(perm),
-    };
+    let request = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(perm) };
     let header = call_rpc!(remote.call_at_most_once(auth.role_grant_permission(request)))?.header;
-    printer.print(&SuccessMessage::new(
-        header,
-        format!("Role {role} updated"),
-        json,
-    ))
+    printer.print(&SuccessMessage::new(header, format!("Role {role} updated"), json))
 }
 
 async fn revoke_permission(
@@ -171,11 +156,7 @@ async fn revoke_permission(
 
     let json = role_name_to_json(&role).with_fields(key_range_to_json(&key, &range_end));
     let text = format!("Permission of {description} is revoked from role {role}");
-    let request = pb::AuthRoleRevokePermissionRequest {
-        role,
-        key,
-        range_end,
-    };
+    let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
     let header = call_rpc!(remote.call_at_most_once(auth.role_revoke_permission(request)))?.header;
     printer.print(&SuccessMessage::new(header, text, json))
 }
@@ -245,10 +226,7 @@ impl PrintableResponse for RoleWithPermissions {
         output.push_header_fields(self.response.header);
         for permission in &self.response.perm {
             // The two spaces after the colon match etcdctl's output.
-            output.push_line(format!(
-                "\"PermType\" :  {}",
-                permission.perm_type().as_str_name()
-            ));
+            output.push_line(format!("\"PermType\" :  {}", permission.perm_type().as_str_name()));
             output.push_field("Key", format_go_quoted(&permission.key));
             output.push_field("RangeEnd", format_go_quoted(&permission.range_end));
         }

@@ -225,10 +225,8 @@ impl ServiceRegisterArgs {
     ) {
         let request = pb::LeaseRevokeRequest { id: lease_id };
         if let Err(error) = call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
-            let text = format!(
-                "the address stays registered for up to {} seconds: {error}",
-                self.ttl
-            );
+            let text =
+                format!("the address stays registered for up to {} seconds: {error}", self.ttl);
             printer.out.print_warning(&text);
         }
     }
@@ -242,10 +240,8 @@ impl ServiceRegisterArgs {
             return SignalableChild::start(command, &[]).map(Some);
         }
 
-        let address = AnnouncedAddress {
-            service: self.name.clone(),
-            address: self.address.clone(),
-        };
+        let address =
+            AnnouncedAddress { service: self.name.clone(), address: self.address.clone() };
         printer.print_stream_item(&vec![address])?;
         Ok(None)
     }

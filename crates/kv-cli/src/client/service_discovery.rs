@@ -27,10 +27,8 @@ pub(super) async fn print_address_changes(
     name: &str,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let mut watcher = KeyRangeWatcher::new(
-        remote,
-        prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
-    );
+    let mut watcher =
+        KeyRangeWatcher::new(remote, prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")));
     let mut previous = BTreeSet::new();
     loop {
         let current = next_announced_address_set(&mut watcher).await?;
@@ -134,10 +132,7 @@ async fn claim_least_used_address(
             last_write.map_or(0, |kv| kv.mod_revision),
         );
         let usage_key = format!("{shared_key}/{address}/{lease:016x}");
-        let puts = [
-            Op::put(shared_key.clone(), ""),
-            Op::put_leased(usage_key, "", lease),
-        ];
+        let puts = [Op::put(shared_key.clone(), ""), Op::put_leased(usage_key, "", lease)];
         let request: pb::TxnRequest = Txn::when([is_unchanged]).then(puts).into();
         if call_rpc!(remote.call_with_failover(kv.txn(request)))?.succeeded {
             return Ok(address);
@@ -164,9 +159,7 @@ fn pick_least_used_address(
 ) -> String {
     let use_count = |announced: &&AnnouncedAddress| {
         let prefix = format!("{shared_key}/{}/", announced.address);
-        uses.iter()
-            .filter(|kv| kv.key.starts_with(prefix.as_bytes()))
-            .count()
+        uses.iter().filter(|kv| kv.key.starts_with(prefix.as_bytes())).count()
     };
     let least_used = addresses.iter().min_by_key(use_count);
     least_used.map_or_default(|announced| announced.address.clone())

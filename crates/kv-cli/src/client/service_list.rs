@@ -95,10 +95,7 @@ impl ServiceListArgs {
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let tenant_services = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
-                Ok((
-                    tenants.list(ctx, self.name.as_deref(), tenant)?,
-                    ctx.records.is_offline(),
-                ))
+                Ok((tenants.list(ctx, self.name.as_deref(), tenant)?, ctx.records.is_offline()))
             })
         });
 
@@ -140,9 +137,7 @@ impl ServiceListArgs {
         }
 
         let announced_addresses = self.fetch_announced_addresses(connect, global)?;
-        printer
-            .out
-            .print_warning(&format!("the tenants' services are not listed: {error}"));
+        printer.out.print_warning(&format!("the tenants' services are not listed: {error}"));
         printer.print(&announced_addresses)
     }
 }

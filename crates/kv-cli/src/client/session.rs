@@ -47,15 +47,11 @@ impl<'a> LeaseSession<'a> {
         let grant = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?;
 
         let (sender, deadlines) = watch::channel(LeaseDeadlines::new(sent_at, grant.ttl));
-        let keep_alive = run_keep_alive_loop(
-            remote,
-            grant.id,
-            RENEWALS_PER_TTL,
-            move |renewal, sent_at| {
+        let keep_alive =
+            run_keep_alive_loop(remote, grant.id, RENEWALS_PER_TTL, move |renewal, sent_at| {
                 sender.send_replace(LeaseDeadlines::new(sent_at, renewal.ttl));
                 Ok(())
-            },
-        );
+            });
         Ok(Self {
             remote,
             lease_id: grant.id,
@@ -110,9 +106,7 @@ impl<'a> LeaseSession<'a> {
             let acquisition = async {
                 let acquired = acquire(lease_id).await?;
                 // Right after an outage, the lease may still need its renewal.
-                let _ = deadlines
-                    .wait_for(|deadlines| !deadlines.is_overdue())
-                    .await;
+                let _ = deadlines.wait_for(|deadlines| !deadlines.is_overdue()).await;
                 Ok(acquired)
             };
             let error = match session.run_with_keep_alive(acquisition).await {
@@ -201,9 +195,7 @@ impl<'a> LeaseSession<'a> {
 
     /// Revokes the lease, which immediately releases everything that is held with it.
     pub async fn revoke_lease(self) -> Result<()> {
-        let Self {
-            remote, lease_id, ..
-        } = self;
+        let Self { remote, lease_id, .. } = self;
         let request = pb::LeaseRevokeRequest { id: lease_id };
         match call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
             // A lease that is not found has expired already, which is just as good.

@@ -102,10 +102,7 @@ async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<Snapsh
         while let Some(chunk) = chunks.next().await {
             let chunk: pb::SnapshotResponse =
                 chunk.map_err(|status| remote.status_to_error(&status))?;
-            atomic_file
-                .file
-                .write_all(&chunk.blob)
-                .or_file_error("write", path)?;
+            atomic_file.file.write_all(&chunk.blob).or_file_error("write", path)?;
             checksum.update(&chunk.blob);
             size += chunk.blob.len() as u64;
             version = chunk.version;
@@ -115,20 +112,12 @@ async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<Snapsh
     remote.with_command_timeout_if_set(receive).await?;
 
     if !checksum.matches_trailer() {
-        return Err(Error::failed(
-            "the snapshot arrived damaged: its checksum is wrong",
-        ));
+        return Err(Error::failed("the snapshot arrived damaged: its checksum is wrong"));
     }
-    atomic_file
-        .commit(Durability::Synced)
-        .or_file_error("write", path)?;
+    atomic_file.commit(Durability::Synced).or_file_error("write", path)?;
 
     let file = path.to_owned();
-    Ok(SnapshotSaveOutput {
-        file,
-        size,
-        version,
-    })
+    Ok(SnapshotSaveOutput { file, size, version })
 }
 
 /// Saves a snapshot into `directory`, and deletes the oldest snapshots so that at most `count`
@@ -184,15 +173,11 @@ fn directory_error_message(directory: &Path) -> String {
 }
 
 fn is_revision_hash_db_file_name(name: &str) -> bool {
-    let parts = name
-        .strip_prefix("revision-")
-        .and_then(|name| name.strip_suffix(".db"));
-    parts
-        .and_then(|parts| parts.split_once('-'))
-        .is_some_and(|(revision, hash)| {
-            let is_hash = hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
-            is_hash && revision.parse::<u64>().is_ok()
-        })
+    let parts = name.strip_prefix("revision-").and_then(|name| name.strip_suffix(".db"));
+    parts.and_then(|parts| parts.split_once('-')).is_some_and(|(revision, hash)| {
+        let is_hash = hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_hash && revision.parse::<u64>().is_ok()
+    })
 }
 
 struct SnapshotFileStatus {
@@ -231,12 +216,7 @@ impl SnapshotFileStatus {
             Ok(())
         })?;
 
-        Ok(Self {
-            hash: !hash,
-            revision,
-            keys,
-            size: database.size_bytes(),
-        })
+        Ok(Self { hash: !hash, revision, keys, size: database.size_bytes() })
     }
 }
 
@@ -335,9 +315,6 @@ mod tests {
     #[test]
     fn the_hash_is_rfc_3720s() {
         assert_eq!(!update_crc32c(!0, &[0; 32]), 0x8a91_36aa);
-        assert_eq!(
-            !update_crc32c(update_crc32c(!0, b"1234"), b"56789"),
-            0xe306_9283
-        );
+        assert_eq!(!update_crc32c(update_crc32c(!0, b"1234"), b"56789"), 0xe306_9283);
     }
 }

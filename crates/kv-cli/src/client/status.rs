@@ -53,9 +53,7 @@ impl From<Error> for StatusQueryError {
         // Take the prefixes `etcdserver: ` and `auth: ` as the sign that a member itself has
         // answered. A proxy in front of a dead member causes other errors.
         let text = error.to_string();
-        let is_answer = ["etcdserver: ", "auth: "]
-            .iter()
-            .any(|prefix| text.contains(prefix));
+        let is_answer = ["etcdserver: ", "auth: "].iter().any(|prefix| text.contains(prefix));
         if is_answer && error.kind() != ErrorKind::Unreachable {
             Self::Refused(text)
         } else {
@@ -74,12 +72,8 @@ struct ClusterHealthReport {
 
 impl KvStatusArgs {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
-        let ClusterOverview {
-            members,
-            has_majority,
-            first_member_status,
-            alarms,
-        } = server.clone().connect_and_run(fetch_cluster_overview)?;
+        let ClusterOverview { members, has_majority, first_member_status, alarms } =
+            server.clone().connect_and_run(fetch_cluster_overview)?;
 
         let mut statuses = fetch_statuses_by_url(server, &members)?;
 
@@ -102,9 +96,7 @@ fn fetch_statuses_by_url(
     server: KvServerConnector,
     members: &[pb::Member],
 ) -> Result<HashMap<String, Result<pb::StatusResponse, StatusQueryError>>> {
-    let urls = members
-        .iter()
-        .flat_map(|member| member.client_ur_ls.clone());
+    let urls = members.iter().flat_map(|member| member.client_ur_ls.clone());
     server.run_with_endpoint_urls(urls.collect(), |endpoints| async {
         let queries = endpoints.into_iter().map(fetch_endpoint_status);
         let answers = futures_util::future::join_all(queries).await;
@@ -129,9 +121,7 @@ fn take_best_status(
         }
     }
     if let Some(status) = first_member_status
-        && status
-            .header
-            .is_some_and(|header| header.member_id == member.id)
+        && status.header.is_some_and(|header| header.member_id == member.id)
     {
         answers.push(Ok(status.clone()));
     }
@@ -142,11 +132,7 @@ fn take_best_status(
         Err(StatusQueryError::Unreachable(_)) => 2,
     });
     // A member that has been added but not started has no client URLs, so nothing was asked.
-    best.unwrap_or_else(|| {
-        Err(StatusQueryError::Unreachable(
-            "it has not started yet".into(),
-        ))
-    })
+    best.unwrap_or_else(|| Err(StatusQueryError::Unreachable("it has not started yet".into())))
 }
 
 /// The cluster's state according to the first member that answers. It is available even without a
@@ -169,15 +155,7 @@ async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOve
     let majority_answered = linearizable_list.is_ok();
     let members = match linearizable_list {
         Ok(members) => members,
-        Err(_) => {
-            list_members(
-                &remote,
-                pb::MemberListRequest {
-                    linearizable: false,
-                },
-            )
-            .await?
-        }
+        Err(_) => list_members(&remote, pb::MemberListRequest { linearizable: false }).await?,
     };
 
     let status = call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
@@ -258,9 +236,7 @@ impl MemberStatusRow {
     fn to_table_row(&self, max_index: u64) -> Vec<String> {
         let status_cell =
             |cell: fn(&pb::StatusResponse) -> String| self.status.as_ref().map_or("-".into(), cell);
-        let behind = self
-            .entries_behind(max_index)
-            .map_or("-".into(), |count| count.to_string());
+        let behind = self.entries_behind(max_index).map_or("-".into(), |count| count.to_string());
         let url = self.member.client_ur_ls.first();
         vec![
             self.name_or_id(),
@@ -284,10 +260,7 @@ fn defrag_advice(name: &str, status: &pb::StatusResponse) -> Option<String> {
     if unused <= DEFRAG_ADVICE_THRESHOLD_BYTES || unused <= status.db_size_in_use {
         return None;
     }
-    Some(format!(
-        "{name} can free {}: `netpipe kv defrag --cluster`",
-        format_byte_size(unused)
-    ))
+    Some(format!("{name} can free {}: `netpipe kv defrag --cluster`", format_byte_size(unused)))
 }
 
 impl ClusterHealthReport {
@@ -296,11 +269,7 @@ impl ClusterHealthReport {
         has_majority: bool,
         alarms: &pb::AlarmResponse,
     ) -> Self {
-        let mut report = Self {
-            rows,
-            problems: Vec::new(),
-            advice: Vec::new(),
-        };
+        let mut report = Self { rows, problems: Vec::new(), advice: Vec::new() };
 
         // If the cluster has a quorum but this client cannot reach a majority of its voters, point
         // to the URLs and certificates instead of reporting the members as down.
@@ -320,10 +289,7 @@ impl ClusterHealthReport {
     }
 
     fn max_applied_index(&self) -> u64 {
-        self.statuses()
-            .map(|status| status.raft_applied_index)
-            .max()
-            .unwrap_or(0)
+        self.statuses().map(|status| status.raft_applied_index).max().unwrap_or(0)
     }
 
     fn reachable_and_total_voters(&self) -> (usize, usize) {
@@ -348,8 +314,7 @@ impl ClusterHealthReport {
         // Enough voters respond, but the first member asked could not confirm a majority and a
         // leader, and no member knows a leader.
         } else if !has_majority && !self.rows.iter().any(knows_leader) {
-            self.problems
-                .push("there is no leader: see the members' logs".into());
+            self.problems.push("there is no leader: see the members' logs".into());
         } else if voters == 2 {
             let text = "a cluster of two members cannot survive the loss of either: add a third with \
                  `netpipe kv member add`";
@@ -374,14 +339,12 @@ impl ClusterHealthReport {
                 Err(StatusQueryError::Unreachable(reason)) => {
                     let start = "start it; if its disk is lost, remove it and add it again";
                     let remedy = hint_for_tls_error_text(reason).unwrap_or(start);
-                    self.problems
-                        .push(format!("{name} does not respond: {remedy} ({reason})"));
+                    self.problems.push(format!("{name} does not respond: {remedy} ({reason})"));
                 }
                 Ok(status) => {
                     let behind = row.entries_behind(max_index).unwrap_or(0);
                     if behind > LAG_ADVICE_THRESHOLD_ENTRIES {
-                        self.advice
-                            .push(format!("{name} is {behind} entries behind"));
+                        self.advice.push(format!("{name} is {behind} entries behind"));
                     }
                     self.advice.extend(defrag_advice(&name, status));
                 }
@@ -400,10 +363,8 @@ impl ClusterHealthReport {
     }
 
     fn list_errors_and_alarms(&self, alarm_response: &pb::AlarmResponse) -> BTreeSet<String> {
-        let mut errors: BTreeSet<String> = self
-            .statuses()
-            .flat_map(|status| status.errors.clone())
-            .collect();
+        let mut errors: BTreeSet<String> =
+            self.statuses().flat_map(|status| status.errors.clone()).collect();
         for alarm in &alarm_response.alarms {
             errors.insert(alarm.alarm().as_str_name().to_owned());
         }
@@ -415,10 +376,8 @@ impl ClusterHealthReport {
         let revision = self.latest_revision(alarm_response);
         for error in self.list_errors_and_alarms(alarm_response) {
             if error.contains("NOSPACE") {
-                self.problems.push(format!(
-                    "the store is full: {}",
-                    format_free_space_commands(revision)
-                ));
+                self.problems
+                    .push(format!("the store is full: {}", format_free_space_commands(revision)));
             } else if error.contains("CORRUPT") {
                 let text = "a member's data differs from the others': find it with `netpipe kv \
                      endpoint hashkv --cluster`, remove it and add it again";
@@ -436,9 +395,7 @@ impl ClusterHealthReport {
 
         let max_index = self.max_applied_index();
         let rows = self.rows.iter().map(|row| row.to_table_row(max_index));
-        printer
-            .out
-            .print_table(&Vec::from_iter(TABLE_HEADER.split('|')), rows);
+        printer.out.print_table(&Vec::from_iter(TABLE_HEADER.split('|')), rows);
 
         for text in &self.problems {
             printer.out.print_line(&format!("wrong: {text}"));

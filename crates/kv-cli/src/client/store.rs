@@ -37,13 +37,10 @@ macro_rules! call_local_or_remote {
     ) => {
         match $self {
             Self::Local($store) => $local,
-            Self::Remote(server) => server
-                .as_ref()
-                .clone()
-                .connect_and_run(|remote| async move {
-                    let call = || async { remote.$service().$method($request.clone()).await };
-                    remote.$how(call).await
-                }),
+            Self::Remote(server) => server.as_ref().clone().connect_and_run(|remote| async move {
+                let call = || async { remote.$service().$method($request.clone()).await };
+                remote.$how(call).await
+            }),
         }
     };
 }
@@ -173,19 +170,12 @@ impl LocalOrRemoteStore {
     /// Renews a lease. The response's TTL is 0 if the lease does not exist.
     pub fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse> {
         match self {
-            Self::Local(kv) => Ok(pb::LeaseKeepAliveResponse {
-                header: None,
-                id,
-                ttl: kv.lease_keepalive(id)?,
+            Self::Local(kv) => {
+                Ok(pb::LeaseKeepAliveResponse { header: None, id, ttl: kv.lease_keepalive(id)? })
+            }
+            Self::Remote(server) => server.as_ref().clone().connect_and_run(|remote| async move {
+                remote.renew_lease_with_failover(id, remote.request_timeout()).await
             }),
-            Self::Remote(server) => server
-                .as_ref()
-                .clone()
-                .connect_and_run(|remote| async move {
-                    remote
-                        .renew_lease_with_failover(id, remote.request_timeout())
-                        .await
-                }),
         }
     }
 }

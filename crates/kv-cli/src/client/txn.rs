@@ -66,11 +66,7 @@ impl KvTxnArgs {
             return Err(Error::usage("the transaction is longer than 16 MiB"));
         }
 
-        let request = pb::TxnRequest {
-            compare,
-            success,
-            failure,
-        };
+        let request = pb::TxnRequest { compare, success, failure };
         printer.print(&store.txn(request)?)
     }
 }
@@ -109,18 +105,12 @@ impl<'a> NamedResponse<'a> {
             Response::ResponseDeleteRange(del) => ("del", "response_delete_range", del),
             Response::ResponseTxn(txn) => ("txn", "response_txn", txn),
         };
-        Self {
-            netpipe_name,
-            etcd_name,
-            response,
-        }
+        Self { netpipe_name, etcd_name, response }
     }
 }
 
 fn named_responses(txn: &pb::TxnResponse) -> impl Iterator<Item = NamedResponse<'_>> {
-    txn.responses
-        .iter()
-        .filter_map(|op| op.response.as_ref().map(NamedResponse::new))
+    txn.responses.iter().filter_map(|op| op.response.as_ref().map(NamedResponse::new))
 }
 
 impl PrintableResponse for pb::TxnResponse {
@@ -165,11 +155,7 @@ impl PrintableResponse for pb::TxnResponse {
 
 /// The requests that a transaction can have.
 #[derive(Debug, Parser)]
-#[command(
-    no_binary_name = true,
-    disable_help_flag = true,
-    disable_help_subcommand = true
-)]
+#[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
 struct TxnRequestLine {
     #[command(subcommand)]
     operation: TxnOperation,
@@ -186,11 +172,8 @@ enum TxnOperation {
 fn parse_request_line(line: &str) -> Result<RequestOp> {
     let syntax_error = |reason: String| {
         let hint = "a line is `put KEY VALUE`, `get KEY` or `del KEY`, with their options";
-        Error::usage(format!(
-            "cannot read `{}`: {reason}",
-            escape_and_truncate(line)
-        ))
-        .with_hint(hint)
+        Error::usage(format!("cannot read `{}`: {reason}", escape_and_truncate(line)))
+            .with_hint(hint)
     };
 
     let args =
@@ -205,9 +188,7 @@ fn parse_request_line(line: &str) -> Result<RequestOp> {
         }
         TxnOperation::Del(del) => Request::RequestDeleteRange(del.into_request()),
     };
-    Ok(RequestOp {
-        request: Some(request),
-    })
+    Ok(RequestOp { request: Some(request) })
 }
 
 /// Splits a line into words. Returns `None` for an invalid escape or an unclosed quote.
@@ -254,10 +235,7 @@ fn parse_compare_target(name: &str, value: Vec<u8>) -> Option<(CompareTarget, Ta
     };
     Some(match name {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
-        "c" | "create" => (
-            CompareTarget::Create,
-            TargetUnion::CreateRevision(number(10)?),
-        ),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value)),
@@ -268,19 +246,13 @@ fn parse_compare_target(name: &str, value: Vec<u8>) -> Option<(CompareTarget, Ta
 /// Parses a condition such as `mod("key") > "3"`.
 fn parse_compare_line(line: &str) -> Result<Compare> {
     let syntax_error = || {
-        Error::usage(format!(
-            "cannot read the condition `{}`",
-            escape_and_truncate(line)
-        ))
-        .with_hint("conditions look like mod(\"key\") > \"3\" and value(\"key\") = \"text\"")
+        Error::usage(format!("cannot read the condition `{}`", escape_and_truncate(line)))
+            .with_hint("conditions look like mod(\"key\") > \"3\" and value(\"key\") = \"text\"")
     };
 
     let (target, rest) = line.split_once('(').ok_or_else(syntax_error)?;
     let (key, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(syntax_error)?;
-    let rest = rest
-        .strip_prefix(')')
-        .ok_or_else(syntax_error)?
-        .trim_start();
+    let rest = rest.strip_prefix(')').ok_or_else(syntax_error)?.trim_start();
     let end = rest.find([' ', '\t', '"', '`']).ok_or_else(syntax_error)?;
     let (operator, rest) = rest.split_at(end);
     let (value, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(syntax_error)?;
@@ -377,10 +349,7 @@ mod tests {
         assert_eq!(compare.target_union, Some(TargetUnion::ModRevision(12)));
 
         let compare = parse_compare_line("val(`k`)!= \"é\\u00e9\\101\"").unwrap();
-        assert_eq!(
-            compare.target_union,
-            Some(TargetUnion::Value("ééA".as_bytes().to_vec()))
-        );
+        assert_eq!(compare.target_union, Some(TargetUnion::Value("ééA".as_bytes().to_vec())));
 
         let lease = parse_compare_line(r#"lease("k") = "ff""#).unwrap();
         assert_eq!(lease.target_union, Some(TargetUnion::Lease(255)));
@@ -405,9 +374,7 @@ mod tests {
     #[test]
     fn operations_are_those_of_the_command_line() {
         let Some(Request::RequestPut(put)) =
-            parse_request_line(r#"put 'a key' "a\nvalue" --prev-kv"#)
-                .unwrap()
-                .request
+            parse_request_line(r#"put 'a key' "a\nvalue" --prev-kv"#).unwrap().request
         else {
             panic!("no put");
         };
@@ -422,14 +389,7 @@ mod tests {
         };
         assert_eq!(del.range_end, b"b");
 
-        for invalid in [
-            "put",
-            "put k",
-            "steal k",
-            "get",
-            "put \"k v",
-            "get k --sideways",
-        ] {
+        for invalid in ["put", "put k", "steal k", "get", "put \"k v", "get k --sideways"] {
             assert!(parse_request_line(invalid).is_err(), "{invalid}");
         }
     }

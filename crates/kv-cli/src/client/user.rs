@@ -102,12 +102,7 @@ impl UserSubcommand {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let remote = &remote;
         match self {
-            Self::Add {
-                name,
-                new_user_password,
-                no_password,
-                password_source,
-            } => {
+            Self::Add { name, new_user_password, no_password, password_source } => {
                 let (name, password) = if no_password {
                     (name, String::new())
                 } else if let Some(password) = new_user_password {
@@ -117,10 +112,7 @@ impl UserSubcommand {
                 };
                 printer.print(&add_user(remote, &name, password, no_password).await?)
             }
-            Self::Passwd {
-                name,
-                password_source,
-            } => {
+            Self::Passwd { name, password_source } => {
                 let password = password_source.read_password(&name)?;
                 printer.print(&change_password(remote, &name, password).await?)
             }
@@ -167,11 +159,7 @@ async fn change_password(
         hashed_password: String::new(),
     };
     let header = call_rpc!(remote.call_at_most_once(auth.user_change_password(request)))?.header;
-    Ok(SuccessMessage::new(
-        header,
-        "Password updated",
-        user_name_to_json(name),
-    ))
+    Ok(SuccessMessage::new(header, "Password updated", user_name_to_json(name)))
 }
 
 async fn delete_user(remote: &KvServerConnection, name: String) -> Result<SuccessMessage> {
@@ -242,11 +230,7 @@ async fn fetch_and_print_user(
         role_details = Some(roles);
     }
 
-    printer.print(&UserWithRoles {
-        name,
-        response,
-        role_details,
-    })
+    printer.print(&UserWithRoles { name, response, role_details })
 }
 
 struct UserWithRoles {
@@ -265,12 +249,8 @@ impl PrintableResponse for UserWithRoles {
             }
             return;
         }
-        let role_names: String = self
-            .response
-            .roles
-            .iter()
-            .map(|role| format!(" {role}"))
-            .collect();
+        let role_names: String =
+            self.response.roles.iter().map(|role| format!(" {role}")).collect();
         output.push_line(format!("Roles:{role_names}"));
     }
 

@@ -46,11 +46,7 @@ pub fn format_go_duration(duration: Duration) -> String {
     }
 
     let total_secs = duration.as_secs();
-    let seconds = format!(
-        "{}{}s",
-        total_secs % 60,
-        format_fraction(nanos, 1_000_000_000)
-    );
+    let seconds = format!("{}{}s", total_secs % 60, format_fraction(nanos, 1_000_000_000));
     match (total_secs / 3600, total_secs / 60 % 60) {
         (0, 0) => seconds,
         (0, minutes) => format!("{minutes}m{seconds}"),
@@ -146,12 +142,7 @@ pub struct KeyRangeArgs {
 impl KeyRangeArgs {
     pub fn into_key_range(self) -> (Vec<u8>, Vec<u8>) {
         let end = self.range_end.map(os_string_into_bytes);
-        build_key_range(
-            os_string_into_bytes(self.key),
-            end,
-            self.prefix,
-            self.from_key,
-        )
+        build_key_range(os_string_into_bytes(self.key), end, self.prefix, self.from_key)
     }
 }
 
@@ -203,15 +194,7 @@ mod tests {
         }
 
         assert_eq!(parse_duration("7"), Ok(Duration::from_secs(7)));
-        for invalid in [
-            "",
-            "s",
-            "5x",
-            "1m2",
-            "-1s",
-            "1..2s",
-            "99999999999999999999h",
-        ] {
+        for invalid in ["", "s", "5x", "1m2", "-1s", "1..2s", "99999999999999999999h"] {
             assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
     }

@@ -216,10 +216,7 @@ fn parse_interactive_line(line: &str) -> Result<InteractiveCommand, String> {
                 .map_err(|error| format_clap_error(&error))?;
             Ok(InteractiveCommand::Watch(parsed.args))
         }
-        _ => Err(format!(
-            "`{}` is neither `watch` nor `progress`",
-            escape_and_truncate(line)
-        )),
+        _ => Err(format!("`{}` is neither `watch` nor `progress`", escape_and_truncate(line))),
     }
 }
 
@@ -238,10 +235,8 @@ async fn watch_with_reconnect(
     mut progress_requests: mpsc::Receiver<()>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let mut position = WatchPosition {
-        request: args.to_request(),
-        printed: PrintedEventCount::default(),
-    };
+    let mut position =
+        WatchPosition { request: args.to_request(), printed: PrintedEventCount::default() };
     let mut delay = MIN_RECONNECT_DELAY;
     let mut has_connected = false;
     let mut token_refreshes = 0;
@@ -323,20 +318,13 @@ struct PrintedEventCount {
 
 impl PrintedEventCount {
     fn count_at_revision(&self, revision: i64) -> usize {
-        if self.revision == revision {
-            self.events
-        } else {
-            0
-        }
+        if self.revision == revision { self.events } else { 0 }
     }
 
     fn record_events(&mut self, events: &[Event]) {
         for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
             if kv.mod_revision != self.revision {
-                *self = Self {
-                    revision: kv.mod_revision,
-                    events: 0,
-                };
+                *self = Self { revision: kv.mod_revision, events: 0 };
             }
             self.events += 1;
         }
@@ -370,9 +358,7 @@ async fn watch_until_disconnected(
     printer: ResponsePrinter<'_>,
 ) -> Result<StreamEndReason> {
     // If the new stream starts at a revision that was partly printed, its first events are repeats.
-    let mut events_to_skip = position
-        .printed
-        .count_at_revision(position.request.start_revision);
+    let mut events_to_skip = position.printed.count_at_revision(position.request.start_revision);
     let (request_sender, mut responses) = match open_watch_stream(remote, &position.request).await {
         Ok(opened) => opened,
         Err(error) => return Ok(StreamEndReason::ConnectFailed(error)),
@@ -395,9 +381,7 @@ async fn watch_until_disconnected(
 
         if response.canceled {
             if remote.has_user() && is_auth_token_error_text(&response.cancel_reason) {
-                return Ok(StreamEndReason::Refused(Error::failed(
-                    response.cancel_reason,
-                )));
+                return Ok(StreamEndReason::Refused(Error::failed(response.cancel_reason)));
             }
             return Err(cancellation_error(&response));
         }
@@ -419,9 +403,7 @@ async fn watch_until_disconnected(
 }
 
 fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
-    pb::WatchRequest {
-        request_union: Some(union),
-    }
+    pb::WatchRequest { request_union: Some(union) }
 }
 
 /// Returns the lowest revision that may still have events after this response.
@@ -433,11 +415,7 @@ fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
         return header_revision(response.header) + 1;
     };
     // After a fragment, the rest of that revision is still to come.
-    if response.fragment {
-        newest
-    } else {
-        newest + 1
-    }
+    if response.fragment { newest } else { newest + 1 }
 }
 
 fn cancellation_error(response: &pb::WatchResponse) -> Error {
@@ -453,9 +431,8 @@ fn cancellation_error(response: &pb::WatchResponse) -> Error {
     }
 
     let text = "etcdserver: mvcc: required revision has been compacted";
-    Error::failed(text).with_hint(format!(
-        "the oldest revision that can be watched is {oldest_revision}"
-    ))
+    Error::failed(text)
+        .with_hint(format!("the oldest revision that can be watched is {oldest_revision}"))
 }
 
 /// Prints a response, and runs the command once for each event in it. Fails if the command fails.
@@ -466,9 +443,7 @@ async fn print_events_and_run_command(
 ) -> Result<()> {
     let revision = header_revision(response.header);
     if response.events.is_empty() && printer.is_simple_format() {
-        printer
-            .out
-            .print_line(&format!("progress notify: {revision}"));
+        printer.out.print_line(&format!("progress notify: {revision}"));
         return printer.out.check_stdout_open();
     }
 
@@ -483,16 +458,11 @@ async fn print_events_and_run_command(
         };
         let variables = [
             ("ETCD_WATCH_REVISION", revision.to_string().into()),
-            (
-                "ETCD_WATCH_EVENT_TYPE",
-                format!("\"{}\"", event_type_name(event)).into(),
-            ),
+            ("ETCD_WATCH_EVENT_TYPE", format!("\"{}\"", event_type_name(event)).into()),
             ("ETCD_WATCH_KEY", key.into()),
             ("ETCD_WATCH_VALUE", value.into()),
         ];
-        SpawnedCommand::start(program, &variables)?
-            .wait_for_success()
-            .await?;
+        SpawnedCommand::start(program, &variables)?.wait_for_success().await?;
     }
     Ok(())
 }

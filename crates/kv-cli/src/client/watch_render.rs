@@ -150,8 +150,6 @@ fn replace_file_if_changed(path: &Path, text: &[u8]) -> io::Result<bool> {
         )?;
     }
     let mode = old_metadata.map_or(0o644, |old_metadata| old_metadata.mode() & 0o7777);
-    atomic_file
-        .file
-        .set_permissions(fs::Permissions::from_mode(mode))?;
+    atomic_file.file.set_permissions(fs::Permissions::from_mode(mode))?;
     atomic_file.commit(Durability::Synced).map(|()| true)
 }

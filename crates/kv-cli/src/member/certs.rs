@@ -83,10 +83,7 @@ fn cert_to_table_row(certificate: &CertSummary) -> Vec<String> {
         certificate.cert.display().to_string(),
         certificate.key.display().to_string(),
         // Only a CA that already existed has no date here: its validity is unchanged.
-        certificate
-            .until
-            .clone()
-            .unwrap_or_else(|| "as it was".to_owned()),
+        certificate.until.clone().unwrap_or_else(|| "as it was".to_owned()),
         certificate.hosts.join(", "),
     ]
 }

@@ -71,10 +71,7 @@ pub fn exec_member_binary() -> Result<()> {
     ];
 
     let Some(program) = candidates.iter().find(|path| path.exists()) else {
-        let message = format!(
-            "`{MEMBER_BINARY_NAME}` is missing in {}",
-            directory.display()
-        );
+        let message = format!("`{MEMBER_BINARY_NAME}` is missing in {}", directory.display());
         return Err(Error::not_found(message).with_hint(
             "this program runs the members of the store: it is built together with netpipe, and \
              must be installed beside netpipe",

@@ -53,9 +53,7 @@ struct GeneratedSnapshot {
 
 /// Creates a temporary directory in memory if possible, where syncing is free.
 fn create_tmpfs_dir() -> TempDir {
-    TempDir::new_in("/dev/shm")
-        .or_else(|_| TempDir::new())
-        .unwrap()
+    TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
 
 fn write_bolt_file(buckets: &Buckets, directory: &Path) -> NamedTempFile {
@@ -147,8 +145,7 @@ fn damage_one_data_page(file: &fs::File, file_size: usize, generator: &mut Value
 
     let garbage = generator.gen_u32().to_le_bytes();
     let length: usize = generator.pick_one(&[1, 2, 4]);
-    file.write_all_at(&garbage[..length], offset as u64)
-        .unwrap();
+    file.write_all_at(&garbage[..length], offset as u64).unwrap();
 }
 
 /// Encodes etcd's key for a change: the main revision, `_`, and a sub-revision of zero.
@@ -161,10 +158,8 @@ fn generate_snapshot(generator: &mut ValueGenerator<'_>) -> GeneratedSnapshot {
     let mut live_keys = BucketRows::new();
     let last_revision = 1 + generator.gen_below(12) as i64;
     for revision in 2..=last_revision {
-        let mut row = KeyValue {
-            key: generator.gen_string(2, "ab\0").into(),
-            ..KeyValue::default()
-        };
+        let mut row =
+            KeyValue { key: generator.gen_string(2, "ab\0").into(), ..KeyValue::default() };
         let mut revision_key = encode_revision_key(revision);
         let is_delete = live_keys.contains_key(&row.key) && generator.gen_bool();
         if is_delete {
@@ -183,10 +178,7 @@ fn generate_snapshot(generator: &mut ValueGenerator<'_>) -> GeneratedSnapshot {
     }
 
     let compacted_revision = generator.gen_below(last_revision as usize) as i64;
-    GeneratedSnapshot {
-        buckets: build_etcd_buckets(changes, compacted_revision),
-        live_keys,
-    }
+    GeneratedSnapshot { buckets: build_etcd_buckets(changes, compacted_revision), live_keys }
 }
 
 fn build_etcd_buckets(changes: BucketRows, compacted_revision: i64) -> Buckets {
@@ -232,10 +224,7 @@ fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
 #[test]
 fn restore_keeps_live_keys_or_fails_cleanly() {
     netpipe_fuzz::fuzz_generated(16, &|generator| {
-        let GeneratedSnapshot {
-            mut buckets,
-            live_keys,
-        } = generate_snapshot(generator);
+        let GeneratedSnapshot { mut buckets, live_keys } = generate_snapshot(generator);
 
         let stays_intact = generator.gen_below(4) == 0;
         if stays_intact {
@@ -251,11 +240,7 @@ fn corrupt_one_row(buckets: &mut Buckets, generator: &mut ValueGenerator<'_>) {
     let bucket_index = generator.gen_below(buckets.len());
     let rows = buckets.values_mut().nth(bucket_index).unwrap();
     let (mut key, mut value) = rows.pop_last().unwrap_or((vec![0], Vec::new()));
-    let part = if generator.gen_bool() {
-        &mut key
-    } else {
-        &mut value
-    };
+    let part = if generator.gen_bool() { &mut key } else { &mut value };
 
     let offset = generator.gen_below(part.len() + 1);
     let end = part.len().min(offset + generator.gen_below(10));
@@ -284,10 +269,7 @@ fn generate_cert_with_common_name(
 ) -> rcgen::Certificate {
     // This object id only starts like that of the common name, 2.5.4.3, and must not count as it.
     let common_name_lookalike = DnType::CustomDnType(vec![2, 5, 4, 3, 1]);
-    let mut parts = vec![
-        (DnType::OrganizationName, other),
-        (common_name_lookalike, other),
-    ];
+    let mut parts = vec![(DnType::OrganizationName, other), (common_name_lookalike, other)];
     parts.extend(name.map(|name| (DnType::CommonName, name)));
     // Vary the position of the common name in the subject.
     parts.rotate_left(generator.gen_below(2));
@@ -314,9 +296,7 @@ fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
         ..TlsPathsAndPolicy::default()
     };
 
-    let certificate = CertificateParams::default()
-        .self_signed(&fixed_ed25519_key())
-        .unwrap();
+    let certificate = CertificateParams::default().self_signed(&fixed_ed25519_key()).unwrap();
     fs::write(&files.cert, certificate.pem()).unwrap();
     fs::write(&files.key, fixed_ed25519_key().serialize_pem()).unwrap();
     files
@@ -328,14 +308,10 @@ fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
 fn only_the_exact_common_name_is_allowed() {
     let directory = create_tmpfs_dir();
     netpipe_fuzz::fuzz_generated(100, &|generator| {
-        let allowed = generator
-            .gen_string(3, "ab é\0")
-            .repeat(generator.pick_one(&[1, 50, 200]));
+        let allowed = generator.gen_string(3, "ab é\0").repeat(generator.pick_one(&[1, 50, 200]));
         let similar = format!("{allowed}{}", generator.gen_string(1, "a\0 "));
         let name = generator.pick_one(&[Some(&*allowed), Some(&*allowed), Some(&*similar), None]);
-        let chain = [generate_cert_with_common_name(name, &allowed, generator)
-            .der()
-            .clone()];
+        let chain = [generate_cert_with_common_name(name, &allowed, generator).der().clone()];
 
         let tls = ReloadingTls::load(write_tls_files(directory.path(), &allowed)).unwrap();
         let result = tls.check_allowed_names(Some(&chain[..]));
@@ -349,9 +325,7 @@ fn damaged_certificate_still_needs_the_allowed_name() {
     let tls = ReloadingTls::load(write_tls_files(directory.path(), "peer")).unwrap();
     let samples = netpipe_fuzz::generate_samples(8, &|generator| {
         let name = generator.pick_one(&["peer", "pees"]);
-        generate_cert_with_common_name(Some(name), "peer", generator)
-            .der()
-            .to_vec()
+        generate_cert_with_common_name(Some(name), "peer", generator).der().to_vec()
     });
 
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|der| {

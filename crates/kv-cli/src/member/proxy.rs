@@ -144,14 +144,8 @@ impl IgnoredEtcdFlags {
     fn warn_if_set(&self, out: &ConsolePrinter) {
         let flags = [
             ("dial-keepalive-time", self.dial_keepalive_time.is_some()),
-            (
-                "dial-keepalive-timeout",
-                self.dial_keepalive_timeout.is_some(),
-            ),
-            (
-                "grpc-keepalive-min-time",
-                self.grpc_keepalive_min_time.is_some(),
-            ),
+            ("dial-keepalive-timeout", self.dial_keepalive_timeout.is_some()),
+            ("grpc-keepalive-min-time", self.grpc_keepalive_min_time.is_some()),
             ("max-recv-bytes", self.max_recv_bytes.is_some()),
             ("enable-pprof", self.enable_pprof),
             ("insecure-discovery", self.insecure_discovery),
@@ -260,10 +254,7 @@ impl KvProxyArgs {
     fn registrar(&self) -> Option<ProxyRegistrar> {
         let namespace = self.namespace.as_deref().unwrap_or_default();
         let prefix = self.resolver_prefix.as_ref()?;
-        Some(ProxyRegistrar {
-            prefix: format!("{namespace}{prefix}"),
-            ttl: self.resolver_ttl?,
-        })
+        Some(ProxyRegistrar { prefix: format!("{namespace}{prefix}"), ttl: self.resolver_ttl? })
     }
 
     fn tls_config(&self) -> MemberTlsConfig {

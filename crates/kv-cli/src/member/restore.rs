@@ -56,10 +56,7 @@ impl SnapshotRestoreArgs {
         let mut flags = RawFlags::from([
             ("name", self.name),
             ("initial-cluster-token", self.initial_cluster_token),
-            (
-                "initial-advertise-peer-urls",
-                self.initial_advertise_peer_urls,
-            ),
+            ("initial-advertise-peer-urls", self.initial_advertise_peer_urls),
         ]);
         for (name, value) in [
             ("initial-cluster", self.initial_cluster),

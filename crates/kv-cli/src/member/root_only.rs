@@ -29,8 +29,7 @@ pub(super) fn build_member_gate(config: &MemberConfig) -> Result<Option<Connecti
 
 fn is_any_gated(urls: &[MemberUrl], tls: &MemberTlsConfig) -> bool {
     let requires_certificate = |url: &MemberUrl| url.tls && tls.ca.is_some();
-    urls.iter()
-        .any(|url| url.socket_path().is_none() && !requires_certificate(url))
+    urls.iter().any(|url| url.socket_path().is_none() && !requires_certificate(url))
 }
 
 /// The proxy lends its user and its certificate to its clients. One store has many addresses, so
@@ -40,17 +39,10 @@ pub(super) fn build_proxy_gate(
     urls: &[MemberUrl],
     tls: &MemberTlsConfig,
 ) -> Result<ConnectionGate> {
-    let local = global
-        .load_settings()
-        .ok()
-        .filter(|settings| settings.remote.is_none());
+    let local = global.load_settings().ok().filter(|settings| settings.remote.is_none());
     let state_dir = local.map(|settings| settings.state_dir);
     // A member may take the records over after the proxy has started.
-    let is_open = move || {
-        state_dir
-            .as_ref()
-            .is_some_and(|dir| !is_taken_over_by_member(dir))
-    };
+    let is_open = move || state_dir.as_ref().is_some_and(|dir| !is_taken_over_by_member(dir));
 
     if !is_open() && is_any_gated(urls, tls) {
         tcp_peer::require_owner_lookup()?;

@@ -29,11 +29,8 @@ const AS_ETCD_FLAG: &str = "as-etcd";
 const VERSION_FLAG: &str = "version";
 
 /// The version text. It starts like the output of `etcd --version`, for scripts that parse it.
-const VERSION_TEXT: &str = concat!(
-    "etcd Version: 3.5.30\nnetpipe Version: ",
-    env!("CARGO_PKG_VERSION"),
-    "\n"
-);
+const VERSION_TEXT: &str =
+    concat!("etcd Version: 3.5.30\nnetpipe Version: ", env!("CARGO_PKG_VERSION"), "\n");
 
 /// `netpipe kv serve`; its flags come from the table [`FLAGS`], not from fields.
 #[derive(Debug)]
@@ -199,11 +196,7 @@ fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
         }
     }
 
-    if flag.help.is_empty() {
-        argument.hide(true)
-    } else {
-        argument.help(flag.help)
-    }
+    if flag.help.is_empty() { argument.hide(true) } else { argument.help(flag.help) }
 }
 
 impl Args for KvServeArgs {
@@ -243,16 +236,9 @@ Signals:
                     .action(ArgAction::SetTrue)
                     .help("Print the version, and the etcd version that it is compatible with"),
             )
-            .arg(
-                Arg::new(AS_ETCD_FLAG)
-                    .long(AS_ETCD_FLAG)
-                    .action(ArgAction::SetTrue)
-                    .hide(true),
-            );
+            .arg(Arg::new(AS_ETCD_FLAG).long(AS_ETCD_FLAG).action(ArgAction::SetTrue).hide(true));
 
-        FLAGS
-            .iter()
-            .fold(command, |command, flag| command.arg(flag_to_clap_arg(flag)))
+        FLAGS.iter().fold(command, |command, flag| command.arg(flag_to_clap_arg(flag)))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -267,9 +253,7 @@ impl FromArgMatches for KvServeArgs {
             let is_on_command_line =
                 matches.value_source(flag.name) == Some(ValueSource::CommandLine);
             // If a flag is repeated, the last value wins, as in Go.
-            let last_value = matches
-                .get_many::<String>(flag.name)
-                .and_then(Iterator::last);
+            let last_value = matches.get_many::<String>(flag.name).and_then(Iterator::last);
             if is_on_command_line && let Some(value) = last_value {
                 flags.insert(flag.name, value.clone());
             }
@@ -344,9 +328,7 @@ fn has_subcommand(args: &[OsString], words: [&str; 2]) -> bool {
 /// Turns `etcd grpc-proxy start FLAGS` into `etcd kv proxy FLAGS`.
 fn translate_etcd_proxy_args(mut args: Vec<OsString>) -> Vec<OsString> {
     args.splice(1..3, ["kv", "proxy"].map(OsString::from));
-    args.into_iter()
-        .filter_map(super::proxy::normalize_go_bool_flag)
-        .collect()
+    args.into_iter().filter_map(super::proxy::normalize_go_bool_flag).collect()
 }
 
 /// Turns `etcd FLAGS` into `etcd kv serve --as-etcd FLAGS`.
@@ -357,9 +339,7 @@ fn translate_etcd_server_args(args: Vec<OsString>) -> Vec<OsString> {
 }
 
 fn normalize_flags(args: Vec<OsString>, hyphens: Hyphens) -> Vec<OsString> {
-    args.into_iter()
-        .map(|arg| respell_known_flag(&arg, hyphens).unwrap_or(arg))
-        .collect()
+    args.into_iter().map(|arg| respell_known_flag(&arg, hyphens).unwrap_or(arg)).collect()
 }
 
 /// Returns a known flag in the spelling that clap expects, or `None` if `arg` is not a known flag.
@@ -369,11 +349,7 @@ fn respell_known_flag(arg: &OsStr, hyphens: Hyphens) -> Option<OsString> {
     let equals_and_value = flag.strip_prefix(given_name)?;
 
     let definition = find_flag_definition(given_name)?;
-    let name = if given_name.starts_with("experimental-") {
-        definition.name
-    } else {
-        given_name
-    };
+    let name = if given_name.starts_with("experimental-") { definition.name } else { given_name };
     Some(format!("--{name}{equals_and_value}").into())
 }
 

@@ -28,23 +28,16 @@ pub struct TakeBackToLocalStoreArgs {
 impl TakeBackToLocalStoreArgs {
     pub(super) fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let settings_file = global.read_settings_file()?;
-        let state_dir = &global
-            .with_defaults_from(&settings_file.options)
-            .state_dir_or_default();
+        let state_dir = &global.with_defaults_from(&settings_file.options).state_dir_or_default();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
 
-        netpipe_sys::watch::new_current_thread_runtime()?.block_on(
-            embedded_migration::migrate_to_embedded_store(state_dir, &data_dir),
-        )?;
+        netpipe_sys::watch::new_current_thread_runtime()?
+            .block_on(embedded_migration::migrate_to_embedded_store(state_dir, &data_dir))?;
 
         let message = format!("the store of this host is in {} again", state_dir.display());
         out.print_outcome("taken_back", &message);
         let settings_refer_to_cluster = settings_file.member.is_some()
-            || settings_file
-                .options
-                .remote
-                .shared_store_config()?
-                .is_some();
+            || settings_file.options.remote.shared_store_config()?.is_some();
         if settings_refer_to_cluster {
             out.print_warning(&format!(
                 "`{}` still refers to the cluster: delete `[member]` there, and run `netpipe \

@@ -75,10 +75,7 @@ impl AuthState {
         }
         self.check_auth_revision(identity)?;
 
-        let user = self
-            .users
-            .get(&identity.user)
-            .ok_or(EtcdError::PermissionDenied)?;
+        let user = self.users.get(&identity.user).ok_or(EtcdError::PermissionDenied)?;
         if user.is_root() {
             return Ok(());
         }
@@ -178,12 +175,7 @@ impl AuthState {
         }
 
         for compare in &txn.compares {
-            self.check_range(
-                identity,
-                &compare.key,
-                &compare.range_end,
-                PermissionType::Read,
-            )?;
+            self.check_range(identity, &compare.key, &compare.range_end, PermissionType::Read)?;
         }
 
         for op in txn.success.iter().chain(&txn.failure) {

@@ -27,10 +27,7 @@ impl UserIdentity {
     /// Returns the server's own identity, which has every permission; used, for example, to revoke
     /// an expired lease. No client can get this identity.
     pub fn internal() -> Self {
-        Self {
-            user: String::new(),
-            auth_revision: INTERNAL_REVISION,
-        }
+        Self { user: String::new(), auth_revision: INTERNAL_REVISION }
     }
 
     pub fn is_internal(&self) -> bool {

@@ -20,19 +20,14 @@ impl RequestCredentials {
     pub fn new(metadata: &MetadataMap, common_name: Option<&str>) -> Self {
         let via_gateway = metadata.contains_key("grpcgateway-accept");
         let common_name = if via_gateway { None } else { common_name };
-        Self {
-            token: read_token(metadata),
-            common_name: common_name.map(str::to_owned),
-        }
+        Self { token: read_token(metadata), common_name: common_name.map(str::to_owned) }
     }
 }
 
 /// Returns the request's token without any `Bearer` prefix, or `None` if no token was sent. A value
 /// that is not ASCII gives an empty token.
 fn read_token(metadata: &MetadataMap) -> Option<String> {
-    let value = metadata
-        .get("token")
-        .or_else(|| metadata.get("authorization"))?;
+    let value = metadata.get("token").or_else(|| metadata.get("authorization"))?;
     let text = value.to_str().unwrap_or_default();
     Some(text.trim_start_matches("Bearer ").to_owned())
 }
@@ -56,14 +51,8 @@ mod tests {
     #[test]
     fn the_token_is_read_from_either_header() {
         let token = Some("abc.1".to_owned());
-        assert_eq!(
-            parse_credentials(&[("token", "abc.1")], None),
-            (token.clone(), None)
-        );
-        assert_eq!(
-            parse_credentials(&[("authorization", "abc.1")], None),
-            (token.clone(), None)
-        );
+        assert_eq!(parse_credentials(&[("token", "abc.1")], None), (token.clone(), None));
+        assert_eq!(parse_credentials(&[("authorization", "abc.1")], None), (token.clone(), None));
         assert_eq!(
             parse_credentials(&[("authorization", "Bearer abc.1")], None),
             (token.clone(), None)

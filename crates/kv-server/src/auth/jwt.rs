@@ -73,10 +73,7 @@ impl JwtTokenProvider {
         match kind {
             "simple" => Ok(None),
             "jwt" => Ok(Some(Arc::new(Self::new(&options)?))),
-            _ => Err(flag_error(&format!(
-                "unknown token type `{}`",
-                escape_and_truncate(kind)
-            ))),
+            _ => Err(flag_error(&format!("unknown token type `{}`", escape_and_truncate(kind)))),
         }
     }
 
@@ -98,26 +95,16 @@ impl JwtTokenProvider {
         let key = JwtKey::new(method, private_key.as_deref(), public_key.as_deref())
             .map_err(|error| error.with_prefix("--auth-token"))?;
 
-        Ok(Self {
-            method: method.to_owned(),
-            key,
-            ttl,
-        })
+        Ok(Self { method: method.to_owned(), key, ttl })
     }
 
     pub fn sign(&self, user: &str, revision: u64) -> EtcdResult<String> {
-        let header = JwtHeader {
-            alg: &self.method,
-            typ: "JWT",
-        };
+        let header = JwtHeader { alg: &self.method, typ: "JWT" };
         let expiry = unix_now_secs().saturating_add(self.ttl.as_secs());
         let claims = json!({ "username": user, "revision": revision, "exp": expiry });
 
-        let signing_input = format!(
-            "{}.{}",
-            encode_base64url_json(&header)?,
-            encode_base64url_json(&claims)?
-        );
+        let signing_input =
+            format!("{}.{}", encode_base64url_json(&header)?, encode_base64url_json(&claims)?);
         let signature = self.key.sign(signing_input.as_bytes()).ok_or_else(|| {
             EtcdError::unknown("auth: token signing attempted with verify-only key")
         })?;
@@ -134,10 +121,7 @@ impl JwtTokenProvider {
             return None;
         }
 
-        let identity = UserIdentity {
-            user: claims.username,
-            auth_revision: claims.revision,
-        };
+        let identity = UserIdentity { user: claims.username, auth_revision: claims.revision };
         // The server marks its own requests, which pass every permission check, with a special auth
         // revision. No token may claim that identity.
         if identity.user.is_empty() || identity.is_internal() {
@@ -158,9 +142,7 @@ impl JwtTokenProvider {
         }
 
         let signature = BASE64.decode(signature_part).ok()?;
-        let is_signed = self
-            .key
-            .is_valid_signature(signing_input.as_bytes(), &signature);
+        let is_signed = self.key.is_valid_signature(signing_input.as_bytes(), &signature);
         if !is_signed {
             return None;
         }
@@ -176,9 +158,7 @@ fn parse_flag_options<'a>(
 ) -> Result<BTreeMap<&'a str, &'a str>> {
     let mut options = BTreeMap::new();
     for part in parts {
-        let option = part
-            .split_once('=')
-            .filter(|(_, value)| !value.contains('='));
+        let option = part.split_once('=').filter(|(_, value)| !value.contains('='));
         let Some((name, value)) = option else {
             let part = escape_and_truncate(part);
             return Err(flag_error(&format!("unknown option `{part}`")));
@@ -218,9 +198,7 @@ mod tests {
         let signer = |ttl: &str| {
             let path = key.path().display();
             let flag = format!("jwt,sign-method=HS256,priv-key={path},ttl={ttl}");
-            JwtTokenProvider::from_auth_token_flag(&flag)
-                .unwrap()
-                .unwrap()
+            JwtTokenProvider::from_auth_token_flag(&flag).unwrap().unwrap()
         };
         let sign_and_verify = |ttl: &str, user: &str, revision| {
             let token = signer(ttl).sign(user, revision).unwrap();

@@ -184,9 +184,7 @@ impl SignatureAlgorithm {
 
         match parse_public_key_info(pem) {
             Some(info) if info.algorithm.components() == expected_oid => Ok(info.key),
-            _ => Err(Error::usage(
-                "pub-key is not a PEM public key for this sign-method",
-            )),
+            _ => Err(Error::usage("pub-key is not a PEM public key for this sign-method")),
         }
     }
 
@@ -252,9 +250,7 @@ struct PublicKeyInfo {
 /// neither.
 fn parse_public_key_info(pem: &[u8]) -> Option<PublicKeyInfo> {
     let der = match CertificateDer::from_pem_slice(pem) {
-        Ok(certificate) => EndEntityCert::try_from(&certificate)
-            .ok()?
-            .subject_public_key_info(),
+        Ok(certificate) => EndEntityCert::try_from(&certificate).ok()?.subject_public_key_info(),
         Err(_) => SubjectPublicKeyInfoDer::from_pem_slice(pem).ok()?,
     };
     yasna::parse_der(&der, read_public_key_info).ok()
@@ -302,19 +298,14 @@ fn read_sec1_key(reader: BERReader<'_, '_>) -> ASN1Result<Sec1Key> {
         let private = fields.next().read_bytes()?;
         let _curve =
             fields.read_optional(|field| field.read_tagged(curve_tag, |curve| curve.read_der()))?;
-        let (public, _bit_count) = fields
-            .next()
-            .read_tagged(public_key_tag, |public| public.read_bitvec_bytes())?;
+        let (public, _bit_count) =
+            fields.next().read_tagged(public_key_tag, |public| public.read_bitvec_bytes())?;
         Ok(Sec1Key { private, public })
     })
 }
 
 fn unknown_method_error(method: &str) -> Error {
-    Error::usage(format!(
-        "unknown sign-method `{}`",
-        escape_and_truncate(method)
-    ))
-    .with_hint(
+    Error::usage(format!("unknown sign-method `{}`", escape_and_truncate(method))).with_hint(
         "it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, \
          PS512, ES256 and ES384",
     )

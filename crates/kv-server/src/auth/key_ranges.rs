@@ -101,11 +101,7 @@ mod tests {
     use super::*;
 
     fn build_range_set(ranges: &[(&str, &str)]) -> KeyRangeSet {
-        KeyRangeSet::union(
-            ranges
-                .iter()
-                .map(|(key, end)| (key.as_bytes(), end.as_bytes())),
-        )
+        KeyRangeSet::union(ranges.iter().map(|(key, end)| (key.as_bytes(), end.as_bytes())))
     }
 
     #[test]

@@ -196,9 +196,7 @@ impl AuthStore {
     async fn identify_by_token(&self, token: &str) -> EtcdResult<UserIdentity> {
         // A member that issues JWTs needs no table of tokens, because a JWT names its own user.
         if let Some(signer) = &self.signer {
-            return signer
-                .verify_token(token)
-                .ok_or(EtcdError::InvalidAuthToken);
+            return signer.verify_token(token).ok_or(EtcdError::InvalidAuthToken);
         }
 
         let user = self.resolve_and_renew_token(token).await?;
@@ -206,10 +204,7 @@ impl AuthStore {
     }
 
     fn current_identity_of(&self, user: String) -> UserIdentity {
-        UserIdentity {
-            user,
-            auth_revision: self.state().revision(),
-        }
+        UserIdentity { user, auth_revision: self.state().revision() }
     }
 
     /// Returns the user of a simple token, and renews the token. If the token is unknown, first

@@ -33,16 +33,12 @@ impl PasswordHasher {
             DEFAULT_BCRYPT_COST
         };
 
-        Self {
-            cost,
-            permits: Arc::new(Semaphore::new((cpus / 2).max(1))),
-        }
+        Self { cost, permits: Arc::new(Semaphore::new((cpus / 2).max(1))) }
     }
 
     pub(super) async fn hash(&self, password: String) -> EtcdResult<Vec<u8>> {
         let cost = self.cost;
-        self.run_blocking_with_permit(move || hash_blocking(password, cost))
-            .await?
+        self.run_blocking_with_permit(move || hash_blocking(password, cost)).await?
     }
 
     /// Returns whether `password` matches `hash`. An invalid hash matches nothing.
@@ -73,17 +69,15 @@ fn hash_blocking(password: String, cost: u32) -> EtcdResult<Vec<u8>> {
     match bcrypt::non_truncating_hash(password, cost) {
         Ok(hash) => Ok(hash.into_bytes()),
         // Use the message of Go's bcrypt, which etcd passes to its clients unchanged.
-        Err(bcrypt::BcryptError::Truncation(_)) => Err(EtcdError::unknown(
-            "bcrypt: password length exceeds 72 bytes",
-        )),
+        Err(bcrypt::BcryptError::Truncation(_)) => {
+            Err(EtcdError::unknown("bcrypt: password length exceeds 72 bytes"))
+        }
         Err(error) => Err(EtcdError::internal(error)),
     }
 }
 
 fn hash_failed_error(error: impl Into<anyhow::Error>) -> EtcdError {
-    Error::failed("cannot hash a password")
-        .with_cause(error)
-        .into()
+    Error::failed("cannot hash a password").with_cause(error).into()
 }
 
 #[cfg(test)]
@@ -94,9 +88,7 @@ mod tests {
     const MIN_COST: u32 = *BCRYPT_COST_RANGE.start();
 
     fn block_on<T>(work: impl Future<Output = T>) -> T {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(work)
     }
 

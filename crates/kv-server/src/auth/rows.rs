@@ -64,8 +64,7 @@ impl AuthState {
             self.users.insert(decode_name(name)?, decode_user(value)?);
         } else {
             let name = key.strip_prefix(ROLE_KEY_PREFIX)?;
-            self.roles
-                .insert(decode_name(name)?, decode_role_permissions(value)?);
+            self.roles.insert(decode_name(name)?, decode_role_permissions(value)?);
         }
         Some(())
     }
@@ -99,9 +98,7 @@ pub(super) fn encode_user_row(state: &AuthState, name: &str) -> RowUpdate {
             name: name.into(),
             password: user.hash.clone(),
             roles: user.roles.clone(),
-            options: Some(authpb::UserAddOptions {
-                no_password: user.no_password,
-            }),
+            options: Some(authpb::UserAddOptions { no_password: user.no_password }),
         }
         .encode_to_vec()
     });
@@ -135,10 +132,7 @@ fn decode_user(value: &[u8]) -> Option<AuthUser> {
 
 fn decode_role_permissions(value: &[u8]) -> Option<Vec<Permission>> {
     let role = authpb::Role::decode(value).ok()?;
-    role.key_permission
-        .into_iter()
-        .map(|permission| permission.try_into().ok())
-        .collect()
+    role.key_permission.into_iter().map(|permission| permission.try_into().ok()).collect()
 }
 
 impl From<Permission> for authpb::Permission {
@@ -149,11 +143,7 @@ impl From<Permission> for authpb::Permission {
             PermissionType::ReadWrite => authpb::permission::Type::Readwrite,
         };
 
-        Self {
-            perm_type: access.into(),
-            key: permission.key,
-            range_end: permission.range_end,
-        }
+        Self { perm_type: access.into(), key: permission.key, range_end: permission.range_end }
     }
 }
 
@@ -167,10 +157,6 @@ impl TryFrom<authpb::Permission> for Permission {
             authpb::permission::Type::Readwrite => PermissionType::ReadWrite,
         };
 
-        Ok(Self {
-            access,
-            key: permission.key,
-            range_end: permission.range_end,
-        })
+        Ok(Self { access, key: permission.key, range_end: permission.range_end })
     }
 }

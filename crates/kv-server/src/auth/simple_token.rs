@@ -37,11 +37,7 @@ pub(super) struct SimpleTokens {
 impl SimpleTokens {
     /// Creates an empty token table. A token expires once it has been unused for `ttl`.
     pub(super) fn new(ttl: Duration) -> Self {
-        Self {
-            ttl,
-            users: HashMap::new(),
-            order: std::collections::VecDeque::new(),
-        }
+        Self { ttl, users: HashMap::new(), order: std::collections::VecDeque::new() }
     }
 
     pub(super) fn add(&mut self, token: String, user: &str, now: Instant) {
@@ -130,14 +126,8 @@ mod tests {
         tokens.add("a.1".to_owned(), "alice", time_at(0));
         tokens.add("b.2".to_owned(), "bob", time_at(0));
 
-        assert_eq!(
-            tokens.renew_and_get_user("a.1", time_at(9)).as_deref(),
-            Some("alice")
-        );
-        assert_eq!(
-            tokens.renew_and_get_user("a.1", time_at(18)).as_deref(),
-            Some("alice")
-        );
+        assert_eq!(tokens.renew_and_get_user("a.1", time_at(9)).as_deref(), Some("alice"));
+        assert_eq!(tokens.renew_and_get_user("a.1", time_at(18)).as_deref(), Some("alice"));
         assert_eq!(tokens.renew_and_get_user("b.2", time_at(18)), None);
         assert_eq!(tokens.renew_and_get_user("a.1", time_at(28)), None);
         // The expired token was removed, so it is unknown even at an earlier time.
@@ -155,10 +145,7 @@ mod tests {
         tokens.revoke_for_user("alice");
         assert_eq!(tokens.renew_and_get_user("a.1", now), None);
         assert_eq!(tokens.renew_and_get_user("a.2", now), None);
-        assert_eq!(
-            tokens.renew_and_get_user("b.3", now).as_deref(),
-            Some("bob")
-        );
+        assert_eq!(tokens.renew_and_get_user("b.3", now).as_deref(), Some("bob"));
 
         tokens.revoke_all();
         assert_eq!(tokens.renew_and_get_user("b.3", now), None);
@@ -191,10 +178,7 @@ mod tests {
         assert_eq!(prefixes.len(), 100);
         for prefix in prefixes {
             assert_eq!(prefix.len(), TOKEN_PREFIX_LEN);
-            assert!(
-                prefix.bytes().all(|byte| byte.is_ascii_alphabetic()),
-                "{prefix}"
-            );
+            assert!(prefix.bytes().all(|byte| byte.is_ascii_alphabetic()), "{prefix}");
         }
     }
 }

@@ -70,10 +70,8 @@ impl Default for AuthState {
     }
 }
 
-const NO_CHANGE: IssuedTokenAndAuthRowUpdates = IssuedTokenAndAuthRowUpdates {
-    token: None,
-    rows: Vec::new(),
-};
+const NO_CHANGE: IssuedTokenAndAuthRowUpdates =
+    IssuedTokenAndAuthRowUpdates { token: None, rows: Vec::new() };
 
 #[derive(Default)]
 struct ChangedNames<'a> {
@@ -108,11 +106,9 @@ impl AuthState {
             AuthCommand::RoleGrantPermission { role, permission } => {
                 self.grant_permission(role, permission)
             }
-            AuthCommand::RoleRevokePermission {
-                role,
-                key,
-                range_end,
-            } => self.revoke_permission(role, key, range_end),
+            AuthCommand::RoleRevokePermission { role, key, range_end } => {
+                self.revoke_permission(role, key, range_end)
+            }
         }
     }
 
@@ -124,10 +120,7 @@ impl AuthState {
         }
 
         // Without an administrator, nobody could manage users or turn authentication off again.
-        let root = self
-            .users
-            .get(ROOT_NAME)
-            .ok_or(EtcdError::RootUserNotExist)?;
+        let root = self.users.get(ROOT_NAME).ok_or(EtcdError::RootUserNotExist)?;
         if !root.is_root() {
             return Err(EtcdError::RootRoleNotExist);
         }
@@ -264,10 +257,7 @@ impl AuthState {
             return Err(EtcdError::RoleAlreadyExists);
         }
         self.roles.insert(name.to_owned(), Vec::new());
-        Ok(self.finish_change(&ChangedNames {
-            users: &[],
-            roles: &[name],
-        }))
+        Ok(self.finish_change(&ChangedNames { users: &[], roles: &[name] }))
     }
 
     fn delete_role(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
@@ -280,16 +270,11 @@ impl AuthState {
 
         let affected_users = self.users_with_role(role);
         for name in &affected_users {
-            self.user_mut(name)?
-                .roles
-                .retain(|role_name| role_name != role);
+            self.user_mut(name)?.roles.retain(|role_name| role_name != role);
         }
 
         let affected_users: Vec<_> = affected_users.iter().map(String::as_str).collect();
-        Ok(self.finish_change(&ChangedNames {
-            users: &affected_users,
-            roles: &[role],
-        }))
+        Ok(self.finish_change(&ChangedNames { users: &affected_users, roles: &[role] }))
     }
 
     fn grant_permission(
@@ -362,17 +347,11 @@ impl AuthState {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
         }
-        self.finish_change(&ChangedNames {
-            users: &[],
-            roles: &[role],
-        })
+        self.finish_change(&ChangedNames { users: &[], roles: &[role] })
     }
 
     fn finish_user_change(&mut self, user: &str) -> IssuedTokenAndAuthRowUpdates {
-        self.finish_change(&ChangedNames {
-            users: &[user],
-            roles: &[],
-        })
+        self.finish_change(&ChangedNames { users: &[user], roles: &[] })
     }
 
     /// Completes a change: increments the auth revision, and recomputes the permitted ranges of the

@@ -135,12 +135,11 @@ impl ClusterCa {
 
         // Verify the new certificate against the CA. Its issuer name was built from netpipe's CA
         // parameters, and may not match the name of a CA that another tool created.
-        self.verify_issued_cert(certificate.der())
-            .map_err(|cause| {
-                signing_error()
-                    .with_cause(cause)
-                    .with_hint("only CAs that `netpipe kv certs` created can be used here")
-            })?;
+        self.verify_issued_cert(certificate.der()).map_err(|cause| {
+            signing_error()
+                .with_cause(cause)
+                .with_hint("only CAs that `netpipe kv certs` created can be used here")
+        })?;
         Ok(certificate)
     }
 

@@ -122,10 +122,8 @@ pub fn ensure_self_signed(
     params.distinguished_name = build_distinguished_name("netpipe");
     params.subject_alt_names = build_subject_alt_names(hosts)?;
     authority::set_cert_validity_period(&mut params, days);
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 
     let certificate = params.self_signed(&key_pair).map_err(creation_error)?;
     directory.write_key(CERT_FILE_STEM, &key_pair.serialize_pem())?;
@@ -147,10 +145,7 @@ fn find_existing_file(directory: &CertDirectory, leaves: &[LeafCertSpec]) -> Opt
     leaves
         .iter()
         .flat_map(|leaf| {
-            [
-                directory.cert_path(&leaf.file_stem),
-                directory.key_path(&leaf.file_stem),
-            ]
+            [directory.cert_path(&leaf.file_stem), directory.key_path(&leaf.file_stem)]
         })
         // Unlike `exists`, `symlink_metadata` also finds a symbolic link whose target is missing.
         .find(|path| path.symlink_metadata().is_ok())
@@ -179,11 +174,7 @@ fn build_leaf_specs(options: &CertGenerationOptions) -> Result<Vec<LeafCertSpec>
     if options.requests_member_certs() {
         return Ok(build_member_leaf_specs());
     }
-    options
-        .users
-        .iter()
-        .map(|user| build_client_leaf_spec(user))
-        .collect()
+    options.users.iter().map(|user| build_client_leaf_spec(user)).collect()
 }
 
 fn build_member_leaf_specs() -> Vec<LeafCertSpec> {
@@ -206,10 +197,8 @@ fn build_client_leaf_spec(user: &str) -> Result<LeafCertSpec> {
     let has_valid_length = (1..=MAX_COMMON_NAME_LEN).contains(&user.len());
     if !has_valid_length || !user.chars().all(is_allowed) {
         let user = escape_and_truncate(user);
-        return Err(
-            Error::usage(format!("cannot create a certificate for the user `{user}`"))
-                .with_hint("a name has at most 64 letters, digits, `.`, `_`, `-` and `@`"),
-        );
+        return Err(Error::usage(format!("cannot create a certificate for the user `{user}`"))
+            .with_hint("a name has at most 64 letters, digits, `.`, `_`, `-` and `@`"));
     }
 
     Ok(LeafCertSpec {
@@ -249,11 +238,8 @@ fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
     use tokio_rustls::rustls::pki_types::DnsName;
     let name = host.strip_prefix("*.").unwrap_or(host);
     let invalid_host_error = || {
-        Error::usage(format!(
-            "`{}` is not a host name or address",
-            escape_and_truncate(host)
-        ))
-        .with_hint("specify --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
+        Error::usage(format!("`{}` is not a host name or address", escape_and_truncate(host)))
+            .with_hint("specify --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
     };
 
     // rustls checks the syntax of the name without its wildcard. The certificate gets the whole of
@@ -284,11 +270,7 @@ impl LeafCertSpec {
             name: self.common_name.clone(),
             cert: directory.cert_path(&self.file_stem),
             key: directory.key_path(&self.file_stem),
-            hosts: params
-                .subject_alt_names
-                .iter()
-                .map(format_subject_alt_name)
-                .collect(),
+            hosts: params.subject_alt_names.iter().map(format_subject_alt_name).collect(),
             until: Some(last_valid_day),
         })
     }
@@ -305,21 +287,16 @@ impl LeafCertSpec {
             // Server and peer certificates need `ClientAuth` as well as `ServerAuth`. A member uses
             // one certificate both to accept and to open peer connections. etcd's JSON gateway also
             // presents the server certificate as a client.
-            params.extended_key_usages = vec![
-                ExtendedKeyUsagePurpose::ServerAuth,
-                ExtendedKeyUsagePurpose::ClientAuth,
-            ];
+            params.extended_key_usages =
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
             params.subject_alt_names = alt_names.to_vec();
         }
         params
     }
 
     fn creation_error(&self, cause: rcgen::Error) -> Error {
-        Error::failed(format!(
-            "cannot create the certificate `{}`",
-            self.file_stem
-        ))
-        .with_cause(cause)
+        Error::failed(format!("cannot create the certificate `{}`", self.file_stem))
+            .with_cause(cause)
     }
 }
 

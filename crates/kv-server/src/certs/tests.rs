@@ -8,9 +8,7 @@ use super::*;
 fn sample_cert_options(directory: &Path) -> CertGenerationOptions {
     CertGenerationOptions {
         directory: directory.to_owned(),
-        hosts: ["10.0.0.1", "fd00::1", "db1.example.net"]
-            .map(str::to_owned)
-            .into(),
+        hosts: ["10.0.0.1", "fd00::1", "db1.example.net"].map(str::to_owned).into(),
         users: Vec::new(),
         days: 30,
         force: false,
@@ -21,10 +19,7 @@ fn sample_cert_options(directory: &Path) -> CertGenerationOptions {
 fn run_openssl(arguments: &[&str]) -> (bool, String) {
     let output = Command::new("openssl").args(arguments).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
-    (
-        output.status.success(),
-        String::from_utf8_lossy(&text).into_owned(),
-    )
+    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
 fn read_file(directory: &Path, file: &str) -> Vec<u8> {
@@ -35,14 +30,7 @@ fn verify_with_openssl(cert: &Path, extra_args: &[&str]) -> (bool, String) {
     let ca = cert.with_file_name("ca.crt");
     let ca = ca.to_str().unwrap();
     let cert = cert.to_str().unwrap();
-    run_openssl(
-        &[
-            &["verify", "-x509_strict", "-CAfile", ca],
-            extra_args,
-            &[cert],
-        ]
-        .concat(),
-    )
+    run_openssl(&[&["verify", "-x509_strict", "-CAfile", ca], extra_args, &[cert]].concat())
 }
 
 /// Returns the sets of `openssl verify` arguments that a certificate of this purpose must pass.
@@ -53,12 +41,7 @@ fn verify_args_for_purpose(purpose: CertPurpose) -> &'static [&'static [&'static
             &["-purpose", "sslserver", "-verify_ip", "10.0.0.1"],
             &["-purpose", "sslserver", "-verify_ip", "fd00::1"],
             &["-purpose", "sslserver", "-verify_ip", "127.0.0.1"],
-            &[
-                "-purpose",
-                "sslserver",
-                "-verify_hostname",
-                "db1.example.net",
-            ],
+            &["-purpose", "sslserver", "-verify_hostname", "db1.example.net"],
             &["-purpose", "sslserver", "-verify_hostname", "localhost"],
             &["-purpose", "sslclient"],
         ],
@@ -78,30 +61,16 @@ fn openssl_agrees() {
             let (success, text) = verify_with_openssl(&summary.cert, extra_args);
             assert!(success, "{extra_args:?}: {text}");
         }
-        let (success, key) = run_openssl(&[
-            "pkey",
-            "-noout",
-            "-check",
-            "-in",
-            summary.key.to_str().unwrap(),
-        ]);
+        let (success, key) =
+            run_openssl(&["pkey", "-noout", "-check", "-in", summary.key.to_str().unwrap()]);
         assert!(success, "{key}");
 
-        let (_, text) = run_openssl(&[
-            "x509",
-            "-noout",
-            "-text",
-            "-in",
-            summary.cert.to_str().unwrap(),
-        ]);
+        let (_, text) =
+            run_openssl(&["x509", "-noout", "-text", "-in", summary.cert.to_str().unwrap()]);
         // OpenSSL before 3.2 prints spaces around `=`.
         let text = text.replace(" = ", "=");
         assert!(text.contains(&format!("CN={}", summary.name)), "{text}");
-        assert_eq!(
-            text.contains("CA:TRUE"),
-            summary.purpose == CertPurpose::Ca,
-            "{text}"
-        );
+        assert_eq!(text.contains("CA:TRUE"), summary.purpose == CertPurpose::Ca, "{text}");
     }
 
     // A client certificate is invalid for a server, and a server certificate for another address.
@@ -165,14 +134,8 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
     assert!(error.to_string().contains("server.key"), "{error}");
 
     // Renewing the server certificate requires the hosts to be given again.
-    let forced = CertGenerationOptions {
-        force: true,
-        ..sample_cert_options(directory)
-    };
-    let no_hosts = CertGenerationOptions {
-        hosts: Vec::new(),
-        ..forced.clone()
-    };
+    let forced = CertGenerationOptions { force: true, ..sample_cert_options(directory) };
+    let no_hosts = CertGenerationOptions { hosts: Vec::new(), ..forced.clone() };
     assert_eq!(create_certificates(&no_hosts).unwrap_err().exit_code(), 2);
 
     // Renewing keeps the CA's two files, and replaces the other three.
@@ -202,19 +165,14 @@ fn users_get_certificates_of_their_own() {
     };
 
     let summaries = create_certificates(&users(&["alice", "bob@example.net"])).unwrap();
-    let names: Vec<_> = summaries
-        .iter()
-        .map(|summary| summary.name.as_str())
-        .collect();
+    let names: Vec<_> = summaries.iter().map(|summary| summary.name.as_str()).collect();
     assert_eq!(names[1..], ["alice", "bob@example.net"]);
     assert!(root.path().join("client-alice.crt").exists());
 
     let long = "x".repeat(65);
     for invalid_name in ["", "a/b", "..//x", "a b", "ä", &long] {
         assert_eq!(
-            create_certificates(&users(&[invalid_name]))
-                .unwrap_err()
-                .exit_code(),
+            create_certificates(&users(&[invalid_name])).unwrap_err().exit_code(),
             2,
             "{invalid_name}"
         );
@@ -228,23 +186,12 @@ fn what_makes_no_sense_makes_nothing() {
     for host in ["", "10.0.0.1:2379", "https://a", "a b", "*", "10.0.0.0/24"] {
         let mut options = sample_cert_options(&directory);
         options.hosts.push(host.to_owned());
-        assert_eq!(
-            create_certificates(&options).unwrap_err().exit_code(),
-            2,
-            "{host}"
-        );
+        assert_eq!(create_certificates(&options).unwrap_err().exit_code(), 2, "{host}");
     }
 
     for days in [0, 3651] {
-        let options = CertGenerationOptions {
-            days,
-            ..sample_cert_options(&directory)
-        };
-        assert_eq!(
-            create_certificates(&options).unwrap_err().exit_code(),
-            2,
-            "{days}"
-        );
+        let options = CertGenerationOptions { days, ..sample_cert_options(&directory) };
+        assert_eq!(create_certificates(&options).unwrap_err().exit_code(), 2, "{days}");
     }
 
     assert!(!directory.exists());
@@ -258,10 +205,7 @@ fn only_a_whole_ca_of_netpipe_is_used() {
     let directory = root.path();
     create_certificates(&sample_cert_options(directory)).unwrap();
     create_certificates(&sample_cert_options(other_root.path())).unwrap();
-    let forced = CertGenerationOptions {
-        force: true,
-        ..sample_cert_options(directory)
-    };
+    let forced = CertGenerationOptions { force: true, ..sample_cert_options(directory) };
     let before = read_file(directory, "server.crt");
 
     let assert_rejected = |reason: &str| {
@@ -307,9 +251,6 @@ fn a_certificate_of_its_own_is_kept() {
     ]);
     assert!(success, "{text}");
 
-    assert_eq!(
-        ensure_self_signed(root.path(), &hosts, 365).unwrap(),
-        (cert.clone(), key)
-    );
+    assert_eq!(ensure_self_signed(root.path(), &hosts, 365).unwrap(), (cert.clone(), key));
     assert!(std::fs::read(cert).unwrap() == original);
 }

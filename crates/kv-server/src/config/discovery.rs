@@ -91,9 +91,7 @@ impl RawFlagValueParser<'_> {
                 self.value_or_default("discovery-endpoints"),
                 self.value_or_default("discovery-token"),
             ),
-            urls_and_token => urls_and_token
-                .rsplit_once('/')
-                .unwrap_or((urls_and_token, "")),
+            urls_and_token => urls_and_token.rsplit_once('/').unwrap_or((urls_and_token, "")),
         };
         if urls.is_empty() && token.is_empty() {
             return Ok(None);
@@ -145,11 +143,8 @@ impl RawFlagValueParser<'_> {
                 continue;
             }
             // An SRV record carries no member name, so this member recognises itself by its URL.
-            let member_name = if own_urls.contains(&url) {
-                name.to_owned()
-            } else {
-                url.authority()
-            };
+            let member_name =
+                if own_urls.contains(&url) { name.to_owned() } else { url.authority() };
             cluster.entry(member_name).or_default().push(url);
         }
 
@@ -157,11 +152,7 @@ impl RawFlagValueParser<'_> {
             return Ok(cluster);
         }
 
-        let urls: Vec<_> = cluster
-            .values()
-            .flatten()
-            .map(ToString::to_string)
-            .collect();
+        let urls: Vec<_> = cluster.values().flatten().map(ToString::to_string).collect();
         Err(Error::usage(format!(
             "the DNS has {} for {domain}, and not this member",
             urls.join(",")
@@ -216,19 +207,13 @@ impl ClusterDiscoveryClient {
     /// Writes this member's name and URLs under `prefix`, unless they are already there. Returns
     /// the key of the registration. Fails if a different registration uses `name`.
     fn register(&self, prefix: &str, name: &str, own_urls: &[MemberUrl]) -> Result<String> {
-        let registration = own_urls
-            .iter()
-            .map(|url| format!("{name}={url}"))
-            .collect::<Vec<_>>()
-            .join(",");
+        let registration =
+            own_urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
         // The key ends in a hash of the registration, so a member that is restarted while waiting
         // finds its own earlier entry.
         let own_key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
 
-        let registered = self
-            .kv
-            .range(&RangeRequest::for_prefix(prefix.to_owned()))?
-            .kvs;
+        let registered = self.kv.range(&RangeRequest::for_prefix(prefix.to_owned()))?.kvs;
         let name_prefix = format!("{name}=");
         // A registration with this member's name under another key has different URLs, as when two
         // hosts were given the same `--name`.
@@ -263,10 +248,8 @@ impl ClusterDiscoveryClient {
             let is_founder = founders.iter().any(|kv| kv.key == own_key.as_bytes());
             // Enough other members registered earlier, so this member is one too many.
             if !is_founder {
-                return Err(
-                    Error::conflict(format!("the cluster already has its {size} members"))
-                        .with_hint("add this one with `netpipe kv member add` there"),
-                );
+                return Err(Error::conflict(format!("the cluster already has its {size} members"))
+                    .with_hint("add this one with `netpipe kv member add` there"));
             }
             if founders.len() == size {
                 return parse_registered_member_urls(founders.iter().map(|kv| kv.value.as_slice()));

@@ -167,13 +167,7 @@ mod tests {
     #[test]
     fn invalid_files_are_rejected() {
         // An unknown key, too deep nesting, an alias, invalid YAML, and an unknown section.
-        for text in [
-            "nme: a",
-            "name: {a: {b: c}}",
-            "name: *a",
-            "name: [",
-            "x-security:\n  a: b",
-        ] {
+        for text in ["nme: a", "name: {a: {b: c}}", "name: *a", "name: [", "x-security:\n  a: b"] {
             assert!(parse_etcd_yaml_to_flags(text).is_err(), "{text}");
         }
     }

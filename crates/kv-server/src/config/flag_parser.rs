@@ -23,10 +23,7 @@ pub(super) struct RawFlagValueParser<'a> {
 impl RawFlagValueParser<'_> {
     /// Returns the flag's value, or `None` if the flag is unset or empty.
     fn explicit_value(&self, name: &str) -> Option<&str> {
-        self.flags
-            .get(name)
-            .map(String::as_str)
-            .filter(|value| !value.is_empty())
+        self.flags.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
     pub(super) fn value_or_default(&self, name: &str) -> &str {
@@ -37,17 +34,12 @@ impl RawFlagValueParser<'_> {
     fn invalid_value_error(name: &str, value: &str, reason: &str) -> Error {
         let display_name = server_flags::find_flag_definition(name)
             .map_or_else(|| name.to_owned(), |flag| flag.display_name().to_owned());
-        Error::usage(format!(
-            "--{display_name}: `{}` {reason}",
-            escape_and_truncate(value)
-        ))
+        Error::usage(format!("--{display_name}: `{}` {reason}", escape_and_truncate(value)))
     }
 
     pub(super) fn parse_number<T: FromStr>(&self, name: &str) -> Result<T> {
         let value = self.value_or_default(name);
-        value
-            .parse()
-            .map_err(|_| Self::invalid_value_error(name, value, "is not a valid number"))
+        value.parse().map_err(|_| Self::invalid_value_error(name, value, "is not a valid number"))
     }
 
     /// Parses `--quota-backend-bytes`. As in etcd, a negative value means unlimited.
@@ -71,11 +63,7 @@ impl RawFlagValueParser<'_> {
             // The spellings that Go's `strconv.ParseBool` accepts.
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-            value => Err(Self::invalid_value_error(
-                name,
-                value,
-                "is neither true nor false",
-            )),
+            value => Err(Self::invalid_value_error(name, value, "is neither true nor false")),
         }
     }
 
@@ -98,11 +86,8 @@ impl RawFlagValueParser<'_> {
             return url::parse_tcp_and_unix_urls(urls, tls.is_enabled());
         }
 
-        let tcp_urls: Vec<_> = listen_urls
-            .iter()
-            .filter(|url| url.socket_path().is_none())
-            .cloned()
-            .collect();
+        let tcp_urls: Vec<_> =
+            listen_urls.iter().filter(|url| url.socket_path().is_none()).cloned().collect();
         if tcp_urls.is_empty() {
             return Ok(listen_urls.to_vec());
         }
@@ -145,11 +130,7 @@ impl RawFlagValueParser<'_> {
             "dpanic" | "panic" | "fatal" => "off",
             _ => {
                 let value = self.value_or_default("log-level");
-                return Err(Self::invalid_value_error(
-                    "log-level",
-                    value,
-                    "is not a log level",
-                ));
+                return Err(Self::invalid_value_error("log-level", value, "is not a log level"));
             }
         };
         Ok(Some(filter))
@@ -227,11 +208,7 @@ impl RawFlagValueParser<'_> {
             || name.contains(['=', ',', '/'])
             || name.contains(char::is_control)
         {
-            return Err(Self::invalid_value_error(
-                "name",
-                name,
-                "is not a member's name",
-            ));
+            return Err(Self::invalid_value_error("name", name, "is not a member's name"));
         }
         Ok(name.into())
     }
@@ -268,11 +245,7 @@ impl RawFlagValueParser<'_> {
         };
 
         let mut members: BTreeMap<String, Vec<MemberUrl>> = BTreeMap::new();
-        for part in text
-            .split(',')
-            .map(str::trim)
-            .filter(|part| !part.is_empty())
-        {
+        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let (name, url) = part.split_once('=').ok_or_else(|| {
                 Self::invalid_value_error("initial-cluster", part, "is not of the form NAME=URL")
             })?;
@@ -327,8 +300,7 @@ impl RawFlagValueParser<'_> {
     /// non-default value.
     pub(super) fn ignored_flag_warnings(&self) -> Vec<String> {
         let is_overridden = |flag: &&server_flags::ServerFlagDefinition| {
-            self.explicit_value(flag.name)
-                .is_some_and(|value| value != flag.default)
+            self.explicit_value(flag.name).is_some_and(|value| value != flag.default)
         };
         server_flags::FLAGS
             .iter()

@@ -219,11 +219,7 @@ impl MemberConfig {
         // A user who passes `--data-dir` runs a separate server, which must not take over this
         // host's embedded store.
         let has_custom_data_dir = parser.parse_path("data-dir").is_some();
-        let local_state_dir = if has_custom_data_dir {
-            None
-        } else {
-            profile.state_dir()
-        };
+        let local_state_dir = if has_custom_data_dir { None } else { profile.state_dir() };
 
         Ok(Self {
             name: local_member.name,

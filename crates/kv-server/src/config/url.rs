@@ -44,10 +44,7 @@ impl MemberUrl {
 
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost"
-            || self
-                .host
-                .parse::<std::net::IpAddr>()
-                .is_ok_and(|address| address.is_loopback())
+            || self.host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
     }
 }
 
@@ -67,11 +64,8 @@ impl FromStr for MemberUrl {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let invalid_url_error = || {
-            Error::usage(format!(
-                "`{}` is not a member's URL",
-                escape_and_truncate(text)
-            ))
-            .with_hint("write it as http://HOST:PORT or https://HOST:PORT")
+            Error::usage(format!("`{}` is not a member's URL", escape_and_truncate(text)))
+                .with_hint("write it as http://HOST:PORT or https://HOST:PORT")
         };
 
         let (tls, rest) = match text.split_once("://") {
@@ -79,10 +73,8 @@ impl FromStr for MemberUrl {
             Some(("https", rest)) => (true, rest),
             _ => return Err(invalid_url_error()),
         };
-        let (host, port) = rest
-            .trim_end_matches('/')
-            .rsplit_once(':')
-            .ok_or_else(invalid_url_error)?;
+        let (host, port) =
+            rest.trim_end_matches('/').rsplit_once(':').ok_or_else(invalid_url_error)?;
         // An IPv6 address must be in brackets, which are not stored.
         let host = match host.strip_prefix('[') {
             Some(host) => host.strip_suffix(']').ok_or_else(invalid_url_error)?,
@@ -95,26 +87,18 @@ impl FromStr for MemberUrl {
             return Err(invalid_url_error());
         }
 
-        Ok(Self {
-            tls,
-            host: host.into(),
-            port: port.parse().map_err(|_| invalid_url_error())?,
-        })
+        Ok(Self { tls, host: host.into(), port: port.parse().map_err(|_| invalid_url_error())? })
     }
 }
 
 /// Parses a comma-separated list of client URLs, which may include Unix sockets. The sockets come
 /// last in the result.
 pub fn parse_tcp_and_unix_urls(text: &str, tls_by_default: bool) -> Result<Vec<MemberUrl>, Error> {
-    let (sockets, tcp_urls): (Vec<_>, Vec<_>) = text
-        .split(',')
-        .map(str::trim)
-        .partition(|url| url.starts_with(UNIX_SCHEME));
+    let (sockets, tcp_urls): (Vec<_>, Vec<_>) =
+        text.split(',').map(str::trim).partition(|url| url.starts_with(UNIX_SCHEME));
 
-    let sockets: Vec<MemberUrl> = sockets
-        .into_iter()
-        .map(parse_socket_url)
-        .collect::<Result<_, _>>()?;
+    let sockets: Vec<MemberUrl> =
+        sockets.into_iter().map(parse_socket_url).collect::<Result<_, _>>()?;
     let mut urls = parse_url_list(&tcp_urls.join(","), tls_by_default)?;
     urls.extend(sockets);
     Ok(urls)
@@ -132,11 +116,7 @@ fn parse_socket_url(url: &str) -> Result<MemberUrl, Error> {
         );
     }
 
-    Ok(MemberUrl {
-        tls: false,
-        host: path.into(),
-        port: 0,
-    })
+    Ok(MemberUrl { tls: false, host: path.into(), port: 0 })
 }
 
 /// Parses a comma-separated list of URLs. A bare `HOST:PORT` becomes `https://` if `tls_by_default`

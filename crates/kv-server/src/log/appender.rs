@@ -153,10 +153,8 @@ impl Appender {
     }
 
     fn queue_write_for_current_segment(&mut self) {
-        let is_queued = self
-            .queue
-            .last()
-            .is_some_and(|write| write.segment.number == self.current.number);
+        let is_queued =
+            self.queue.last().is_some_and(|write| write.segment.number == self.current.number);
         if !is_queued {
             self.queue.push(SegmentWrite {
                 segment: self.current.clone(),
@@ -185,10 +183,7 @@ impl Appender {
         // until the batch is written.
         let spare = self.spares.remove(index);
         let spare_name = spare.name.clone();
-        let segment = Arc::new(LogSegment::from_preallocated(
-            spare,
-            self.current.number + 1,
-        ));
+        let segment = Arc::new(LogSegment::from_preallocated(spare, self.current.number + 1));
 
         // Each segment opens with a metadata record. Like every queued record, it gets its checksum
         // when the batch is written.
@@ -241,9 +236,7 @@ impl Appender {
     pub(super) fn take_segments_before(&mut self, oldest: Option<u32>) -> Vec<Arc<LogSegment>> {
         let oldest = oldest.unwrap_or(self.current.number);
         let kept = self.segments.split_off(&oldest);
-        std::mem::replace(&mut self.segments, kept)
-            .into_values()
-            .collect()
+        std::mem::replace(&mut self.segments, kept).into_values().collect()
     }
 
     pub(super) fn find_segment(&self, number: u32) -> Option<Arc<LogSegment>> {
@@ -275,11 +268,7 @@ impl Appender {
 /// An entry must leave `METADATA_RESERVE_BYTES`, so that other records, such as a vote, still fit
 /// on a full disk.
 fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
-    if kind == LogRecordKind::Entry {
-        METADATA_RESERVE_BYTES
-    } else {
-        0
-    }
+    if kind == LogRecordKind::Entry { METADATA_RESERVE_BYTES } else { 0 }
 }
 
 impl LogWriteBatch {

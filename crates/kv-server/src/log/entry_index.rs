@@ -96,11 +96,7 @@ impl EntryIndex {
         while self.next_index() > end && !self.locations.is_empty() {
             self.remove_last();
         }
-        self.last_log_id = if self.locations.is_empty() {
-            None
-        } else {
-            last
-        };
+        self.last_log_id = if self.locations.is_empty() { None } else { last };
     }
 
     /// Removes the entries whose records are at or after `position`, and returns whether there were

@@ -53,10 +53,7 @@ impl LogDirectory {
         create_private_dir(path).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
         match handle.try_lock() {
-            Ok(()) => Ok(Self {
-                path: path.to_owned(),
-                handle,
-            }),
+            Ok(()) => Ok(Self { path: path.to_owned(), handle }),
             Err(TryLockError::WouldBlock) => Err(Error::conflict(format!(
                 "the Raft log `{}` is in use by another process",
                 path.display()
@@ -70,11 +67,7 @@ impl LogDirectory {
     }
 
     fn open_file(&self, name: &str, options: &mut OpenOptions) -> io::Result<Box<dyn StorageFile>> {
-        let file = options
-            .read(true)
-            .write(true)
-            .mode(0o600)
-            .open(self.path.join(name))?;
+        let file = options.read(true).write(true).mode(0o600).open(self.path.join(name))?;
         Ok(Box::new(Arc::new(file)))
     }
 }

@@ -79,10 +79,8 @@ impl RaftLog {
         // Room is made before `change` runs, for the largest records that it may queue. `Metadata`
         // stands for any kind of record other than an entry.
         let record_lens = [MAX_NON_ENTRY_RECORD_BYTES; MAX_RECORDS_PER_CHANGE];
-        let mut state = self
-            .0
-            .lock_state_with_room_for(LogRecordKind::Metadata, &record_lens)
-            .await?;
+        let mut state =
+            self.0.lock_state_with_room_for(LogRecordKind::Metadata, &record_lens).await?;
         let needs_flush = change(&mut state)?;
         drop(state);
 
@@ -125,10 +123,7 @@ impl RaftLogInner {
 
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
-                let flush_guard = RunOnDrop {
-                    log: self.clone(),
-                    action: Self::flush_all_blocking,
-                };
+                let flush_guard = RunOnDrop { log: self.clone(), action: Self::flush_all_blocking };
                 drop(handle.spawn(yield_then_flush(flush_guard)));
             }
             _ => self.flush_all_blocking(),
@@ -173,11 +168,7 @@ impl RaftLogInner {
         // `flushing` stays set if more records were queued during the write, so that the caller
         // flushes them too. A log that has failed flushes nothing more.
         state.flushing = state.failed.is_none() && state.dirty;
-        if state.flushing {
-            FlushOutcome::MoreQueued
-        } else {
-            FlushOutcome::Finished
-        }
+        if state.flushing { FlushOutcome::MoreQueued } else { FlushOutcome::Finished }
     }
 
     fn write_batch(&self, flush: &mut FlushBatchWithWaiters, policy: SyncPolicy) -> io::Result<()> {
@@ -192,8 +183,7 @@ impl RaftLogInner {
         }
         result?;
 
-        self.lock_state()
-            .mark_written(flush, sync_duration, self.settings.cache_bytes);
+        self.lock_state().mark_written(flush, sync_duration, self.settings.cache_bytes);
         Ok(())
     }
 
@@ -228,9 +218,7 @@ impl RaftLogInner {
         if let Ok(entries) = self.read_entries(&(end - 1..end), no_byte_limit)
             && let Some(last_entry) = entries.last()
         {
-            self.lock_state()
-                .entries
-                .set_last_log_id(Some(last_entry.log_id()));
+            self.lock_state().entries.set_last_log_id(Some(last_entry.log_id()));
         }
     }
 

@@ -61,11 +61,7 @@ impl RaftLog {
         settings: RaftLogSizeConfig,
     ) -> netpipe_base::Result<Self> {
         let state = recover::replay_or_create_log(&*files, &settings)?;
-        let inner = RaftLogInner {
-            state: Mutex::new(state),
-            files,
-            settings,
-        };
+        let inner = RaftLogInner { state: Mutex::new(state), files, settings };
         Ok(Self(Arc::new(inner)))
     }
 
@@ -89,9 +85,7 @@ impl RaftLog {
             let metadata = state.metadata.with_new_salt();
             state.queue_record(LogRecordKind::Metadata, &metadata)
         });
-        write_and_sync
-            .await
-            .or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
+        write_and_sync.await.or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
     fn wrong_owner_error(
@@ -138,10 +132,7 @@ impl RaftLog {
     /// disk. Otherwise returns `None`.
     pub fn bytes_left_if_disk_full(&self) -> Option<u64> {
         let state = self.0.lock_state();
-        state
-            .allocation_error
-            .is_some()
-            .then(|| state.appender.free_bytes())
+        state.allocation_error.is_some().then(|| state.appender.free_bytes())
     }
 
     /// Retries allocating a segment, to find out whether a full disk has space again.
@@ -250,10 +241,7 @@ struct LogMetadata {
 
 impl LogMetadata {
     fn with_new_salt(&self) -> Self {
-        Self {
-            salt: segment::random_salt(),
-            ..self.clone()
-        }
+        Self { salt: segment::random_salt(), ..self.clone() }
     }
 }
 

@@ -90,10 +90,7 @@ impl RaftLogInner {
             state.maintenance_running = true;
         }
 
-        let maintenance = RunOnDrop {
-            log: self.clone(),
-            action: Self::maintain_segments,
-        };
+        let maintenance = RunOnDrop { log: self.clone(), action: Self::maintain_segments };
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
                 handle.spawn_blocking(move || maintenance.run());
@@ -128,10 +125,7 @@ impl RaftLogInner {
     fn preallocate_spare_if_needed(&self) {
         let needed_size = {
             let state = self.lock_state();
-            state
-                .appender
-                .needs_preallocation()
-                .then(|| state.appender.segment_size())
+            state.appender.needs_preallocation().then(|| state.appender.segment_size())
         };
 
         // Ignore an allocation error: it shows in the log's status, and the next flush retries.
@@ -174,17 +168,10 @@ impl RaftLogInner {
     }
 
     fn recycle_segment(&self, segment: LogSegment, spare_name: String) -> io::Result<()> {
-        let LogSegment {
-            number, size, disk, ..
-        } = segment;
-        self.files
-            .rename(&LogSegment::file_name(number), &spare_name)?;
+        let LogSegment { number, size, disk, .. } = segment;
+        self.files.rename(&LogSegment::file_name(number), &spare_name)?;
         self.files.sync()?;
-        let spare = PreallocatedSegment {
-            name: spare_name,
-            size,
-            disk,
-        };
+        let spare = PreallocatedSegment { name: spare_name, size, disk };
         self.lock_state().add_preallocated_segment(spare);
         Ok(())
     }

@@ -32,9 +32,7 @@ impl RaftLogInner {
         if locations.is_empty() {
             return Ok(cached);
         }
-        let first_index = range
-            .start
-            .max(state.entries.first_index().unwrap_or_default());
+        let first_index = range.start.max(state.entries.first_index().unwrap_or_default());
         let spans =
             group_into_read_spans(&locations, |number| state.appender.find_segment(number))?;
         drop(state);
@@ -46,13 +44,10 @@ impl RaftLogInner {
 
         // A valid checksum does not show that a record is the entry that was asked for, so check
         // the indexes too.
-        let is_consecutive = (first_index..)
-            .zip(&entries)
-            .all(|(index, entry)| entry.index() == index);
+        let is_consecutive =
+            (first_index..).zip(&entries).all(|(index, entry)| entry.index() == index);
         if !is_consecutive {
-            return Err(io::Error::other(
-                "the entries of the Raft log are not consecutive",
-            ));
+            return Err(io::Error::other("the entries of the Raft log are not consecutive"));
         }
 
         entries.append(&mut cached);
@@ -75,10 +70,7 @@ fn group_into_read_spans(
 
         let segment = find_segment(location.segment)
             .ok_or_else(|| io::Error::other("a segment of the Raft log is missing"))?;
-        spans.push(SegmentReadSpan {
-            segment,
-            locations: vec![*location],
-        });
+        spans.push(SegmentReadSpan { segment, locations: vec![*location] });
     }
     Ok(spans)
 }

@@ -124,11 +124,7 @@ pub(super) fn fill_header_and_checksum(
     let (_, len) = parse_kind_and_total_len(bytes)?;
     let record = bytes.get_mut(..len)?;
 
-    write_field(
-        record,
-        PREVIOUS_CHECKSUM_OFFSET,
-        previous_checksum.to_be_bytes(),
-    )?;
+    write_field(record, PREVIOUS_CHECKSUM_OFFSET, previous_checksum.to_be_bytes())?;
     write_field(record, DURABLE_POSITION_OFFSET, durable.to_be_bytes())?;
     write_field(record, SEGMENT_NUMBER_OFFSET, segment.to_be_bytes())?;
 
@@ -173,10 +169,7 @@ fn parse_kind_and_total_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
     let kind_and_len = u32::from_be_bytes(read_field(bytes, KIND_AND_LEN_OFFSET)?);
     let kind = LogRecordKind::from_number(kind_and_len >> BODY_LEN_BITS)?;
     let body_len = usize::try_from(kind_and_len & BODY_LEN_MASK).ok()?;
-    Some((
-        kind,
-        (HEADER_BYTES + body_len).next_multiple_of(RECORD_ALIGNMENT),
-    ))
+    Some((kind, (HEADER_BYTES + body_len).next_multiple_of(RECORD_ALIGNMENT)))
 }
 
 fn read_field<const N: usize>(record: &[u8], offset: usize) -> Option<[u8; N]> {
@@ -216,21 +209,11 @@ mod tests {
         let (bytes, checksum) = build_record();
         let record = parse_and_verify_checksum(&bytes, SEGMENT, SEED).unwrap();
         assert_eq!(
-            (
-                record.checksum,
-                record.previous_checksum,
-                record.durable_position
-            ),
+            (record.checksum, record.previous_checksum, record.durable_position),
             (checksum, PREVIOUS_CHECKSUM, DURABLE_POSITION)
         );
-        assert_eq!(
-            (record.kind, record.len),
-            (LogRecordKind::Vote, bytes.len())
-        );
-        assert_eq!(
-            postcard::from_bytes::<String>(record.body).unwrap(),
-            "some words"
-        );
+        assert_eq!((record.kind, record.len), (LogRecordKind::Vote, bytes.len()));
+        assert_eq!(postcard::from_bytes::<String>(record.body).unwrap(), "some words");
     }
 
     #[test]
@@ -240,10 +223,7 @@ mod tests {
             parse_and_verify_checksum(&bytes, SEGMENT - 1, SEED).is_none(),
             "of another segment"
         );
-        assert!(
-            parse_and_verify_checksum(&bytes, SEGMENT, SEED + 1).is_none(),
-            "of another place"
-        );
+        assert!(parse_and_verify_checksum(&bytes, SEGMENT, SEED + 1).is_none(), "of another place");
     }
 
     #[test]
@@ -252,10 +232,7 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(
-                parse_and_verify_checksum(&flipped, SEGMENT, SEED).is_none(),
-                "bit {bit}"
-            );
+            assert!(parse_and_verify_checksum(&flipped, SEGMENT, SEED).is_none(), "bit {bit}");
         }
         for cut in 0..bytes.len() {
             assert!(

@@ -32,9 +32,8 @@ pub(super) fn replay_or_create_log(
     files: &dyn LogFileSystem,
     settings: &RaftLogSizeConfig,
 ) -> netpipe_base::Result<RaftLogState> {
-    let file_names = files
-        .list_file_names()
-        .map_err(|error| cannot_read_error(files, "", error))?;
+    let file_names =
+        files.list_file_names().map_err(|error| cannot_read_error(files, "", error))?;
     let mut segment_numbers = sorted_segment_numbers(&file_names);
     let mut last_spare_number = highest_spare_number(&file_names);
 
@@ -66,21 +65,15 @@ pub(super) fn replay_or_create_log(
 }
 
 fn sorted_segment_numbers(file_names: &[String]) -> Vec<u32> {
-    let mut numbers: Vec<u32> = file_names
-        .iter()
-        .filter_map(|name| LogSegment::number_from_file_name(name))
-        .collect();
+    let mut numbers: Vec<u32> =
+        file_names.iter().filter_map(|name| LogSegment::number_from_file_name(name)).collect();
     numbers.sort_unstable();
     numbers
 }
 
 /// Returns the highest number in the name of a spare, or 0 if there is no spare.
 fn highest_spare_number(file_names: &[String]) -> u64 {
-    file_names
-        .iter()
-        .filter_map(|name| parse_preallocated_file_name(name))
-        .max()
-        .unwrap_or(0)
+    file_names.iter().filter_map(|name| parse_preallocated_file_name(name)).max().unwrap_or(0)
 }
 
 /// Queues a metadata record with a new random salt. Stale records beyond the log's end may have
@@ -94,10 +87,7 @@ fn queue_newly_salted_metadata(
     let bytes = record::encode_without_checksum(kind, &state.metadata.with_new_salt())?;
 
     // The last segment may be full. If no spare has room for the record either, allocate one now.
-    if let Some(size) = state
-        .appender
-        .needed_preallocation_size(kind, [bytes.len()])
-    {
+    if let Some(size) = state.appender.needed_preallocation_size(kind, [bytes.len()]) {
         let spare = PreallocatedSegment::create(files, state.next_spare_name(), size)?;
         state.appender.spares.push(spare);
     }
@@ -135,11 +125,9 @@ fn create_first_segment(files: &dyn LogFileSystem, spare_name: &str, size: u64) 
 fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
     let disk_full = error.kind() == io::ErrorKind::StorageFull;
     let path = files.path("");
-    let error = Error::failed(format!(
-        "cannot write the Raft log `{}`",
-        path.trim_end_matches('/')
-    ))
-    .with_cause(error);
+    let error =
+        Error::failed(format!("cannot write the Raft log `{}`", path.trim_end_matches('/')))
+            .with_cause(error);
     if disk_full {
         error.with_hint("the disk is full: free some space and try again")
     } else {
@@ -154,9 +142,7 @@ fn keep_one_spare(
     file_names: &[String],
     size: u64,
 ) -> Option<PreallocatedSegment> {
-    let spare_names = file_names
-        .iter()
-        .filter(|name| parse_preallocated_file_name(name).is_some());
+    let spare_names = file_names.iter().filter(|name| parse_preallocated_file_name(name).is_some());
 
     let mut kept = None;
     for name in spare_names {
@@ -164,11 +150,7 @@ fn keep_one_spare(
             && kept.is_none()
             && disk.len().is_ok_and(|len| len == size)
         {
-            kept = Some(PreallocatedSegment {
-                name: name.clone(),
-                size,
-                disk,
-            });
+            kept = Some(PreallocatedSegment { name: name.clone(), size, disk });
         } else {
             let _ = files.remove(name);
         }
@@ -203,12 +185,7 @@ impl<'f> ReplayState<'f> {
     }
 
     fn corrupt_log_error(&self, segment: u32, offset: usize, reason: &str) -> Error {
-        corrupt_log_error(
-            self.files,
-            &LogSegment::file_name(segment),
-            offset as u64,
-            reason,
-        )
+        corrupt_log_error(self.files, &LogSegment::file_name(segment), offset as u64, reason)
     }
 
     fn missing_segment_error(&self, number: u32) -> Error {
@@ -294,11 +271,7 @@ impl<'f> ReplayState<'f> {
             // From here on the record is known to be intact, so a record that cannot be understood
             // or applied is an error rather than the end of the log.
             if record.kind == LogRecordKind::Unknown {
-                return Err(unknown_record_kind_error(
-                    self.files,
-                    segment.number,
-                    self.tail,
-                ));
+                return Err(unknown_record_kind_error(self.files, segment.number, self.tail));
             }
             if self.apply_record(&record, location).is_none() {
                 return Err(self.corrupt_log_error(
@@ -347,8 +320,7 @@ impl<'f> ReplayState<'f> {
                 // The body is the id of the last entry to keep, or `None` if every entry is
                 // dropped.
                 let last_kept: Option<LogId> = postcard::from_bytes(body).ok()?;
-                self.entries
-                    .truncate(last_kept.map_or(0, |id| id.index + 1), last_kept);
+                self.entries.truncate(last_kept.map_or(0, |id| id.index + 1), last_kept);
             }
             LogRecordKind::Purged => {
                 let last_purged = postcard::from_bytes(body).ok()?;
@@ -398,19 +370,9 @@ impl<'f> ReplayState<'f> {
         let last_segment = Arc::clone(self.last_segment()?);
         let tail = self.tail as u64;
         let last_checksum = self.last_checksum.unwrap_or_default();
-        let appender = Appender::new(
-            self.segments,
-            last_segment,
-            tail,
-            last_checksum,
-            segment_size,
-        );
-        Ok(RaftLogState::new(
-            self.metadata,
-            self.entries,
-            appender,
-            last_spare_number,
-        ))
+        let appender =
+            Appender::new(self.segments, last_segment, tail, last_checksum, segment_size);
+        Ok(RaftLogState::new(self.metadata, self.entries, appender, last_spare_number))
     }
 
     fn last_segment(&self) -> netpipe_base::Result<&Arc<LogSegment>> {
@@ -427,12 +389,7 @@ impl<'f> ReplayState<'f> {
     /// segment has been lost.
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
         let expected_first_index = self.metadata.purged.map_or(0, |id| id.index + 1);
-        let oldest_segment = self
-            .segments
-            .keys()
-            .next()
-            .copied()
-            .unwrap_or(FIRST_SEGMENT_NUMBER);
+        let oldest_segment = self.segments.keys().next().copied().unwrap_or(FIRST_SEGMENT_NUMBER);
         let first_index = self.entries.first_index().unwrap_or(expected_first_index);
         if first_index > expected_first_index && oldest_segment > FIRST_SEGMENT_NUMBER {
             return Err(self.missing_segment_error(oldest_segment - 1));

@@ -71,12 +71,7 @@ impl PreallocatedSegment {
 
 impl LogSegment {
     pub(super) fn from_preallocated(spare: PreallocatedSegment, number: u32) -> Self {
-        Self {
-            number,
-            size: spare.size,
-            salt: random_salt(),
-            disk: spare.disk,
-        }
+        Self { number, size: spare.size, salt: random_salt(), disk: spare.disk }
     }
 
     pub(super) fn file_name(number: u32) -> String {

@@ -171,9 +171,7 @@ impl RaftLogState {
         self.dirty = true;
         // The metadata is passed in case the record starts a new segment, which opens with a copy
         // of it.
-        self.appender
-            .queue_record(kind, &bytes, &self.metadata)
-            .map(drop)
+        self.appender.queue_record(kind, &bytes, &self.metadata).map(drop)
     }
 
     /// Queues entries with their encoded records. The caller must have checked that there is space.
@@ -192,8 +190,7 @@ impl RaftLogState {
             }
 
             let location =
-                self.appender
-                    .queue_record(LogRecordKind::Entry, &bytes, &self.metadata)?;
+                self.appender.queue_record(LogRecordKind::Entry, &bytes, &self.metadata)?;
             self.entries.push(id, location, Some(entry));
             self.queued_entries += 1;
             self.dirty = true;
@@ -234,20 +231,13 @@ impl RaftLogState {
             return;
         }
 
-        let oldest_needed_segment = self
-            .entries
-            .oldest_location()
-            .map(|location| location.segment);
+        let oldest_needed_segment = self.entries.oldest_location().map(|location| location.segment);
         // The segments are kept until the log is durable up to this position, which includes the
         // purge record. If their files were deleted earlier, recovery after a power cut would find
         // entries missing.
         let deletable_at = self.appender.end_position();
         let unused_segments = self.appender.take_segments_before(oldest_needed_segment);
-        self.retired.extend(
-            unused_segments
-                .into_iter()
-                .map(|segment| (deletable_at, segment)),
-        );
+        self.retired.extend(unused_segments.into_iter().map(|segment| (deletable_at, segment)));
     }
 
     /// Queues a record with the committed index, if it fits without allocating a segment. Skipping
@@ -291,11 +281,9 @@ impl RaftLogState {
         sync_duration: Option<Duration>,
         cache_bytes: u64,
     ) {
-        self.appender
-            .mark_written(&flush.batch, sync_duration.is_some());
+        self.appender.mark_written(&flush.batch, sync_duration.is_some());
         self.written_metadata = flush.metadata.clone();
-        self.entries
-            .shrink_cache(cache_bytes, self.appender.written_position);
+        self.entries.shrink_cache(cache_bytes, self.appender.written_position);
 
         if let Some(duration) = sync_duration {
             // The latest sync has a weight of one eighth in the moving average.
@@ -315,17 +303,13 @@ impl RaftLogState {
 
         // The purged entries are already gone from `self.entries`, so the purge cannot be undone.
         let purged = self.metadata.purged;
-        self.metadata = LogMetadata {
-            purged,
-            ..self.written_metadata.clone()
-        };
+        self.metadata = LogMetadata { purged, ..self.written_metadata.clone() };
 
         let durable = self.appender.durable_position;
         // The entries that were not synced are dropped. If the new last entry is not cached, the
         // caller rereads its id from disk.
         if self.entries.truncate_from_position(durable) {
-            self.entries
-                .set_last_log_id(self.entries.last_cached_log_id());
+            self.entries.set_last_log_id(self.entries.last_cached_log_id());
         }
         // Do not delete the files of purged segments, because the record of the purge may not be on
         // disk.

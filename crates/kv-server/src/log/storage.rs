@@ -104,10 +104,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             .collect::<io::Result<Vec<_>>>()?;
 
         let record_lens: Vec<usize> = entries.iter().map(|(_, bytes)| bytes.len()).collect();
-        let mut state = self
-            .0
-            .lock_state_with_room_for(LogRecordKind::Entry, &record_lens)
-            .await?;
+        let mut state = self.0.lock_state_with_room_for(LogRecordKind::Entry, &record_lens).await?;
         state.queue_entries(entries)?;
         state.waiters.push(callback);
         drop(state);
@@ -117,12 +114,10 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.update_and_schedule_flush(|state| state.truncate(last))
-            .await
+        self.update_and_schedule_flush(|state| state.truncate(last)).await
     }
 
     async fn purge(&mut self, until: LogId) -> io::Result<()> {
-        self.update_and_schedule_flush(|state| state.purge(until))
-            .await
+        self.update_and_schedule_flush(|state| state.purge(until)).await
     }
 }

@@ -59,9 +59,7 @@ impl RaftNode {
     /// Returns whether the history is now compacted.
     async fn try_compact_to(&self, due_revision: Revision) -> bool {
         let compact = StateMachineOperation::Compact(due_revision);
-        let result = self
-            .propose(RaftCommand::with_internal_identity(compact))
-            .await;
+        let result = self.propose(RaftCommand::with_internal_identity(compact)).await;
         match result.and_then(|outcome| outcome.result) {
             // `Compacted` means that somebody else got there first, which is just as good.
             Ok(_) | Err(EtcdError::Compacted) => {
@@ -104,11 +102,7 @@ struct Sample {
 
 impl RevisionHistory {
     fn new(policy: AutoCompactionPolicy) -> Self {
-        Self {
-            policy,
-            samples: VecDeque::new(),
-            last_compaction: None,
-        }
+        Self { policy, samples: VecDeque::new(), last_compaction: None }
     }
 
     /// Records a sample of the current revision. Returns the revision to compact to, if a
@@ -125,10 +119,7 @@ impl RevisionHistory {
                 (due_revision > 0).then_some(due_revision)
             }
             AutoCompactionPolicy::Periodic(retention) => {
-                self.samples.push_back(Sample {
-                    time: now,
-                    revision,
-                });
+                self.samples.push_back(Sample { time: now, revision });
                 self.periodic_due_revision(now, retention)
             }
         }
@@ -144,9 +135,8 @@ impl RevisionHistory {
 
         let oldest = self.samples.front()?;
         let interval = retention.min(MAX_COMPACTION_INTERVAL);
-        let has_interval_elapsed = self
-            .last_compaction
-            .is_none_or(|time| now.duration_since(time) >= interval);
+        let has_interval_elapsed =
+            self.last_compaction.is_none_or(|time| now.duration_since(time) >= interval);
         (is_old(oldest) && has_interval_elapsed).then_some(oldest.revision)
     }
 }
@@ -184,10 +174,7 @@ mod tests {
     #[test]
     fn periodic_compaction_follows_the_schedule_of_etcd() {
         let policy = |minutes| AutoCompactionPolicy::Periodic(MINUTE * minutes);
-        assert_eq!(
-            simulate_compactions(policy(10), 35),
-            [(10, 0), (20, 10), (30, 20)]
-        );
+        assert_eq!(simulate_compactions(policy(10), 35), [(10, 0), (20, 10), (30, 20)]);
         assert_eq!(
             simulate_compactions(policy(180), 310),
             [(180, 0), (240, 60), (300, 120)],

@@ -113,9 +113,7 @@ impl RaftNode {
         if leadership.is_this_member && self.has_lost_quorum() {
             return None;
         }
-        leadership
-            .leader
-            .filter(|id| self.is_leader_in_contact(*id))
+        leadership.leader.filter(|id| self.is_leader_in_contact(*id))
     }
 
     /// Starts the lease timers when this member leads a new term, and stops them when it no longer
@@ -182,9 +180,7 @@ impl RaftNode {
             // being asked.
             if confirmation.await.is_ok() && self.is_leader() && self.term() == term {
                 // Each lease gets one election timeout on top of its time to live.
-                self.inner
-                    .state_machine
-                    .start_lease_timers(self.inner.config.election_timeout);
+                self.inner.state_machine.start_lease_timers(self.inner.config.election_timeout);
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -195,16 +191,10 @@ impl RaftNode {
     /// the leader to publish them, so that a later call returns true (etcd: `publishV3`).
     pub(super) async fn publish_name_and_urls(&self) -> bool {
         let config = &self.inner.config;
-        let client_urls: Vec<String> = config
-            .advertise_client
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let client_urls: Vec<String> =
+            config.advertise_client.iter().map(ToString::to_string).collect();
 
-        let own_entry = self
-            .members()
-            .into_iter()
-            .find(|(id, _)| *id == self.inner.id);
+        let own_entry = self.members().into_iter().find(|(id, _)| *id == self.inner.id);
         // This member has just joined and has not received the member list yet, or it has been
         // removed.
         let Some((id, member)) = own_entry else {
@@ -217,11 +207,7 @@ impl RaftNode {
         // The entry is out of date, as on a member that was just added and has no name yet. A
         // failed request is ignored, because the membership loop calls again.
         if self.leader().is_some() {
-            let change = MemberChange::Started {
-                id,
-                name: config.name.clone(),
-                client_urls,
-            };
+            let change = MemberChange::Started { id, name: config.name.clone(), client_urls };
             let _ = self.request_membership_change(change).await;
         }
         false

@@ -45,19 +45,14 @@ impl RaftNode {
         let mismatches =
             find_hash_mismatches(machine, peers, own_id, revision, self.request_timeout()).await?;
         for member in mismatches {
-            let alarm = MemberAlarm {
-                kind: AlarmKind::Corrupt,
-                member,
-            };
+            let alarm = MemberAlarm { kind: AlarmKind::Corrupt, member };
             if machine.alarms().contains(&alarm) {
                 continue;
             }
 
             tracing::error!("the data of member {member:x} differ from this leader's");
             let change = StateMachineOperation::Alarm(AlarmRequest::Raise(alarm));
-            let outcome = self
-                .propose(RaftCommand::with_internal_identity(change))
-                .await?;
+            let outcome = self.propose(RaftCommand::with_internal_identity(change)).await?;
             outcome.result?;
         }
         Ok(())

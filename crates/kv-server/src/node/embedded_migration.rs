@@ -112,9 +112,7 @@ fn install_placeholder(state_dir: &Path, rename_flags: RenameFlags) -> Result<()
     renameat2(AT_FDCWD, &swap_path, AT_FDCWD, &store_path, rename_flags)
         .or_fail_with(error_message)?;
     // The rename has changed both directories, so both are synced.
-    sync_dir(&migrated_dir)
-        .and_then(|()| sync_dir(state_dir))
-        .or_fail_with(error_message)
+    sync_dir(&migrated_dir).and_then(|()| sync_dir(state_dir)).or_fail_with(error_message)
 }
 
 fn rename_swapped_store(migrated_dir: &Path) -> std::io::Result<()> {
@@ -156,21 +154,14 @@ fn second_store_error(state_dir: &Path, store_path: &Path) -> Error {
     )
     .with_hint(format!(
         "or, if nothing in it is needed: {}",
-        command!(
-            "mv",
-            path_word(store_path),
-            format!("{}.old", path_word(store_path))
-        )
+        command!("mv", path_word(store_path), format!("{}.old", path_word(store_path)))
     ))
 }
 
 /// Recreates the host's embedded store from its member's data. The member must be stopped.
 pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Result<()> {
     if !state_machine::has_state_file(data_dir) {
-        return Err(Error::not_found(format!(
-            "there is no member data in {}",
-            data_dir.display()
-        )));
+        return Err(Error::not_found(format!("there is no member data in {}", data_dir.display())));
     }
 
     // A running member holds this lock. A stopped member's state file may lag behind its log, so
@@ -182,18 +173,11 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
     let store_path = state_dir.join(STORE_FILE_NAME);
     let has_placeholder = is_taken_over_by_member(state_dir);
     if store_path.exists() && !has_placeholder {
-        return Err(
-            Error::conflict(format!("there is a store at {}", store_path.display())).with_hint(
-                format!(
-                    "if it is not needed: {}",
-                    command!(
-                        "mv",
-                        path_word(&store_path),
-                        format!("{}.old", path_word(&store_path))
-                    )
-                ),
-            ),
-        );
+        return Err(Error::conflict(format!("there is a store at {}", store_path.display()))
+            .with_hint(format!(
+                "if it is not needed: {}",
+                command!("mv", path_word(&store_path), format!("{}.old", path_word(&store_path)))
+            )));
     }
     export_store(state_dir, data_dir)?;
 
@@ -215,10 +199,7 @@ async fn update_state_file_from_log(state_dir: &Path, data_dir: &Path) -> Result
     recover::apply_remaining_log_entries(&state_machine, &mut log)
         .await
         .or_fail_with(error_message)?;
-    state_machine
-        .write_checkpoint()
-        .await
-        .or_fail_with(error_message)
+    state_machine.write_checkpoint().await.or_fail_with(error_message)
 }
 
 /// Builds the embedded store in `EXPORT_DIR` and moves it into place, so that it appears atomically.
@@ -230,12 +211,9 @@ fn export_store(state_dir: &Path, data_dir: &Path) -> Result<()> {
     fs::create_dir_all(&export_dir).or_fail_with(error_message)?;
 
     state_machine::export_to_embedded_store(data_dir, &export_dir)?;
-    fs::rename(
-        export_dir.join(STORE_FILE_NAME),
-        state_dir.join(STORE_FILE_NAME),
-    )
-    .and_then(|()| sync_dir(state_dir))
-    .or_fail_with(error_message)
+    fs::rename(export_dir.join(STORE_FILE_NAME), state_dir.join(STORE_FILE_NAME))
+        .and_then(|()| sync_dir(state_dir))
+        .or_fail_with(error_message)
 }
 
 fn cannot_create_message(state_dir: &Path) -> String {

@@ -51,11 +51,7 @@ impl MemberBootstrapRecord {
             cluster,
             member,
             name: config.name.clone(),
-            peer_urls: config
-                .advertise_peer
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            peer_urls: config.advertise_peer.iter().map(ToString::to_string).collect(),
             initial_members,
         }
     }
@@ -75,9 +71,7 @@ impl MemberBootstrapRecord {
             serde_json::from_slice(&text).or_fail_with(damaged_message)?;
         check_format_version(directory, version.format)?;
 
-        serde_json::from_slice(&text)
-            .or_fail_with(damaged_message)
-            .map(Some)
+        serde_json::from_slice(&text).or_fail_with(damaged_message).map(Some)
     }
 
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
@@ -92,10 +86,7 @@ impl MemberBootstrapRecord {
         // One match is enough, so that the user can either rename a member or give it a new
         // address.
         let is_same_member = self.name == config.name
-            || config
-                .advertise_peer
-                .iter()
-                .any(|url| self.peer_urls.contains(&url.to_string()));
+            || config.advertise_peer.iter().any(|url| self.peer_urls.contains(&url.to_string()));
         if is_same_member {
             return Ok(());
         }

@@ -107,10 +107,8 @@ impl RaftNode {
 
     /// Raises a `NoSpace` alarm for this member, so that all members reject writes that need space.
     pub async fn raise_no_space_alarm(&self) -> EtcdResult {
-        let alarm_request = AlarmRequest::Raise(MemberAlarm {
-            kind: AlarmKind::NoSpace,
-            member: self.inner.id,
-        });
+        let alarm_request =
+            AlarmRequest::Raise(MemberAlarm { kind: AlarmKind::NoSpace, member: self.inner.id });
         let command = RaftCommand {
             identity: UserIdentity::internal(),
             change: StateMachineOperation::Alarm(alarm_request).into(),
@@ -142,10 +140,7 @@ impl LogCompactor {
             return;
         }
 
-        let has_alarm = state_machine
-            .alarms()
-            .iter()
-            .any(|alarm| alarm.kind == AlarmKind::NoSpace);
+        let has_alarm = state_machine.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
         if !has_alarm {
             // If raising the alarm fails, the next write causes another attempt.
             let _ =
@@ -200,9 +195,7 @@ impl LogCompactor {
     }
 
     fn is_snapshot_due(&self, progress: &LogProgress, pressure: LogPressure) -> bool {
-        let new_entries = progress
-            .applied_index
-            .saturating_sub(progress.snapshot_index);
+        let new_entries = progress.applied_index.saturating_sub(progress.snapshot_index);
         let is_due_by_count = new_entries >= self.node.inner.config.snapshot_count
             && self.last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL;
         new_entries > 0 && (pressure != LogPressure::Normal || is_due_by_count)

@@ -38,14 +38,9 @@ fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path)
     let external_path = path_word(external_log);
     let link = path_word(symlink_path);
     if !external_log.is_dir() {
-        return Err(Error::failed(format!(
-            "the log of this member is missing: {external_path}"
-        ))
-        .with_hint("check that its disk is mounted")
-        .with_hint(format!(
-            "or, if it was moved: {}",
-            command!("ln -sfn NEW", link)
-        )));
+        return Err(Error::failed(format!("the log of this member is missing: {external_path}"))
+            .with_hint("check that its disk is mounted")
+            .with_hint(format!("or, if it was moved: {}", command!("ln -sfn NEW", link))));
     }
 
     let owner_file = external_log.with_file_name(LOG_OWNER_FILE);
@@ -63,12 +58,7 @@ fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path)
         ))
         .with_hint(format!(
             "or, if the data was moved: {}",
-            command!(
-                "realpath -z",
-                path_word(data_dir),
-                r"| tr -d '\0' >",
-                path_word(&owner_file)
-            )
+            command!("realpath -z", path_word(data_dir), r"| tr -d '\0' >", path_word(&owner_file))
         )));
     }
     Ok(())
@@ -99,10 +89,8 @@ pub(super) fn ensure_external_log_dir(data_dir: &Path, external_dir: &Path) -> R
 
     // This member has no log yet, so the files there belong to another member.
     if fs::read_dir(&log).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(
-            Error::conflict(format!("there is a log already: {}", log.display()))
-                .with_hint("set --wal-dir to a directory that only this member uses"),
-        );
+        return Err(Error::conflict(format!("there is a log already: {}", log.display()))
+            .with_hint("set --wal-dir to a directory that only this member uses"));
     }
 
     create_and_symlink_log_dir(data_dir, &external_dir).or_fail_with(error_message)
@@ -112,10 +100,7 @@ fn create_and_symlink_log_dir(data_dir: &Path, external_dir: &Path) -> std::io::
     let log = external_dir.join(LOG_DIR_NAME);
     create_private_dir(&log)?;
     let owner = data_dir.canonicalize()?;
-    fs::write(
-        external_dir.join(LOG_OWNER_FILE),
-        owner.as_os_str().as_bytes(),
-    )?;
+    fs::write(external_dir.join(LOG_OWNER_FILE), owner.as_os_str().as_bytes())?;
     sync_dir(external_dir)?;
     symlink(&log, data_dir.join(LOG_DIR_NAME))?;
     sync_dir(data_dir)
@@ -129,9 +114,7 @@ pub(super) fn delete_external_log(data_dir: &Path) {
 }
 
 fn canonicalize_dir(directory: &Path) -> Result<PathBuf> {
-    directory
-        .canonicalize()
-        .or_fail_with(|| format!("cannot find {}", directory.display()))
+    directory.canonicalize().or_fail_with(|| format!("cannot find {}", directory.display()))
 }
 
 #[cfg(test)]
@@ -157,10 +140,7 @@ mod tests {
 
         // A second member cannot use a directory that already has a log.
         fs::create_dir(&copy).unwrap();
-        assert_rejected(
-            ensure_external_log_dir(&copy, &wal_dir),
-            "there is a log already",
-        );
+        assert_rejected(ensure_external_log_dir(&copy, &wal_dir), "there is a log already");
         assert!(!resolve_log_dir(&copy).unwrap().exists());
 
         // A copy of the data directory, whose symlink points to the original's log.

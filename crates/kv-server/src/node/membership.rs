@@ -57,11 +57,7 @@ impl RaftNode {
             MemberChange::Remove(id) => self.remove_member(id).await,
             // Unlike the other changes, `Started` comes from the member itself, which publishes its
             // name and client URLs.
-            MemberChange::Started {
-                id,
-                name,
-                client_urls,
-            } => {
+            MemberChange::Started { id, name, client_urls } => {
                 let publish = |member: &mut RaftMember| {
                     member.name = name;
                     member.client_urls = client_urls;
@@ -87,10 +83,7 @@ impl RaftNode {
             self.check_addition_keeps_quorum(&members, as_learner)?;
         }
 
-        if members
-            .iter()
-            .any(|(_, member)| has_any_peer_url(member, &peer_urls))
-        {
+        if members.iter().any(|(_, member)| has_any_peer_url(member, &peer_urls)) {
             return Err(EtcdError::PeerUrlExists);
         }
 
@@ -105,11 +98,7 @@ impl RaftNode {
             return Err(EtcdError::MemberExists);
         }
 
-        let member = RaftMember {
-            peer_urls,
-            learner: as_learner,
-            ..RaftMember::default()
-        };
+        let member = RaftMember { peer_urls, learner: as_learner, ..RaftMember::default() };
         let wait_for_catch_up = false;
         self.inner
             .raft
@@ -149,10 +138,7 @@ impl RaftNode {
             return Err(EtcdError::MemberNotLearner);
         }
 
-        let ReplicationProgress {
-            matched_index,
-            last_index,
-        } = self.replication_progress(id);
+        let ReplicationProgress { matched_index, last_index } = self.replication_progress(id);
         #[allow(clippy::cast_precision_loss)]
         if (matched_index as f64) < LEARNER_READY_RATIO * (last_index as f64) {
             return Err(EtcdError::LearnerNotReady);
@@ -194,8 +180,7 @@ impl RaftNode {
         if is_url_in_use {
             return Err(EtcdError::PeerUrlExists);
         }
-        self.update_member_info(id, |member| member.peer_urls = peer_urls)
-            .await
+        self.update_member_info(id, |member| member.peer_urls = peer_urls).await
     }
 
     async fn remove_member(&self, id: MemberId) -> EtcdResult<MemberId> {
@@ -229,11 +214,8 @@ impl RaftNode {
     /// `mayRemoveMember`).
     fn check_removal_keeps_quorum(&self, id: MemberId, members: &MemberList) -> EtcdResult {
         let voters = intended_voters(members);
-        let remaining_voters: MemberList = voters
-            .iter()
-            .filter(|(voter, _)| *voter != id)
-            .cloned()
-            .collect();
+        let remaining_voters: MemberList =
+            voters.iter().filter(|(voter, _)| *voter != id).cloned().collect();
         if count_started_members(&remaining_voters) < quorum_size(remaining_voters.len()) {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
@@ -260,8 +242,7 @@ impl RaftNode {
         let mut member = find_member_or_fail(&self.members(), id)?;
         change(&mut member);
         let nodes = BTreeMap::from([(id, member)]);
-        self.commit_membership_change(ChangeMembers::SetNodes(nodes))
-            .await?;
+        self.commit_membership_change(ChangeMembers::SetNodes(nodes)).await?;
         Ok(id)
     }
 
@@ -270,10 +251,8 @@ impl RaftNode {
         change: ChangeMembers<MemberId, RaftMember>,
     ) -> EtcdResult {
         // With `retain`, openraft would keep a removed voter as a learner.
-        let is_removal = matches!(
-            change,
-            ChangeMembers::RemoveVoters(_) | ChangeMembers::RemoveNodes(_)
-        );
+        let is_removal =
+            matches!(change, ChangeMembers::RemoveVoters(_) | ChangeMembers::RemoveNodes(_));
         let retain = !is_removal;
         self.inner
             .raft
@@ -315,9 +294,7 @@ impl RaftNode {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
-        let is_intended_learner = membership
-            .get_node(&own_id)
-            .is_some_and(|member| member.learner);
+        let is_intended_learner = membership.get_node(&own_id).is_some_and(|member| member.learner);
         is_intended_learner || membership.voter_ids().any(|voter| voter == own_id)
     }
 
@@ -327,15 +304,9 @@ impl RaftNode {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last_index = metrics.last_log_index.unwrap_or_default();
-        let progress = metrics
-            .replication
-            .as_ref()
-            .and_then(|by_member| by_member.get(&id));
+        let progress = metrics.replication.as_ref().and_then(|by_member| by_member.get(&id));
         let matched_index = progress.and_then(Option::as_ref).map_or(0, |id| id.index);
-        ReplicationProgress {
-            matched_index,
-            last_index,
-        }
+        ReplicationProgress { matched_index, last_index }
     }
 
     /// Returns whether `id` is this member, or has answered this leader's heartbeat within two
@@ -347,20 +318,14 @@ impl RaftNode {
 
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let heartbeat = metrics
-            .heartbeat
-            .as_ref()
-            .and_then(|by_member| by_member.get(&id));
+        let heartbeat = metrics.heartbeat.as_ref().and_then(|by_member| by_member.get(&id));
         heartbeat
             .and_then(Option::as_ref)
             .is_some_and(|time| time.elapsed() < 2 * self.inner.config.election_timeout)
     }
 
     fn count_connected(&self, members: &MemberList) -> usize {
-        members
-            .iter()
-            .filter(|(id, _)| self.is_connected(*id))
-            .count()
+        members.iter().filter(|(id, _)| self.is_connected(*id)).count()
     }
 }
 
@@ -371,11 +336,7 @@ fn quorum_size(voter_count: usize) -> usize {
 /// Returns the members that the user added as voters or has promoted, including those that do not
 /// vote in Raft yet.
 fn intended_voters(members: &MemberList) -> MemberList {
-    members
-        .iter()
-        .filter(|(_, member)| !member.learner)
-        .cloned()
-        .collect()
+    members.iter().filter(|(_, member)| !member.learner).cloned().collect()
 }
 
 /// Returns whether `member` has a name. `add_member` leaves the name empty, and the member
@@ -385,10 +346,7 @@ fn has_started(member: &RaftMember) -> bool {
 }
 
 fn count_started_members(members: &MemberList) -> usize {
-    members
-        .iter()
-        .filter(|(_, member)| has_started(member))
-        .count()
+    members.iter().filter(|(_, member)| has_started(member)).count()
 }
 
 fn find_member_or_fail(members: &MemberList, id: MemberId) -> EtcdResult<RaftMember> {

@@ -152,10 +152,7 @@ impl RaftNode {
     /// Returns a lease's remaining time, according to the leader. The TTL is −1 if the lease does
     /// not exist.
     pub async fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> EtcdResult<LeaseTtl> {
-        match self
-            .send_to_leader(PeerRequest::TimeToLive(id, with_keys))
-            .await?
-        {
+        match self.send_to_leader(PeerRequest::TimeToLive(id, with_keys)).await? {
             PeerResponse::Lease(lease) => Ok(lease),
             _ => Err(unexpected_peer_response_error()),
         }
@@ -181,13 +178,7 @@ impl RaftNode {
     }
 
     pub fn term(&self) -> u64 {
-        self.inner
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .vote
-            .leader_id
-            .term
+        self.inner.raft.server_metrics().borrow_watched().vote.leader_id.term
     }
 
     /// Returns the current leader, or `None` if no leader is known. A leader that has been silent
@@ -253,11 +244,7 @@ impl RaftNode {
             return Vec::new();
         }
 
-        config
-            .membership()
-            .nodes()
-            .map(|(id, member)| (*id, member.clone()))
-            .collect()
+        config.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
 
     /// Calls `callback` now, and whenever the membership may have changed, until the member stops.
@@ -342,8 +329,7 @@ impl RaftNode {
             let attempt = match leader {
                 Some(id) if id == self.inner.id => self.handle_locally(&request, time_left).await,
                 Some(id) => {
-                    self.forward_to_leader(id, &request, time_left, &mut leader_changes)
-                        .await
+                    self.forward_to_leader(id, &request, time_left, &mut leader_changes).await
                 }
                 None => LeaderAttempt::RetryAfterPause,
             };

@@ -58,11 +58,7 @@ impl RaftNode {
     fn record_lowest_usage(&self) {
         // A running compaction holds the lock, and sets the low point itself when it completes.
         if let Ok(mut lowest_used) = self.inner.lowest_used_bytes.try_lock() {
-            *lowest_used = self
-                .inner
-                .state_machine
-                .count_used_bytes()
-                .min(*lowest_used);
+            *lowest_used = self.inner.state_machine.count_used_bytes().min(*lowest_used);
         }
     }
 
@@ -113,10 +109,7 @@ impl RaftNode {
         // The outcome is ignored, even a rejection by the state machine such as `Compacted`. If
         // another member compacted first, the space is freed anyway.
         let compact = StateMachineOperation::Compact(oldest_kept_revision);
-        let _ = self
-            .propose(RaftCommand::with_internal_identity(compact))
-            .await
-            .ok()?;
+        let _ = self.propose(RaftCommand::with_internal_identity(compact)).await.ok()?;
         machine.delete_compacted_rows().await.ok()?;
         Some(oldest_kept_revision)
     }

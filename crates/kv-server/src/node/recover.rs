@@ -81,19 +81,11 @@ pub(super) async fn force_single_member_cluster(
         return Ok(());
     }
 
-    let own_entry = old_membership
-        .get_node(&own_id)
-        .cloned()
-        .unwrap_or_default();
-    let sole_voter = RaftMember {
-        learner: false,
-        ..own_entry
-    };
-    let membership = Membership::new(
-        vec![BTreeSet::from([own_id])],
-        BTreeMap::from([(own_id, sole_voter)]),
-    )
-    .or_fail_with(|| "cannot create a cluster from this member".into())?;
+    let own_entry = old_membership.get_node(&own_id).cloned().unwrap_or_default();
+    let sole_voter = RaftMember { learner: false, ..own_entry };
+    let membership =
+        Membership::new(vec![BTreeSet::from([own_id])], BTreeMap::from([(own_id, sole_voter)]))
+            .or_fail_with(|| "cannot create a cluster from this member".into())?;
     let position = AppliedLogIdAndMembership {
         applied: Some(last_log_id),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(last_log_id), membership),
@@ -105,9 +97,7 @@ pub(super) async fn force_single_member_cluster(
         .await
         .or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
     // The log's entries name the other members, so they must not be read again.
-    log.purge(last_log_id)
-        .await
-        .or_fail_with(|| "cannot cut the log".into())
+    log.purge(last_log_id).await.or_fail_with(|| "cannot cut the log".into())
 }
 
 fn check_snapshot_checksum(file: &Path, may_be_missing: bool) -> Result<()> {
@@ -115,11 +105,8 @@ fn check_snapshot_checksum(file: &Path, may_be_missing: bool) -> Result<()> {
     if has_checksum || may_be_missing {
         return Ok(());
     }
-    Err(
-        Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
-            "if it is a copy of a database that no server had open: pass --skip-hash-check",
-        ),
-    )
+    Err(Error::failed(format!("`{}` has no checksum at its end", file.display()))
+        .with_hint("if it is a copy of a database that no server had open: pass --skip-hash-check"))
 }
 
 fn undo_failed_restore(directory: &Path, dir_existed: bool) {
@@ -180,18 +167,14 @@ fn delete_files_except_lock(directory: &Path) {
 /// Lists the readable entries of `directory`. A missing or unreadable directory counts as empty.
 fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
     let entries = fs::read_dir(directory).into_iter().flatten();
-    entries
-        .filter_map(io::Result::ok)
-        .map(|entry| entry.file_name())
+    entries.filter_map(io::Result::ok).map(|entry| entry.file_name())
 }
 
 pub(super) fn initial_applied_position(
     members: &BTreeMap<MemberId, RaftMember>,
 ) -> AppliedLogIdAndMembership {
-    let log_id = LogId::new(
-        CommittedLeaderIdOf::<TypeConfig>::new(INITIAL_TERM),
-        INITIAL_LOG_INDEX,
-    );
+    let log_id =
+        LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(INITIAL_TERM), INITIAL_LOG_INDEX);
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
     let ids_only = Membership::new_with_defaults(vec![voters], []);
     // Add the members' names and URLs. `Membership::new` can fail, so `ids_only` is the fallback.
@@ -209,19 +192,12 @@ pub(super) async fn apply_remaining_log_entries(
     log: &mut RaftLog,
 ) -> io::Result<Option<LogIdOf<TypeConfig>>> {
     let mut machine = machine.clone();
-    let last_index = log
-        .get_log_state()
-        .await?
-        .last_log_id
-        .map_or(0, |id| id.index);
+    let last_index = log.get_log_state().await?.last_log_id.map_or(0, |id| id.index);
     // A log without entries also has the last index 0.
     let is_log_empty = last_index == 0;
 
     loop {
-        let next_index = machine
-            .applied_position()
-            .applied
-            .map_or(0, |id| id.index + 1);
+        let next_index = machine.applied_position().applied.map_or(0, |id| id.index + 1);
         if is_log_empty || next_index > last_index {
             return Ok(machine.applied_position().applied);
         }

@@ -48,9 +48,7 @@ impl RaftNode {
     ) -> Result<Self> {
         identity::reject_etcd_data_dir(&config.data_dir)?;
         let lock = DataDirLock::acquire(&config.data_dir)?;
-        let refuses_peers = listeners
-            .iter()
-            .any(ConnectionListener::refuses_other_hosts);
+        let refuses_peers = listeners.iter().any(ConnectionListener::refuses_other_hosts);
         // A first start must fail before it takes the host's records over.
         if refuses_peers
             && config.starts_with_other_members()
@@ -78,10 +76,7 @@ impl RaftNode {
 
         node.resume_or_bootstrap(identity.initial_members).await?;
 
-        tokio::spawn(read_index::run_read_index_rounds(
-            node.clone(),
-            read_waiters,
-        ));
+        tokio::spawn(read_index::run_read_index_rounds(node.clone(), read_waiters));
         node.spawn_background_tasks();
         Ok(node)
     }
@@ -90,19 +85,10 @@ impl RaftNode {
     async fn has_other_members(&self) -> Result<bool> {
         let count_members = self.inner.raft.with_raft_state(|state| {
             let membership = state.membership_state.effective();
-            membership
-                .log_id()
-                .is_some()
-                .then(|| membership.membership().nodes().count())
+            membership.log_id().is_some().then(|| membership.membership().nodes().count())
         });
-        let count = count_members
-            .await
-            .map_err(|error| start_failed_error(&error))?;
-        Ok(
-            count.map_or(self.inner.config.starts_with_other_members(), |count| {
-                count > 1
-            }),
-        )
+        let count = count_members.await.map_err(|error| start_failed_error(&error))?;
+        Ok(count.map_or(self.inner.config.starts_with_other_members(), |count| count > 1))
     }
 
     async fn open_storage_and_start_raft(
@@ -151,12 +137,8 @@ impl RaftNode {
     /// Gets Raft going. `founders` are the members that start a new cluster together; the map is
     /// empty for a member that joined a running cluster.
     async fn resume_or_bootstrap(&self, founders: BTreeMap<MemberId, RaftMember>) -> Result<()> {
-        let is_initialized = self
-            .inner
-            .raft
-            .is_initialized()
-            .await
-            .map_err(|error| start_failed_error(&error))?;
+        let is_initialized =
+            self.inner.raft.is_initialized().await.map_err(|error| start_failed_error(&error))?;
 
         if is_initialized {
             // Raft already has a log or a vote, as after a restart.
@@ -312,10 +294,8 @@ pub(super) fn own_id_and_initial_members(
         }
     };
 
-    let (own_id, member) = members
-        .iter()
-        .find(|(_, member)| is_this_member(member))
-        .ok_or_else(|| {
+    let (own_id, member) =
+        members.iter().find(|(_, member)| is_this_member(member)).ok_or_else(|| {
             Error::usage(format!(
                 "couldn't find local name \"{}\" in the initial cluster configuration",
                 config.name
@@ -345,19 +325,8 @@ fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember
 
         // All founding members must start from an identical member list, but DNS SRV records do not
         // have the members' names. Each member publishes its name later.
-        let name = if config.discovered_by_srv {
-            String::new()
-        } else {
-            name.clone()
-        };
-        members.insert(
-            id,
-            RaftMember {
-                name,
-                peer_urls,
-                ..RaftMember::default()
-            },
-        );
+        let name = if config.discovered_by_srv { String::new() } else { name.clone() };
+        members.insert(id, RaftMember { name, peer_urls, ..RaftMember::default() });
     }
     members
 }
@@ -430,11 +399,7 @@ fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
     Error::conflict(format!("member {id:x} has already been bootstrapped")).with_hint(format!(
         "its data is lost: remove it ({}), add it again with `member add`, and start it with \
          --initial-cluster-state existing; {url} says so",
-        command!(
-            "netpipe kv member remove",
-            format!("{id:x}"),
-            "--endpoints …"
-        )
+        command!("netpipe kv member remove", format!("{id:x}"), "--endpoints …")
     ))
 }
 
@@ -489,9 +454,7 @@ async fn ask_peer_for_identity(
 
     let own_urls = urls_to_sorted_strings(&config.advertise_peer);
     // The entry has no name yet, so it is recognised by its URLs.
-    let own_entry = members
-        .iter()
-        .find(|(_, member)| member.peer_urls == own_urls);
+    let own_entry = members.iter().find(|(_, member)| member.peer_urls == own_urls);
     let Some((id, member)) = own_entry else {
         return JoinAnswer::TryAgain(member_not_added_error(config, url, &own_urls.join(",")));
     };
@@ -562,11 +525,8 @@ async fn open_and_claim_raft_log(
     identity: &MemberBootstrapRecord,
 ) -> Result<RaftLog> {
     let log = RaftLog::open(&log_dir::resolve_log_dir(&config.data_dir)?)?;
-    log.persist_owner(ClusterAndMemberId {
-        cluster: identity.cluster,
-        member: identity.member,
-    })
-    .await?;
+    log.persist_owner(ClusterAndMemberId { cluster: identity.cluster, member: identity.member })
+        .await?;
     Ok(log)
 }
 
@@ -601,9 +561,7 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
         backoff: Some("50ms 100ms 200ms ..500ms".into()),
         ..openraft::Config::default()
     };
-    raft_config
-        .validate()
-        .map_err(|error| start_failed_error(&error))
+    raft_config.validate().map_err(|error| start_failed_error(&error))
 }
 
 fn start_failed_error(error: &impl std::fmt::Display) -> Error {

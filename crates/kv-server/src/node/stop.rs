@@ -92,8 +92,7 @@ impl RaftNode {
     /// Asks `candidate` to take over. Returns whether any other member leads soon after.
     async fn offer_leadership(&self, candidate: MemberId) -> bool {
         let _ = self.inner.raft.trigger().transfer_leader(candidate).await;
-        self.wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id)
-            .await
+        self.wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id).await
     }
 
     fn leader_candidates(&self) -> Vec<MemberId> {
@@ -148,9 +147,8 @@ impl RaftNode {
         while Instant::now() < deadline {
             let _ = self.inner.raft.trigger().transfer_leader(target).await;
             let is_target = |id| id == target;
-            let transferred = self
-                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, is_target)
-                .await;
+            let transferred =
+                self.wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, is_target).await;
             if transferred {
                 return PeerResponse::Done;
             }
@@ -175,18 +173,15 @@ impl RaftNode {
     ) -> bool {
         let mut leader_changes = self.watch_leader();
         let matching_leader = leader_changes.wait_for(|leader| leader.is_some_and(&matches));
-        tokio::time::timeout(timeout, matching_leader)
-            .await
-            .is_ok_and(|result| result.is_ok())
+        tokio::time::timeout(timeout, matching_leader).await.is_ok_and(|result| result.is_ok())
     }
 
     /// Handles the notice that the former leader `leaving` is stopping. Waits until this member
     /// follows a new leader, and then until its own requests in flight have finished. Each wait has
     /// a timeout.
     pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
-        let has_new_leader = self
-            .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
-            .await;
+        let has_new_leader =
+            self.wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving).await;
         if has_new_leader {
             // The write lock becomes available once no request is in flight. Release it at once.
             let all_finished = self.inner.requests_in_flight.write();

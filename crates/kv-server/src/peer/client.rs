@@ -109,9 +109,7 @@ impl PeerConnectionPool {
         let pool = Arc::clone(self);
         let connect_task =
             tokio::spawn(async move { pool.connect_if_needed(peer, &slot_mutex).await });
-        connect_task
-            .await
-            .unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
+        connect_task.await.unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
     }
 
     /// Returns the live connection to the member `peer` from `slot_mutex`, or else opens one. Fails
@@ -187,12 +185,8 @@ impl PeerConnectionPool {
         request: &super::PeerRequest,
         limit: Duration,
     ) -> Result<super::PeerResponse, PeerCallError> {
-        let connection = self
-            .get_or_connect(peer, PeerConnectionPurpose::Control)
-            .await?;
-        connection
-            .call(PeerFrameKind::Request, request, limit)
-            .await
+        let connection = self.get_or_connect(peer, PeerConnectionPurpose::Control).await?;
+        connection.call(PeerFrameKind::Request, request, limit).await
     }
 }
 
@@ -207,13 +201,7 @@ pub(in super::super) async fn fetch_member_list(
     let connection = connect_with_timeout(connector, url, &anonymous_hello)
         .await
         .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
-    connection
-        .call(
-            PeerFrameKind::Request,
-            &super::PeerRequest::ListMembers,
-            CONNECT_TIMEOUT,
-        )
-        .await
+    connection.call(PeerFrameKind::Request, &super::PeerRequest::ListMembers, CONNECT_TIMEOUT).await
 }
 
 async fn connect_with_timeout(
@@ -221,13 +209,9 @@ async fn connect_with_timeout(
     url: &MemberUrl,
     hello: &PeerHello,
 ) -> Result<PeerConnection, ConnectError> {
-    timeout(CONNECT_TIMEOUT, PeerConnection::open(connector, url, hello))
-        .await
-        .unwrap_or_else(|_| {
-            Err(ConnectError::Failed(format!(
-                "{url} does not respond within {CONNECT_TIMEOUT:?}"
-            )))
-        })
+    timeout(CONNECT_TIMEOUT, PeerConnection::open(connector, url, hello)).await.unwrap_or_else(
+        |_| Err(ConnectError::Failed(format!("{url} does not respond within {CONNECT_TIMEOUT:?}"))),
+    )
 }
 
 /// The purpose of a connection. Each purpose has a separate connection, so that bulk transfers do
@@ -251,10 +235,7 @@ struct ConnectionSlot {
 
 impl ConnectionSlot {
     fn live_connection(&self) -> Option<Arc<PeerConnection>> {
-        self.connection
-            .as_ref()
-            .filter(|connection| !connection.is_closed_or_stale())
-            .cloned()
+        self.connection.as_ref().filter(|connection| !connection.is_closed_or_stale()).cloned()
     }
 
     fn store_connect_result(
@@ -400,9 +381,7 @@ impl PeerConnection {
 
         let Ok(result) = timeout(limit, exchange).await else {
             self.pending.unregister(id);
-            return Err(PeerCallError::Unknown(format!(
-                "no response within {limit:?}"
-            )));
+            return Err(PeerCallError::Unknown(format!("no response within {limit:?}")));
         };
         result
     }
@@ -518,16 +497,12 @@ impl MultiplexedRequestStream {
     }
 
     pub(super) async fn send_raw(&self, kind: PeerFrameKind, body: &[u8]) -> io::Result<()> {
-        self.queue_frame(frame::encode_raw(kind, self.id, body)?)
-            .await
+        self.queue_frame(frame::encode_raw(kind, self.id, body)?).await
     }
 
     async fn queue_frame(&self, bytes: Vec<u8>) -> io::Result<()> {
         self.pending.start_stale_timer();
-        self.outgoing
-            .send(bytes)
-            .await
-            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.outgoing.send(bytes).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
@@ -546,12 +521,9 @@ impl Drop for MultiplexedRequestStream {
 fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
     match frame.kind {
         PeerFrameKind::Response => frame.decode_body(),
-        PeerFrameKind::Failed => Err(io::Error::other(
-            String::from_utf8_lossy(&frame.body).into_owned(),
-        )),
-        _ => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a response of the wrong type",
-        )),
+        PeerFrameKind::Failed => {
+            Err(io::Error::other(String::from_utf8_lossy(&frame.body).into_owned()))
+        }
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "a response of the wrong type")),
     }
 }

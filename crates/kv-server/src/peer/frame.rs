@@ -112,10 +112,7 @@ pub(super) fn encode_raw(kind: PeerFrameKind, id: u32, body: &[u8]) -> io::Resul
 fn fill_header(kind: PeerFrameKind, id: u32, mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
     let (header, body) = frame.split_at_mut(HEADER_BYTES);
     if body.len() > MAX_BODY_BYTES {
-        return Err(io::Error::other(format!(
-            "a frame of {} bytes is too long",
-            body.len()
-        )));
+        return Err(io::Error::other(format!("a frame of {} bytes is too long", body.len())));
     }
 
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -209,10 +206,7 @@ mod tests {
         let bytes = encode(PeerFrameKind::Request, 7, &("what", 5_u64)).unwrap();
         let frame = receive_from_bytes(&bytes).await.unwrap().unwrap();
         assert_eq!((frame.kind, frame.id), (PeerFrameKind::Request, 7));
-        assert_eq!(
-            frame.decode_body::<(String, u64)>().unwrap(),
-            ("what".into(), 5)
-        );
+        assert_eq!(frame.decode_body::<(String, u64)>().unwrap(), ("what".into(), 5));
         assert!(receive_from_bytes(&[]).await.unwrap().is_none());
     }
 
@@ -224,26 +218,15 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             // Only the three unused bytes of the header may change unnoticed.
             let in_padding = (KIND_OFFSET + 1..ID_OFFSET).contains(&(bit / 8));
-            assert_eq!(
-                receive_from_bytes(&flipped).await.is_ok(),
-                in_padding,
-                "bit {bit}"
-            );
+            assert_eq!(receive_from_bytes(&flipped).await.is_ok(), in_padding, "bit {bit}");
         }
 
         for length in 1..bytes.len() {
-            assert!(
-                receive_from_bytes(&bytes[..length]).await.is_err(),
-                "{length} bytes"
-            );
+            assert!(receive_from_bytes(&bytes[..length]).await.is_err(), "{length} bytes");
         }
 
         let too_long = encode_raw(PeerFrameKind::Chunk, 1, &[0; 1001]).unwrap();
         assert!(receive_from_bytes(&too_long).await.is_err());
-        assert!(
-            receive_from_bytes(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-                .await
-                .is_err()
-        );
+        assert!(receive_from_bytes(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.is_err());
     }
 }

@@ -27,13 +27,7 @@ pub(super) struct PeerHello {
 
 impl PeerHello {
     pub(super) fn new(cluster: u64, from: MemberId, to: MemberId) -> Self {
-        Self {
-            magic: MAGIC,
-            version: PROTOCOL_VERSION,
-            cluster,
-            from,
-            to,
-        }
+        Self { magic: MAGIC, version: PROTOCOL_VERSION, cluster, from, to }
     }
 }
 
@@ -101,10 +95,7 @@ pub(in super::super) enum PeerRequest {
 impl PeerRequest {
     /// Returns whether the request is safe to repeat when the first attempt may have arrived.
     pub(in super::super) fn is_idempotent(&self) -> bool {
-        !matches!(
-            self,
-            Self::Propose(_) | Self::Change(_) | Self::MoveLeader(_)
-        )
+        !matches!(self, Self::Propose(_) | Self::Change(_) | Self::MoveLeader(_))
     }
 }
 

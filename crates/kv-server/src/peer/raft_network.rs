@@ -54,11 +54,7 @@ impl RaftClientFactory {
     ) -> RaftPeerClient {
         let Self(peers) = self;
         peers.set_peer_urls(target, &node.peer_urls);
-        RaftPeerClient {
-            peers: Arc::clone(peers),
-            target,
-            purpose,
-        }
+        RaftPeerClient { peers: Arc::clone(peers), target, purpose }
     }
 }
 
@@ -114,10 +110,8 @@ impl RaftPeerClient {
         request: &impl Serialize,
         timeout: Duration,
     ) -> Result<T, RPCError<TypeConfig>> {
-        let connection = self
-            .peers
-            .get_or_connect(self.target, PeerConnectionPurpose::Control)
-            .await?;
+        let connection =
+            self.peers.get_or_connect(self.target, PeerConnectionPurpose::Control).await?;
         Ok(connection.call(kind, request, timeout).await?)
     }
 }
@@ -177,12 +171,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(
-            PeerFrameKind::Vote,
-            &VoteMessage::from(rpc),
-            option.hard_ttl(),
-        )
-        .await
+        self.call(PeerFrameKind::Vote, &VoteMessage::from(rpc), option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -190,12 +179,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(
-            PeerFrameKind::PreVote,
-            &VoteMessage::from(rpc),
-            option.hard_ttl(),
-        )
-        .await
+        self.call(PeerFrameKind::PreVote, &VoteMessage::from(rpc), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -225,8 +209,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(PeerFrameKind::Transfer, &request, option.hard_ttl())
-            .await
+        self.call(PeerFrameKind::Transfer, &request, option.hard_ttl()).await
     }
 }
 
@@ -236,10 +219,7 @@ async fn send_snapshot(
     vote: VoteOf<TypeConfig>,
     snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let start_message = SnapshotStartMessage {
-        vote,
-        meta: snapshot.meta,
-    };
+    let start_message = SnapshotStartMessage { vote, meta: snapshot.meta };
     stream.send(PeerFrameKind::Snapshot, &start_message).await?;
 
     let mut chunks = snapshot.snapshot.into_chunks()?;

@@ -143,11 +143,8 @@ fn is_from_joining_peer(hello: &PeerHello) -> bool {
 /// Receives the handshake. Returns `None` if the connection closes first, or the first frame has
 /// the wrong kind or magic. Fails on a timeout or a malformed frame.
 async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<PeerHello>> {
-    let frame = timeout(
-        HANDSHAKE_TIMEOUT,
-        frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES),
-    )
-    .await??;
+    let frame = timeout(HANDSHAKE_TIMEOUT, frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES))
+        .await??;
     let Some(frame) = frame.filter(|frame| frame.kind == PeerFrameKind::Hello) else {
         return Ok(None);
     };
@@ -188,10 +185,7 @@ async fn queue_hello_response(
     response: &PeerHelloResponse,
 ) -> io::Result<()> {
     let frame = frame::encode(PeerFrameKind::Hello, 0, response)?;
-    outgoing
-        .send(frame)
-        .await
-        .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    outgoing.send(frame).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
 struct PeerSession<Handler> {
@@ -264,11 +258,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     /// Returns the size limit for this peer's frames. A peer that is not a member yet has had no
     /// ids checked, and keeps the handshake's limit.
     fn max_body_bytes(&self) -> usize {
-        if self.is_joining {
-            frame::MAX_HANDSHAKE_BODY_BYTES
-        } else {
-            frame::MAX_BODY_BYTES
-        }
+        if self.is_joining { frame::MAX_HANDSHAKE_BODY_BYTES } else { frame::MAX_BODY_BYTES }
     }
 
     /// Runs `work` in a separate task, and sends its result as the response to the frame
@@ -285,10 +275,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         T: Serialize + Send,
         E: std::fmt::Display + Send,
     {
-        let permit = Arc::clone(&self.call_permits)
-            .acquire_owned()
-            .await
-            .map_err(io::Error::other)?;
+        let permit =
+            Arc::clone(&self.call_permits).acquire_owned().await.map_err(io::Error::other)?;
         let outgoing = self.outgoing.clone();
         tokio::spawn(async move {
             queue_response_or_error_frame(&outgoing, frame_id, work.await).await;
@@ -304,11 +292,7 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
         self.spawn_and_respond(frame.id, async move {
             let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await?;
             let request = message.into_request(own_vote);
-            if is_pre_vote {
-                raft.pre_vote(request).await
-            } else {
-                raft.vote(request).await
-            }
+            if is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await }
         })
         .await
     }
@@ -317,10 +301,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     async fn handle_leader_transfer(&self, frame: &PeerFrame) -> io::Result<()> {
         let request: TransferLeaderRequest<TypeConfig> = frame.decode_body()?;
         let raft = self.handler.raft().clone();
-        self.spawn_and_respond(frame.id, async move {
-            raft.handle_transfer_leader(request).await
-        })
-        .await
+        self.spawn_and_respond(frame.id, async move { raft.handle_transfer_leader(request).await })
+            .await
     }
 
     async fn handle_request(&self, frame: &PeerFrame) -> io::Result<()> {
@@ -370,15 +352,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
             .raft()
             .stream_append(ReceiverStream::new(receiver))
             .map_ok(|result| result.map_err(StreamAppendError::from));
-        tokio::spawn(send_append_responses(
-            Box::pin(responses),
-            id,
-            self.outgoing.clone(),
-        ));
-        AppendStream {
-            id,
-            requests: sender,
-        }
+        tokio::spawn(send_append_responses(Box::pin(responses), id, self.outgoing.clone()));
+        AppendStream { id, requests: sender }
     }
 
     /// Prepares to receive a snapshot's chunks. Abandons any transfer that is still incomplete.
@@ -415,22 +390,14 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
     }
 
     fn spawn_snapshot_installation(&self, transfer: SnapshotTransfer) {
-        let SnapshotTransfer {
-            stream_id,
-            start_message,
-            incoming,
-        } = transfer;
+        let SnapshotTransfer { stream_id, start_message, incoming } = transfer;
         let raft = self.handler.raft().clone();
         let outgoing = self.outgoing.clone();
 
         tokio::spawn(async move {
-            let snapshot = Snapshot {
-                meta: start_message.meta,
-                snapshot: incoming.into_snapshot_data(),
-            };
-            let result = raft
-                .install_full_snapshot(start_message.vote, snapshot)
-                .await;
+            let snapshot =
+                Snapshot { meta: start_message.meta, snapshot: incoming.into_snapshot_data() };
+            let result = raft.install_full_snapshot(start_message.vote, snapshot).await;
             queue_response_or_error_frame(&outgoing, stream_id, result).await;
         });
     }

@@ -105,22 +105,13 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     tokio::spawn(serve_peers(member, listener));
 
     let connector = PeerConnector::new(Some(ReloadingTls::load(files).unwrap()));
-    let peers = Arc::new(PeerConnectionPool::new(
-        connector,
-        CLUSTER_ID,
-        CLIENT_MEMBER_ID,
-    ));
+    let peers = Arc::new(PeerConnectionPool::new(connector, CLUSTER_ID, CLIENT_MEMBER_ID));
     peers.set_peer_urls(SERVER_MEMBER_ID, &[url]);
-    let connection = peers
-        .get_or_connect(SERVER_MEMBER_ID, PeerConnectionPurpose::Snapshot)
-        .await
-        .unwrap();
+    let connection =
+        peers.get_or_connect(SERVER_MEMBER_ID, PeerConnectionPurpose::Snapshot).await.unwrap();
 
     let mut stream = connection.open_stream();
-    stream
-        .send(frame::PeerFrameKind::Request, &PeerRequest::ListMembers)
-        .await
-        .unwrap();
+    stream.send(frame::PeerFrameKind::Request, &PeerRequest::ListMembers).await.unwrap();
 
     let response =
         tokio::time::timeout(Duration::from_secs(20), stream.receive::<PeerResponse>()).await;
@@ -205,9 +196,8 @@ async fn an_unanswered_heartbeat_does_not_hold_up_the_next() {
     };
 
     let peers = PeerConnectionPool::new(PeerConnector::new(None), CLUSTER_ID, CLIENT_MEMBER_ID);
-    let mut client = RaftClientFactory(Arc::new(peers))
-        .new_heartbeat_client(SERVER_MEMBER_ID, &follower)
-        .await;
+    let mut client =
+        RaftClientFactory(Arc::new(peers)).new_heartbeat_client(SERVER_MEMBER_ID, &follower).await;
     let heartbeat = futures_util::stream::iter([AppendEntriesRequest {
         vote: Vote::new_committed(1, CLIENT_MEMBER_ID),
         prev_log_id: None,

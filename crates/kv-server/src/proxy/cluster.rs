@@ -26,10 +26,7 @@ impl ProxyClusterService {
         let Some(resolver) = &self.resolver else {
             return Vec::new();
         };
-        match resolver
-            .list_registered_proxies(&self.forwarder.members)
-            .await
-        {
+        match resolver.list_registered_proxies(&self.forwarder.members).await {
             Ok(proxies) => proxies,
             Err(status) => {
                 tracing::warn!("cannot list the other proxies: {}", status.message());
@@ -82,9 +79,8 @@ impl Cluster for ProxyClusterService {
         let mut response = self.upstream_client().member_list(request).await?;
 
         let mut proxies = self.list_registered_proxies().await;
-        let is_self_listed = proxies
-            .iter()
-            .any(|proxy| proxy.client_ur_ls == self.own_member.client_ur_ls);
+        let is_self_listed =
+            proxies.iter().any(|proxy| proxy.client_ur_ls == self.own_member.client_ur_ls);
         if !is_self_listed {
             proxies.push(self.own_member.clone());
         }

@@ -70,10 +70,7 @@ pub struct RequestForwarder {
 impl RequestForwarder {
     pub fn new(members: &Arc<UpstreamMemberPool>, max_request_bytes: usize) -> Self {
         let members = Arc::clone(members);
-        Self {
-            members,
-            max_request_bytes,
-        }
+        Self { members, max_request_bytes }
     }
 
     /// Forwards one gRPC call, and returns the member's response. A failure is returned as a
@@ -88,8 +85,7 @@ impl RequestForwarder {
         add_header_disabling_cert_auth(&mut head.headers);
 
         let response = if head.uri.path() == KEEP_ALIVE_METHOD {
-            self.forward_stream(http::Request::from_parts(head, body))
-                .await
+            self.forward_stream(http::Request::from_parts(head, body)).await
         } else {
             self.forward_buffered(&head, body).await
         };
@@ -97,12 +93,8 @@ impl RequestForwarder {
         // The member's connection may still break while the body streams, so the body is wrapped to
         // report that in gRPC's terms.
         match response {
-            Ok(response) => response.map(|body| {
-                Body::new(ForwardedResponseBody {
-                    body,
-                    connection_lost: false,
-                })
-            }),
+            Ok(response) => response
+                .map(|body| Body::new(ForwardedResponseBody { body, connection_lost: false })),
             Err(status) => status.into_http(),
         }
     }
@@ -185,11 +177,7 @@ impl RequestForwarder {
         self.members.mark_unreachable(member);
         // A read can be abandoned and repeated elsewhere. A write may be taking effect, so keep
         // waiting for it.
-        if is_read {
-            wait_while_member_responds(member, exchange).await
-        } else {
-            exchange.await
-        }
+        if is_read { wait_while_member_responds(member, exchange).await } else { exchange.await }
     }
 
     /// Forwards a streaming call to the first member that accepts a connection. The stream cannot
@@ -199,9 +187,8 @@ impl RequestForwarder {
         request: http::Request<Body>,
     ) -> Result<RouterHttpResponse, Status> {
         let mut tried = Vec::new();
-        while let Some(member) = self
-            .members
-            .pick_next_member(&tried, MemberSelectionPolicy::RoundRobin)
+        while let Some(member) =
+            self.members.pick_next_member(&tried, MemberSelectionPolicy::RoundRobin)
         {
             if member.transport().ensure_connected().await.is_ok() {
                 return member.transport().call(request).await;
@@ -270,9 +257,7 @@ fn explain_if_not_sent(status: Status) -> Status {
         return status;
     }
     let reason = status.message();
-    Status::unavailable(format!(
-        "no member of the store behind this proxy responds: {reason}"
-    ))
+    Status::unavailable(format!("no member of the store behind this proxy responds: {reason}"))
 }
 
 /// Marks the request as proxied, so that members do not take the proxy's TLS certificate as the

@@ -153,10 +153,7 @@ impl UpstreamMember {
         // The response's header names the member that answered, which is how the proxy learns the
         // id behind this URL.
         let member_list = result.ok()?;
-        let id = member_list
-            .header
-            .as_ref()
-            .map_or(UNKNOWN_ID, |header| header.member_id);
+        let id = member_list.header.as_ref().map_or(UNKNOWN_ID, |header| header.member_id);
         self.id.store(id, Ordering::Relaxed);
         Some(member_list)
     }
@@ -164,11 +161,9 @@ impl UpstreamMember {
     /// Sends the probe. A timeout fails as `Unavailable`.
     async fn request_member_list(&self) -> Result<pb::MemberListResponse, Status> {
         let request = pb::MemberListRequest { linearizable: true };
-        let call = self
-            .internal_connection
-            .call_with_reauth(|connection| async move {
-                connection.cluster().member_list(request).await
-            });
+        let call = self.internal_connection.call_with_reauth(|connection| async move {
+            connection.cluster().member_list(request).await
+        });
         let Ok(response) = timeout(2 * SLOW_MEMBER_TIMEOUT, call).await else {
             // The connection for forwarded requests may be dead too. This member is the transport's
             // only endpoint, so switching to the "next" member makes the next request reconnect.
@@ -211,10 +206,7 @@ impl UpstreamMemberPool {
     }
 
     pub fn count_unreachable(&self) -> usize {
-        self.read_members()
-            .iter()
-            .filter(|member| member.is_unreachable())
-            .count()
+        self.read_members().iter().filter(|member| member.is_unreachable()).count()
     }
 
     /// Picks a member that is not in `tried`, preferring reachable members. Returns `None` once all
@@ -249,9 +241,9 @@ impl UpstreamMemberPool {
 
         match policy {
             MemberSelectionPolicy::RoundRobin => None,
-            MemberSelectionPolicy::IdleLeader => candidates
-                .iter()
-                .position(|member| is_leader(member) && member.is_idle()),
+            MemberSelectionPolicy::IdleLeader => {
+                candidates.iter().position(|member| is_leader(member) && member.is_idle())
+            }
             MemberSelectionPolicy::Sticky => Some(0),
             MemberSelectionPolicy::Leader => candidates.iter().position(is_leader),
         }
@@ -274,12 +266,8 @@ impl UpstreamMemberPool {
     pub async fn run_member_sync(&self, interval: Duration) {
         loop {
             let members = self.read_members().clone();
-            let responses = join_all(
-                members
-                    .iter()
-                    .map(|member| member.probe_and_update_health()),
-            )
-            .await;
+            let responses =
+                join_all(members.iter().map(|member| member.probe_and_update_health())).await;
             // Any one member list will do, so take the list of the first member in the pool that
             // answered.
             if let Some(response) = responses.into_iter().flatten().next() {
@@ -287,11 +275,8 @@ impl UpstreamMemberPool {
                 self.refresh_leader_id().await;
             }
 
-            let delay = if self.count_unreachable() == 0 {
-                interval
-            } else {
-                UNREACHABLE_PROBE_INTERVAL
-            };
+            let delay =
+                if self.count_unreachable() == 0 { interval } else { UNREACHABLE_PROBE_INTERVAL };
             let _ = timeout(delay, self.member_failed.notified()).await;
             sleep(MIN_PROBE_INTERVAL).await;
         }
@@ -324,20 +309,14 @@ impl UpstreamMemberPool {
             if listed_member.is_learner || self.has_member(listed_member.id) {
                 continue;
             }
-            if let Some(member) = self
-                .connect_to_listed_member(listed_member, cluster_id(response))
-                .await
+            if let Some(member) =
+                self.connect_to_listed_member(listed_member, cluster_id(response)).await
             {
                 discovered.push(Arc::new(member));
             }
         }
 
-        let is_listed = |id| {
-            response
-                .members
-                .iter()
-                .any(|listed_member| listed_member.id == id)
-        };
+        let is_listed = |id| response.members.iter().any(|listed_member| listed_member.id == id);
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
         members
             .retain(|member| member.origin == MemberOrigin::Configured || is_listed(member.id()));
@@ -355,11 +334,7 @@ impl UpstreamMemberPool {
         listed: &pb::Member,
         expected_cluster: Option<u64>,
     ) -> Option<UpstreamMember> {
-        for url in listed
-            .client_ur_ls
-            .iter()
-            .filter_map(|url| url.parse().ok())
-        {
+        for url in listed.client_ur_ls.iter().filter_map(|url| url.parse().ok()) {
             let Ok(candidate) =
                 UpstreamMember::new(&self.client_config, &url, MemberOrigin::Discovered)
             else {
@@ -397,11 +372,7 @@ fn find_candidates<'m>(
         }
     }
 
-    if reachable.is_empty() {
-        unreachable
-    } else {
-        reachable
-    }
+    if reachable.is_empty() { unreachable } else { reachable }
 }
 
 fn cluster_id(member_list: &pb::MemberListResponse) -> Option<u64> {

@@ -90,12 +90,7 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
 
     let mut servers = JoinSet::new();
     let metrics_dispatcher = dispatcher.clone_for_metrics_port();
-    spawn_servers(
-        &mut servers,
-        &config,
-        &metrics_dispatcher,
-        listeners.metrics,
-    );
+    spawn_servers(&mut servers, &config, &metrics_dispatcher, listeners.metrics);
     spawn_servers(&mut servers, &config, &dispatcher, listeners.clients);
 
     print_ready_message(&config);
@@ -124,9 +119,8 @@ fn spawn_servers(
 ) {
     for listener in listeners {
         let server = config.build_grpc_server();
-        let incoming = listener
-            .start_accepting()
-            .map(|connection| connection.map(WriteCoalescingStream::new));
+        let incoming =
+            listener.start_accepting().map(|connection| connection.map(WriteCoalescingStream::new));
         servers.spawn(server.serve_with_incoming(dispatcher.clone(), incoming));
     }
 }
@@ -138,11 +132,8 @@ pub fn parse_listen_addresses(
 ) -> Result<Vec<MemberUrl>> {
     let urls = parse_tcp_and_unix_urls(text, tls.is_enabled()).ok();
     urls.filter(|urls| !urls.is_empty()).ok_or_else(|| {
-        Error::usage(format!(
-            "{flag}: `{}` is not an address",
-            escape_and_truncate(text)
-        ))
-        .with_hint("write HOST:PORT or unix:///PATH, such as 127.0.0.1:23790")
+        Error::usage(format!("{flag}: `{}` is not an address", escape_and_truncate(text)))
+            .with_hint("write HOST:PORT or unix:///PATH, such as 127.0.0.1:23790")
     })
 }
 
@@ -210,16 +201,8 @@ impl ProxyConfig {
 
 #[allow(clippy::print_stderr)]
 fn print_ready_message(config: &ProxyConfig) {
-    let members: Vec<_> = config
-        .client_config
-        .endpoints
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let members: Vec<_> = config.client_config.endpoints.iter().map(ToString::to_string).collect();
     for url in &config.listen {
-        eprintln!(
-            "the proxy of {} serves clients at {url}",
-            members.join(", ")
-        );
+        eprintln!("the proxy of {} serves clients at {url}", members.join(", "));
     }
 }

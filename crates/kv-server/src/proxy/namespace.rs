@@ -31,9 +31,7 @@ const NAMESPACED_METHOD_PREFIXES: [&str; 5] = [
 ];
 
 pub fn is_namespaced_method(path: &str) -> bool {
-    NAMESPACED_METHOD_PREFIXES
-        .iter()
-        .any(|prefix| path.starts_with(prefix))
+    NAMESPACED_METHOD_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// Handles one gRPC call within a key namespace: adds the namespace's prefix to the request's keys,
@@ -58,10 +56,8 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         max_request_bytes: usize,
     ) -> RouterHttpResponse {
         let input_type = self.method.input();
-        let mut grpc = server::Grpc::new(DynamicCodec {
-            decode_type: input_type,
-        })
-        .max_decoding_message_size(max_request_bytes);
+        let mut grpc = server::Grpc::new(DynamicCodec { decode_type: input_type })
+            .max_decoding_message_size(max_request_bytes);
         // tonic decodes the request, and comes back through `Service::call` below to
         // `rewrite_keys_and_forward`.
         grpc.streaming(self, request).await
@@ -89,9 +85,7 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         let prefixed_request = Request::from_parts(metadata, extensions, prefixed_messages);
         let responses = self.forward_and_strip_prefix(prefixed_request).await?;
         let errors = ReceiverStream::new(error_receiver).map(Err);
-        Ok(Response::new(
-            futures_util::stream::select(responses, errors).boxed(),
-        ))
+        Ok(Response::new(futures_util::stream::select(responses, errors).boxed()))
     }
 
     async fn forward_and_strip_prefix(
@@ -99,13 +93,8 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         request: Request<BoxStream<'static, DynamicMessage>>,
     ) -> Result<MessageStream, Status> {
         let mut grpc = client::Grpc::new(self.inner).max_decoding_message_size(usize::MAX);
-        let codec = DynamicCodec {
-            decode_type: self.method.output(),
-        };
-        let responses = grpc
-            .streaming(request, self.path, codec)
-            .await?
-            .into_inner();
+        let codec = DynamicCodec { decode_type: self.method.output() };
+        let responses = grpc.streaming(request, self.path, codec).await?.into_inner();
 
         let strip_prefix = move |mut response: DynamicMessage| {
             strip_key_prefix(self.namespace.prefix(), &mut response);
@@ -178,9 +167,7 @@ fn prefix_key_range(namespace: &KeyNamespace, message: &mut DynamicMessage) -> R
         key.push(0);
     }
 
-    namespace
-        .add_prefix_to_range(&mut key, &mut range_end)
-        .map_err(EtcdError::from)?;
+    namespace.add_prefix_to_range(&mut key, &mut range_end).map_err(EtcdError::from)?;
     set_bytes_field(message, "key", key);
     // An empty range end selects a single key. Many messages have no such field at all.
     if !range_end.is_empty() {

@@ -68,9 +68,7 @@ impl ProxyRegistrar {
         lease: &mut LeaseId,
     ) -> Result<(), Status> {
         let connection_to_member = members.pick_internal_connection()?;
-        *lease = self
-            .renew_or_grant_lease(&connection_to_member, *lease)
-            .await?;
+        *lease = self.renew_or_grant_lease(&connection_to_member, *lease).await?;
         let put = self.build_registration(own_member, *lease);
         put_unless_present(&connection_to_member, &put).await
     }
@@ -108,10 +106,7 @@ impl ProxyRegistrar {
         }
 
         let ttl = self.ttl.into();
-        let grant = pb::LeaseGrantRequest {
-            ttl,
-            id: NO_LEASE_ID,
-        };
+        let grant = pb::LeaseGrantRequest { ttl, id: NO_LEASE_ID };
         let grant_call = connection_to_member.call_with_reauth(|connection| async move {
             connection.lease().lease_grant(grant).await
         });
@@ -134,10 +129,7 @@ impl ProxyRegistrar {
             connection.kv().range(request.clone()).await
         });
         let kvs = response.await?.into_inner().kvs;
-        Ok(kvs
-            .iter()
-            .filter_map(|kv| parse_registered_proxy(&kv.value))
-            .collect())
+        Ok(kvs.iter().filter_map(|kv| parse_registered_proxy(&kv.value)).collect())
     }
 }
 
@@ -145,19 +137,11 @@ async fn put_unless_present(
     connection_to_member: &EtcdConnection,
     put: &pb::PutRequest,
 ) -> Result<(), Status> {
-    let get = &pb::RangeRequest {
-        key: put.key.clone(),
-        ..pb::RangeRequest::default()
-    };
+    let get = &pb::RangeRequest { key: put.key.clone(), ..pb::RangeRequest::default() };
     let existing = connection_to_member
         .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await })
         .await?;
-    if existing
-        .get_ref()
-        .kvs
-        .iter()
-        .any(|kv| kv.lease == put.lease)
-    {
+    if existing.get_ref().kvs.iter().any(|kv| kv.lease == put.lease) {
         return Ok(());
     }
 

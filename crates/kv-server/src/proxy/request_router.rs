@@ -71,9 +71,7 @@ impl Service<http::Request<Body>> for ProxyServiceDispatcher {
         if let ServingMode::Namespaced(namespace) = &self.mode
             && !request.uri().path().starts_with("/grpc.health.")
         {
-            let response = self
-                .clone()
-                .handle_namespaced_call(namespace.clone(), request);
+            let response = self.clone().handle_namespaced_call(namespace.clone(), request);
             return Box::pin(async move { Ok(response.await) });
         }
 
@@ -96,13 +94,11 @@ impl ProxyServiceDispatcher {
         let forwarder = RequestForwarder::new(members, config.max_request_bytes);
         let upstream_watches = SharedUpstreamWatches::new(forwarder.clone());
         let watch_service = ProxyWatchService::new(&upstream_watches, config.max_request_bytes);
-        let cluster_service = config
-            .advertised_member()
-            .map(|own_member| ProxyClusterService {
-                forwarder: forwarder.clone(),
-                own_member,
-                resolver: config.resolver.clone(),
-            });
+        let cluster_service = config.advertised_member().map(|own_member| ProxyClusterService {
+            forwarder: forwarder.clone(),
+            own_member,
+            resolver: config.resolver.clone(),
+        });
 
         let services = Arc::new(SharedServices {
             forwarder,
@@ -151,14 +147,8 @@ impl ProxyServiceDispatcher {
             return response;
         }
 
-        let call = NamespacedCall {
-            namespace,
-            inner,
-            method,
-            path,
-        };
-        call.handle_request(request, self.services.max_request_bytes)
-            .await
+        let call = NamespacedCall { namespace, inner, method, path };
+        call.handle_request(request, self.services.max_request_bytes).await
     }
 
     async fn handle_plain_http(self, request: http::Request<Body>) -> RouterHttpResponse {
@@ -175,9 +165,7 @@ impl ProxyServiceDispatcher {
             "/metrics" | "/proxy/metrics" => text_response(StatusCode::OK, self.format_metrics()),
             _ if path.starts_with("/v3/") && !matches!(self.mode, ServingMode::MetricsOnly) => {
                 let gateway = &self.services.gateway;
-                gateway
-                    .handle_request(&self, self.services.max_request_bytes, request)
-                    .await
+                gateway.handle_request(&self, self.services.max_request_bytes, request).await
             }
             _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
@@ -186,10 +174,7 @@ impl ProxyServiceDispatcher {
     /// Reports whether the cluster responds, by reading an arbitrary key from it.
     async fn handle_health_check(&self) -> RouterHttpResponse {
         let mut client = KvClient::new(self.services.forwarder.clone());
-        let request = pb::RangeRequest {
-            key: b"health".to_vec(),
-            ..pb::RangeRequest::default()
-        };
+        let request = pb::RangeRequest { key: b"health".to_vec(), ..pb::RangeRequest::default() };
         match client.range(request).await {
             Err(status) if netpipe_store::etcd::is_member_unavailable(&status) => text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -202,31 +187,17 @@ impl ProxyServiceDispatcher {
 
     fn format_metrics(&self) -> String {
         let members = &self.services.forwarder.members;
-        let (upstream_watches, watches) = self
-            .services
-            .upstream_watches
-            .count_watches_and_subscribers();
+        let (upstream_watches, watches) =
+            self.services.upstream_watches.count_watches_and_subscribers();
 
         let mut text = MetricsTextBuilder::default();
         let mut gauge = |name: &str, help: &str, value: usize| {
             text.write_gauge(&format!("netpipe_proxy_{name}"), help, value);
         };
-        gauge(
-            "members",
-            "Members of the store that are known",
-            members.count(),
-        );
-        gauge(
-            "members_away",
-            "Members that do not respond",
-            members.count_unreachable(),
-        );
+        gauge("members", "Members of the store that are known", members.count());
+        gauge("members_away", "Members that do not respond", members.count_unreachable());
         gauge("watches", "Watches of clients", watches);
-        gauge(
-            "feeds",
-            "Watches at members, for all clients",
-            upstream_watches,
-        );
+        gauge("feeds", "Watches at members, for all clients", upstream_watches);
         text.into_string()
     }
 }

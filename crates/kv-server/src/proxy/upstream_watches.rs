@@ -50,11 +50,7 @@ pub struct SharedUpstreamWatches {
 
 impl SharedUpstreamWatches {
     pub fn new(forwarder: RequestForwarder) -> Arc<Self> {
-        Arc::new(Self {
-            forwarder,
-            watches: Mutex::default(),
-            next_id: AtomicU64::new(0),
-        })
+        Arc::new(Self { forwarder, watches: Mutex::default(), next_id: AtomicU64::new(0) })
     }
 
     pub fn forwarder(&self) -> RequestForwarder {
@@ -64,9 +60,7 @@ impl SharedUpstreamWatches {
     pub fn count_watches_and_subscribers(&self) -> (usize, usize) {
         let watches_by_spec = lock_ignoring_poison(&self.watches);
         let upstream_watches = watches_by_spec.values().flatten();
-        let subscriber_counts = upstream_watches
-            .clone()
-            .map(|watch| watch.subscribers.len());
+        let subscriber_counts = upstream_watches.clone().map(|watch| watch.subscribers.len());
         (upstream_watches.clone().count(), subscriber_counts.sum())
     }
 
@@ -82,10 +76,7 @@ impl SharedUpstreamWatches {
     ) -> WatchSubscription {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
-        let subscriber = Subscriber {
-            id,
-            updates: sender,
-        };
+        let subscriber = Subscriber { id, updates: sender };
 
         let mut watches_by_spec = lock_ignoring_poison(&self.watches);
         let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
@@ -94,10 +85,8 @@ impl SharedUpstreamWatches {
         let can_join = |watch: &&mut UpstreamWatch| {
             watch.next_revision == start || (watch.is_live && watch.next_revision <= start)
         };
-        let furthest_watch = watches
-            .iter_mut()
-            .filter(can_join)
-            .max_by_key(|watch| watch.next_revision);
+        let furthest_watch =
+            watches.iter_mut().filter(can_join).max_by_key(|watch| watch.next_revision);
         if let Some(watch) = furthest_watch {
             watch.subscribers.push(subscriber);
         } else {
@@ -133,13 +122,7 @@ impl SharedUpstreamWatches {
             };
 
             let end_reason = self
-                .watch_one_member(
-                    &spec,
-                    watch_id,
-                    position,
-                    &progress_requested,
-                    &mut failures,
-                )
+                .watch_one_member(&spec, watch_id, position, &progress_requested, &mut failures)
                 .await;
             let status = match end_reason {
                 WatchEndReason::Unwanted => return,
@@ -156,9 +139,7 @@ impl SharedUpstreamWatches {
             // After a long outage, tell the subscribers, because some want an error if there is no
             // leader. Stop if none of them is left.
             if is_lost_too_long
-                && self
-                    .broadcast(&spec, watch_id, &UpstreamWatchUpdate::Lost)
-                    .is_break()
+                && self.broadcast(&spec, watch_id, &UpstreamWatchUpdate::Lost).is_break()
             {
                 return;
             }
@@ -174,14 +155,8 @@ impl SharedUpstreamWatches {
         id: u64,
     ) -> Option<(WatchPosition, Arc<Notify>)> {
         let watches_by_spec = lock_ignoring_poison(&self.watches);
-        let watch = watches_by_spec
-            .get(spec)?
-            .iter()
-            .find(|watch| watch.id == id)?;
-        let position = WatchPosition {
-            next_revision: watch.next_revision,
-            is_live: watch.is_live,
-        };
+        let watch = watches_by_spec.get(spec)?.iter().find(|watch| watch.id == id)?;
+        let position = WatchPosition { next_revision: watch.next_revision, is_live: watch.is_live };
         Some((position, Arc::clone(&watch.progress_requested)))
     }
 
@@ -261,10 +236,8 @@ impl SharedUpstreamWatches {
         // The response has events. Its header has the store's current revision, so the watch has
         // caught up if its last event is at that revision.
         if let Some(revision) = last_event_revision(&response) {
-            let position = WatchPosition {
-                next_revision: revision + 1,
-                is_live: revision == header.revision,
-            };
+            let position =
+                WatchPosition { next_revision: revision + 1, is_live: revision == header.revision };
             let update = UpstreamWatchUpdate::Events(Arc::new(response));
             return self.broadcast_and_advance(spec, watch_id, &update, Some(position));
         }
@@ -279,10 +252,7 @@ impl SharedUpstreamWatches {
 
         // A response without events is the member's periodic notice that everything up to the
         // header's revision has been sent.
-        let position = WatchPosition {
-            next_revision: header.revision + 1,
-            is_live: true,
-        };
+        let position = WatchPosition { next_revision: header.revision + 1, is_live: true };
         let update = UpstreamWatchUpdate::PeriodicProgress(header);
         self.broadcast_and_advance(spec, watch_id, &update, Some(position))
     }
@@ -324,9 +294,7 @@ impl SharedUpstreamWatches {
             watch.advance_to(position);
             // Two watches that have reached the same revision would deliver the same events from
             // now on.
-            let twin = watches
-                .iter_mut()
-                .find(|other| other.next_revision == watch.next_revision);
+            let twin = watches.iter_mut().find(|other| other.next_revision == watch.next_revision);
             if let Some(twin) = twin {
                 twin.absorb(watch);
                 return ControlFlow::Break(());
@@ -347,12 +315,7 @@ impl SharedUpstreamWatches {
 
 /// Returns the revision of the newest event in `response`, or `None` if it has no events.
 fn last_event_revision(response: &pb::WatchResponse) -> Option<Revision> {
-    response
-        .events
-        .iter()
-        .filter_map(|event| event.kv.as_ref())
-        .map(|kv| kv.mod_revision)
-        .max()
+    response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max()
 }
 
 /// The authentication headers of a client's call, which are passed on to the members.
@@ -439,16 +402,13 @@ struct Subscriber {
 
 impl UpstreamWatch {
     fn has_subscriber(&self, id: u64) -> bool {
-        self.subscribers
-            .iter()
-            .any(|subscriber| subscriber.id == id)
+        self.subscribers.iter().any(|subscriber| subscriber.id == id)
     }
 
     /// Queues `update` for all subscribers. A subscriber whose queue is full is dropped; it sees
     /// its channel close, and subscribes again.
     fn send_to_subscribers(&mut self, update: &UpstreamWatchUpdate) {
-        self.subscribers
-            .retain(|subscriber| subscriber.updates.try_send(update.clone()).is_ok());
+        self.subscribers.retain(|subscriber| subscriber.updates.try_send(update.clone()).is_ok());
     }
 
     /// Moves the watch forward to `position`. The revision does not go back, and a live watch stays
@@ -504,9 +464,7 @@ impl Drop for WatchSubscription {
         // A merge may have moved this subscriber to another watch, so all watches of the spec are
         // searched.
         watches.retain_mut(|watch| {
-            watch
-                .subscribers
-                .retain(|subscriber| subscriber.id != self.id);
+            watch.subscribers.retain(|subscriber| subscriber.id != self.id);
             let has_subscribers = !watch.subscribers.is_empty();
             if !has_subscribers {
                 watch.task.abort();
@@ -526,11 +484,7 @@ struct ConsecutiveFailures {
 }
 
 impl ConsecutiveFailures {
-    const NONE: Self = Self {
-        count: 0,
-        since: None,
-        delay: MIN_RECONNECT_DELAY,
-    };
+    const NONE: Self = Self { count: 0, since: None, delay: MIN_RECONNECT_DELAY };
 
     /// Counts a failure, and returns the time since the first.
     fn record(&mut self) -> Duration {
@@ -561,15 +515,11 @@ fn response_revision(response: &pb::WatchResponse) -> Revision {
 /// authenticate again.
 pub fn is_canceled_for_auth_token(response: &pb::WatchResponse) -> bool {
     let reasons = ["invalid auth token", "revision of auth store is old"];
-    reasons
-        .iter()
-        .any(|reason| response.cancel_reason.contains(reason))
+    reasons.iter().any(|reason| response.cancel_reason.contains(reason))
 }
 
 fn wrap_oneof_in_watch_request(union: RequestUnion) -> pb::WatchRequest {
-    pb::WatchRequest {
-        request_union: Some(union),
-    }
+    pb::WatchRequest { request_union: Some(union) }
 }
 
 struct OpenWatchStream {
@@ -657,9 +607,5 @@ async fn open_watch_stream(
         .message()
         .await?
         .ok_or_else(|| Status::unavailable("the member refused the watch"))?;
-    Ok(OpenWatchStream {
-        first_response,
-        responses,
-        requests: request_sender,
-    })
+    Ok(OpenWatchStream { first_response, responses, requests: request_sender })
 }

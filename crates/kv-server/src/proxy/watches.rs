@@ -55,10 +55,7 @@ pub struct ProxyWatchService {
 impl ProxyWatchService {
     pub fn new(upstream_watches: &Arc<SharedUpstreamWatches>, max_fragment_bytes: usize) -> Self {
         let upstream_watches = Arc::clone(upstream_watches);
-        Self {
-            upstream_watches,
-            max_fragment_bytes,
-        }
+        Self { upstream_watches, max_fragment_bytes }
     }
 }
 
@@ -76,9 +73,7 @@ impl Watch for ProxyWatchService {
             upstream_watches: Arc::clone(&self.upstream_watches),
             max_fragment_bytes: self.max_fragment_bytes,
             auth: AuthHeaders::from_metadata(metadata),
-            needs_leader: metadata
-                .get("hasleader")
-                .is_some_and(|value| value == "true"),
+            needs_leader: metadata.get("hasleader").is_some_and(|value| value == "true"),
             responses: response_sender,
             watches: HashMap::new(),
             next_id: 0,
@@ -134,9 +129,7 @@ impl ProgressRound {
         }
         // Keep the lowest revision, because that is as far as all watches are complete.
         if let Some(header) = header
-            && self
-                .lowest_header
-                .is_none_or(|lowest| header.revision < lowest.revision)
+            && self.lowest_header.is_none_or(|lowest| header.revision < lowest.revision)
         {
             self.lowest_header = Some(header);
         }
@@ -218,10 +211,8 @@ impl ClientWatchStream {
     /// Forgets a watch whose task has ended by itself, as when a member refused the watch.
     async fn remove_ended_watch(&mut self, task_id: tokio::task::Id, watch_id: i64) {
         // Compare task ids: a cancelled watch's id may have been reused by a new watch.
-        let is_same_watch = self
-            .watches
-            .get(&watch_id)
-            .is_some_and(|task| task.abort_handle.id() == task_id);
+        let is_same_watch =
+            self.watches.get(&watch_id).is_some_and(|task| task.abort_handle.id() == task_id);
         if is_same_watch {
             self.remove_watch(watch_id).await;
         }
@@ -246,11 +237,8 @@ impl ClientWatchStream {
         task.abort_handle.abort();
         self.remove_watch(watch_id).await;
 
-        let response = pb::WatchResponse {
-            watch_id,
-            canceled: true,
-            ..pb::WatchResponse::default()
-        };
+        let response =
+            pb::WatchResponse { watch_id, canceled: true, ..pb::WatchResponse::default() };
         self.send_response(response).await;
     }
 
@@ -300,8 +288,7 @@ impl ClientWatchStream {
     async fn create_watch(&mut self, create_request: pb::WatchCreateRequest) -> Result<(), Status> {
         // A negative revision is reported like one whose history has been discarded (compacted).
         if create_request.start_revision < 0 {
-            self.send_create_rejection(EtcdError::Compacted.text().to_owned())
-                .await;
+            self.send_create_rejection(EtcdError::Compacted.text().to_owned()).await;
             return Ok(());
         }
 
@@ -388,13 +375,7 @@ impl ClientWatchStream {
         }
         drop(round);
 
-        self.watches.insert(
-            id,
-            WatcherHandle {
-                abort_handle,
-                progress_requested,
-            },
-        );
+        self.watches.insert(id, WatcherHandle { abort_handle, progress_requested });
     }
 
     /// Returns `requested_id`, or the next free id if it is 0. Returns `None` if the id is in use.
@@ -415,17 +396,9 @@ impl ClientWatchStream {
     /// Fails if the cluster has no leader and the client requires one.
     async fn check_permission(&self, spec: &UpstreamWatchSpec) -> Result<PermissionCheck, Status> {
         // A watch with an empty key starts at the lowest key.
-        let key = if spec.key.is_empty() {
-            vec![0]
-        } else {
-            spec.key.clone()
-        };
+        let key = if spec.key.is_empty() { vec![0] } else { spec.key.clone() };
         // An anonymous client may read either all keys or none, so reading one key is enough.
-        let range_end = if self.auth.is_anonymous() {
-            Vec::new()
-        } else {
-            spec.range_end.clone()
-        };
+        let range_end = if self.auth.is_anonymous() { Vec::new() } else { spec.range_end.clone() };
         // The keys themselves do not matter: the read serves to get a refusal, or the current
         // revision from the header.
         let request = pb::RangeRequest {
@@ -502,8 +475,7 @@ impl ClientWatcher {
 
     fn subscribe_upstream(&self) -> WatchSubscription {
         let subscription =
-            self.upstream_watches
-                .subscribe(&self.spec, self.next_revision, self.is_live);
+            self.upstream_watches.subscribe(&self.spec, self.next_revision, self.is_live);
         if self.awaits_upstream_progress {
             subscription.request_progress();
         }
@@ -606,11 +578,7 @@ impl ClientWatcher {
         if is_canceled_for_auth_token(upstream) {
             return Err(Status::unavailable(upstream.cancel_reason.clone()));
         }
-        Ok(pb::WatchResponse {
-            watch_id: self.id,
-            created: false,
-            ..upstream.clone()
-        })
+        Ok(pb::WatchResponse { watch_id: self.id, created: false, ..upstream.clone() })
     }
 
     /// Builds responses from those events in `upstream` that this client has not been sent yet.
@@ -632,10 +600,8 @@ impl ClientWatcher {
         self.next_revision = last_revision + 1;
         // The header has the store's current revision, so the client has caught up if its last
         // event is at that revision.
-        self.is_live = upstream
-            .header
-            .as_ref()
-            .is_some_and(|header| header.revision == last_revision);
+        self.is_live =
+            upstream.header.as_ref().is_some_and(|header| header.revision == last_revision);
 
         let response = pb::WatchResponse {
             header: upstream.header,

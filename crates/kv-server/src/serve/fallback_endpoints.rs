@@ -12,8 +12,7 @@ use netpipe_store::local_member;
 pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
     let config = node.config();
     let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
-    node.on_each_membership_change(|| save_endpoints(&node, &socket, &tls))
-        .await;
+    node.on_each_membership_change(|| save_endpoints(&node, &socket, &tls)).await;
 }
 
 fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
@@ -58,11 +57,8 @@ fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String
     let parse_url = |url: &String| url.parse::<MemberUrl>().ok();
     let is_wildcard = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());
     // A member that its peers reach only over loopback must run on this host.
-    let is_on_this_host = member
-        .peer_urls
-        .iter()
-        .filter_map(parse_url)
-        .all(|url| url.is_loopback());
+    let is_on_this_host =
+        member.peer_urls.iter().filter_map(parse_url).all(|url| url.is_loopback());
 
     member
         .client_urls
@@ -80,26 +76,15 @@ mod tests {
 
     #[test]
     fn wildcard_loopback_and_wrong_scheme_urls_are_omitted() {
-        let urls = [
-            "https://b:1",
-            "http://b:2",
-            "https://localhost:3",
-            "https://0.0.0.0:4",
-        ];
+        let urls = ["https://b:1", "http://b:2", "https://localhost:3", "https://0.0.0.0:4"];
         let member = RaftMember {
             peer_urls: vec!["https://b:2380".into()],
             client_urls: urls.map(Into::into).into(),
             ..RaftMember::default()
         };
-        let tls = ClientTlsFiles {
-            ca: Some("ca".into()),
-            ..ClientTlsFiles::default()
-        };
+        let tls = ClientTlsFiles { ca: Some("ca".into()), ..ClientTlsFiles::default() };
 
         assert_eq!(dialable_client_urls(&member, &tls), ["https://b:1"]);
-        assert_eq!(
-            dialable_client_urls(&member, &ClientTlsFiles::default()),
-            ["http://b:2"]
-        );
+        assert_eq!(dialable_client_urls(&member, &ClientTlsFiles::default()), ["http://b:2"]);
     }
 }

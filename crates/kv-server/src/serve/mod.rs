@@ -87,11 +87,7 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
     // Starting lasts until the cluster has a quorum, which may be long, so a signal can interrupt
     // it.
     let startup = start_member(&config, PeerConnector::new(peer_tls), listeners.peers);
-    let StartedMember {
-        node,
-        host_socket,
-        readiness,
-    } = tokio::select! {
+    let StartedMember { node, host_socket, readiness } = tokio::select! {
         started = startup => started?,
         () = &mut shutdown_signal => return Ok(()),
     };
@@ -107,13 +103,8 @@ pub async fn run_member(mut config: MemberConfig, gate: Option<ConnectionGate>) 
     }
 
     let threads = ConnectionThreads::start()?;
-    let mut servers = spawn_client_servers(
-        &node,
-        listeners.clients,
-        listeners.metrics,
-        host_socket,
-        &threads,
-    );
+    let mut servers =
+        spawn_client_servers(&node, listeners.clients, listeners.metrics, host_socket, &threads);
     print_ready_message(&config, &node);
     if !readiness.notified_systemd {
         sd_notify::send_ready();
@@ -148,11 +139,7 @@ async fn start_member(
     let node = RaftNode::start(config, connector, peer_listeners).await?;
     let host_socket = open_host_socket(&node)?;
     let readiness = wait_until_ready(&node).await;
-    Ok(StartedMember {
-        node,
-        host_socket,
-        readiness,
-    })
+    Ok(StartedMember { node, host_socket, readiness })
 }
 
 struct Readiness {
@@ -167,10 +154,7 @@ struct Readiness {
 async fn wait_until_ready(node: &RaftNode) -> Readiness {
     let mut ready = pin!(node.publish_and_wait_ready());
     if let Ok(result) = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await {
-        return Readiness {
-            result,
-            notified_systemd: false,
-        };
+        return Readiness { result, notified_systemd: false };
     }
 
     // When running as etcd, keep systemd waiting for the quorum, as etcd's units expect.
@@ -178,10 +162,7 @@ async fn wait_until_ready(node: &RaftNode) -> Readiness {
     if notified_systemd {
         sd_notify::send_ready();
     }
-    Readiness {
-        result: ready.await,
-        notified_systemd,
-    }
+    Readiness { result: ready.await, notified_systemd }
 }
 
 fn spawn_client_servers(
@@ -229,10 +210,7 @@ fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
 
 fn bind_host_socket(node: &RaftNode, path: PathBuf) -> Result<ConnectionListener> {
     let listener = bind_unix_socket(&path)?;
-    tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
-        node.clone(),
-        path,
-    ));
+    tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(node.clone(), path));
     Ok(listener)
 }
 
@@ -261,11 +239,8 @@ fn load_or_create_tls(
     let directory = config.data_dir.join("fixtures").join(subdirectory);
     // A self-signed certificate names the hosts that the member listens on. A Unix socket has no
     // host.
-    let hosts: Vec<_> = urls
-        .iter()
-        .filter(|url| url.socket_path().is_none())
-        .map(|url| url.host.clone())
-        .collect();
+    let hosts: Vec<_> =
+        urls.iter().filter(|url| url.socket_path().is_none()).map(|url| url.host.clone()).collect();
     tls::load_or_create_from_flags(kind, tls_config, &config.tls_policy, &directory, &hosts)
 }
 
@@ -296,20 +271,12 @@ async fn bind_all_listeners(
     peer_tls: Option<Arc<ReloadingTls>>,
 ) -> Result<MemberListeners> {
     let insecure = config.insecure;
-    let client_listeners = bind_listeners(
-        "--listen-client",
-        &mut config.listen_client,
-        client_tls.clone(),
-        insecure,
-    )
-    .await?;
-    let metrics_listeners = bind_listeners(
-        "--listen-metrics",
-        &mut config.listen_metrics,
-        client_tls,
-        insecure,
-    )
-    .await?;
+    let client_listeners =
+        bind_listeners("--listen-client", &mut config.listen_client, client_tls.clone(), insecure)
+            .await?;
+    let metrics_listeners =
+        bind_listeners("--listen-metrics", &mut config.listen_metrics, client_tls, insecure)
+            .await?;
     let peer_listeners =
         bind_listeners("--listen-peer", &mut config.listen_peer, peer_tls, insecure).await?;
 
@@ -332,10 +299,7 @@ pub(super) fn with_shared_connection_limit(
     max_connections: usize,
 ) -> Vec<ConnectionListener> {
     let permits = Arc::new(Semaphore::new(max_connections));
-    listeners
-        .into_iter()
-        .map(|listener| listener.with_connection_limit(&permits))
-        .collect()
+    listeners.into_iter().map(|listener| listener.with_connection_limit(&permits)).collect()
 }
 
 /// Binds a listener for each URL, and replaces port 0 in the URL with the port that the kernel
@@ -388,9 +352,8 @@ async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     }
 
     let result = TcpListener::bind(url.authority()).await;
-    let lacks_address = result
-        .as_ref()
-        .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+    let lacks_address =
+        result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
     // A notify socket shows that systemd has started the member. The parse succeeds for an IP
     // address with a port, but not for a host name.
     if lacks_address
@@ -462,10 +425,7 @@ fn print_etcd_ready_lines(config: &MemberConfig, node: &RaftNode) {
     print_etcd_log_line("ready to serve client requests", &[]);
     // etcd logs the version without its trailing `.0`.
     let version = CLUSTER_VERSION.trim_end_matches(".0");
-    print_etcd_log_line(
-        "enabled capabilities for version",
-        &[("cluster-version", version)],
-    );
+    print_etcd_log_line("enabled capabilities for version", &[("cluster-version", version)]);
 
     for url in &config.listen_client {
         let message = if url.tls {

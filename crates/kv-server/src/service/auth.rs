@@ -29,9 +29,7 @@ impl EtcdServices {
         if !self.auth().enabled() {
             return Ok(UserIdentity::anonymous());
         }
-        self.auth()
-            .identify_user(&self.extract_credentials(request))
-            .await
+        self.auth().identify_user(&self.extract_credentials(request)).await
     }
 
     /// Collects what a request offers as proof of identity, without checking it: its metadata, and
@@ -57,10 +55,7 @@ impl EtcdServices {
 
         let ApplyOutcome { revision, result } = self
             .node
-            .propose(RaftCommand {
-                identity,
-                change: StateMachineOperation::Auth(command).into(),
-            })
+            .propose(RaftCommand { identity, change: StateMachineOperation::Auth(command).into() })
             .await?;
         let header = self.response_header(revision);
         // The command went through Raft, but applying it may have failed, as for a user that does
@@ -79,18 +74,15 @@ impl EtcdServices {
         let identity = self.identify_user(request).await?;
         let state_machine = self.node.wait_for_linearizable_state().await?;
         let result = read(&state_machine.auth().state(), &identity)?;
-        let revision = state_machine
-            .with_reader(|reader| Ok(reader.revision()))
-            .map_err(EtcdError::from)?;
+        let revision =
+            state_machine.with_reader(|reader| Ok(reader.revision())).map_err(EtcdError::from)?;
         Ok((self.response_header(revision), result))
     }
 
     /// Fails unless the request's user is an administrator, judged after a linearizable read.
     /// Handlers call this before they do costly work or report an invalid argument.
     async fn require_admin_linearized<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.read_auth_state(request, |state, identity| state.check_admin(identity))
-            .await
-            .map(drop)
+        self.read_auth_state(request, |state, identity| state.check_admin(identity)).await.map(drop)
     }
 
     /// Hashes a password, after checking that the user is an administrator, so that other users
@@ -119,10 +111,7 @@ impl EtcdServices {
             let prefix = generate_token_prefix().map_err(EtcdError::from)?;
             let user = name.clone();
             let change = StateMachineOperation::Auth(AuthCommand::Authenticate { user, prefix });
-            let outcome = self
-                .node
-                .propose(RaftCommand::with_internal_identity(change))
-                .await?;
+            let outcome = self.node.propose(RaftCommand::with_internal_identity(change)).await?;
             let ApplyResponse::Token(token) = outcome.result? else {
                 return Err(EtcdError::internal("no token was assigned").into());
             };
@@ -146,9 +135,7 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> GrpcResult<pb::AuthEnableResponse> {
-        let header = self
-            .propose_auth_command(&request, AuthCommand::Enable)
-            .await?;
+        let header = self.propose_auth_command(&request, AuthCommand::Enable).await?;
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
@@ -156,9 +143,7 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthDisableRequest>,
     ) -> GrpcResult<pb::AuthDisableResponse> {
-        let header = self
-            .propose_auth_command(&request, AuthCommand::Disable)
-            .await?;
+        let header = self.propose_auth_command(&request, AuthCommand::Disable).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
 
@@ -211,10 +196,7 @@ impl pb::auth_server::Auth for EtcdServices {
         // A user without a password has no hash, and authenticates with a certificate.
         let hash = match message.options {
             Some(options) if options.no_password => None,
-            _ => Some(
-                self.hash_password_for_admin(&request, message.password)
-                    .await?,
-            ),
+            _ => Some(self.hash_password_for_admin(&request, message.password).await?),
         };
 
         let name = message.name;
@@ -268,9 +250,8 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> GrpcResult<pb::AuthUserListResponse> {
-        let (header, users) = self
-            .read_auth_state(&request, |state, identity| state.user_list(identity))
-            .await?;
+        let (header, users) =
+            self.read_auth_state(&request, |state, identity| state.user_list(identity)).await?;
         Ok(Response::new(pb::AuthUserListResponse { header, users }))
     }
 
@@ -283,12 +264,9 @@ impl pb::auth_server::Auth for EtcdServices {
             self.require_admin_linearized(&request).await?;
             // As in etcd, use the client's precomputed hash, and report invalid Base64 with the
             // error for a user without a password. If the hash is empty too, no password will match.
-            BASE64
-                .decode(message.hashed_password)
-                .map_err(|_| no_password_user_error())?
+            BASE64.decode(message.hashed_password).map_err(|_| no_password_user_error())?
         } else {
-            self.hash_password_for_admin(&request, message.password)
-                .await?
+            self.hash_password_for_admin(&request, message.password).await?
         };
 
         let name = message.name;
@@ -333,9 +311,8 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> GrpcResult<pb::AuthRoleListResponse> {
-        let (header, roles) = self
-            .read_auth_state(&request, |state, identity| state.role_list(identity))
-            .await?;
+        let (header, roles) =
+            self.read_auth_state(&request, |state, identity| state.role_list(identity)).await?;
         Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
     }
 
@@ -358,28 +335,17 @@ impl pb::auth_server::Auth for EtcdServices {
         let role = message.name;
         let command = AuthCommand::RoleGrantPermission { role, permission };
         let header = self.propose_auth_command(&request, command).await?;
-        Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
-            header,
-        }))
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
     async fn role_revoke_permission(
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> GrpcResult<pb::AuthRoleRevokePermissionResponse> {
-        let pb::AuthRoleRevokePermissionRequest {
-            role,
-            key,
-            range_end,
-        } = request.get_ref().clone();
-        let command = AuthCommand::RoleRevokePermission {
-            role,
-            key,
-            range_end,
-        };
+        let pb::AuthRoleRevokePermissionRequest { role, key, range_end } =
+            request.get_ref().clone();
+        let command = AuthCommand::RoleRevokePermission { role, key, range_end };
         let header = self.propose_auth_command(&request, command).await?;
-        Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
-            header,
-        }))
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 }

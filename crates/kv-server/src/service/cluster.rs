@@ -18,18 +18,12 @@ impl pb::cluster_server::Cluster for EtcdServices {
         request: Request<pb::MemberAddRequest>,
     ) -> GrpcResult<pb::MemberAddResponse> {
         self.require_admin(&request).await?;
-        let pb::MemberAddRequest {
-            peer_ur_ls,
-            is_learner,
-        } = request.into_inner();
+        let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         if peer_ur_ls.is_empty() {
             return Err(EtcdError::MemberBadUrls.into());
         }
 
-        let change = MemberChange::Add {
-            peer_urls: peer_ur_ls,
-            learner: is_learner,
-        };
+        let change = MemberChange::Add { peer_urls: peer_ur_ls, learner: is_learner };
         let (id, members) = self.node.request_membership_change(change).await?;
         let added = members.iter().find(|(member_id, _)| *member_id == id);
 

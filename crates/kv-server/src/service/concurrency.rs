@@ -44,12 +44,7 @@ pub struct CandidateKeyGuard {
 
 impl CandidateKeyGuard {
     pub fn new(services: &EtcdServices, key: Vec<u8>, revision: Revision) -> Self {
-        Self {
-            services: services.clone(),
-            key,
-            revision,
-            disarmed: false,
-        }
+        Self { services: services.clone(), key, revision, disarmed: false }
     }
 
     pub fn disarm(mut self) -> Vec<u8> {
@@ -88,9 +83,7 @@ pub fn oldest_key_request(name: &[u8]) -> RangeRequest {
 
 fn first_key_by_age_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let prefix = [name, b"/"].concat();
-    RangeRequest::for_prefix(prefix)
-        .sorted_by(SortTarget::Create, order)
-        .with_limit(1)
+    RangeRequest::for_prefix(prefix).sorted_by(SortTarget::Create, order).with_limit(1)
 }
 
 impl EtcdServices {
@@ -132,9 +125,7 @@ impl EtcdServices {
         range: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let identity = self.identify_candidate(credentials).await?;
-        self.read_range(&identity, range)
-            .await
-            .map_err(|error| error_to_unknown_status(&error))
+        self.read_range(&identity, range).await.map_err(|error| error_to_unknown_status(&error))
     }
 
     pub(super) async fn propose_txn_as_user(
@@ -143,9 +134,7 @@ impl EtcdServices {
         txn: Txn,
     ) -> Result<(Revision, TxnResponse), Status> {
         let identity = self.identify_candidate(credentials).await?;
-        self.propose_txn(identity, txn)
-            .await
-            .map_err(|status| with_unknown_code(&status))
+        self.propose_txn(identity, txn).await.map_err(|status| with_unknown_code(&status))
     }
 
     /// Waits until all keys under `name/` that are older than `create_revision` have been deleted.
@@ -162,9 +151,7 @@ impl EtcdServices {
 
         // The predecessor may give up while older keys remain, so look again after each deletion.
         loop {
-            let response = self
-                .read_range_as_user(credentials, &predecessor_request)
-                .await?;
+            let response = self.read_range_as_user(credentials, &predecessor_request).await?;
             let Some(kv) = response.kvs.into_iter().next() else {
                 return Ok(());
             };

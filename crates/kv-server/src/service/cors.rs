@@ -16,14 +16,8 @@ use super::request_router::RouterHttpResponse;
 use crate::tls::RemoteAddrAndTlsInfo;
 
 const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
-    (
-        header::ACCESS_CONTROL_ALLOW_METHODS,
-        "POST, GET, OPTIONS, PUT, DELETE",
-    ),
-    (
-        header::ACCESS_CONTROL_ALLOW_HEADERS,
-        "accept, content-type, authorization",
-    ),
+    (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE"),
+    (header::ACCESS_CONTROL_ALLOW_HEADERS, "accept, content-type, authorization"),
 ];
 
 /// The value for `Access-Control-Allow-Origin`; `None` if the request's origin is not allowed.
@@ -109,9 +103,7 @@ impl AllowedCorsOrigin {
         }
         let origin = request.headers().get(header::ORIGIN);
         let is_allowed = |origin: &&HeaderValue| {
-            origin
-                .to_str()
-                .is_ok_and(|origin| is_in_allowlist(allowed, origin))
+            origin.to_str().is_ok_and(|origin| is_in_allowlist(allowed, origin))
         };
         Self(origin.filter(is_allowed).cloned())
     }

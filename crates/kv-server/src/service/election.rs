@@ -29,39 +29,28 @@ impl pb::election_server::Election for EtcdServices {
     ) -> GrpcResult<pb::CampaignResponse> {
         let credentials = self.extract_credentials(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = self
-            .renew_or_grant_session_lease(&credentials, lease)
-            .await?;
+        let lease = self.renew_or_grant_session_lease(&credentials, lease).await?;
 
         let key = candidate_key(&name, lease);
-        let (revision, existing) = self
-            .create_or_get_key(&credentials, &key, &value, lease)
-            .await?;
+        let (revision, existing) =
+            self.create_or_get_key(&credentials, &key, &value, lease).await?;
 
         // The guard deletes the candidate's key if this request is cancelled.
-        let create_revision = existing
-            .as_ref()
-            .map_or(revision, |existing| existing.create_revision);
+        let create_revision =
+            existing.as_ref().map_or(revision, |existing| existing.create_revision);
         let key_guard = CandidateKeyGuard::new(self, key.clone(), create_revision);
         if existing.is_some_and(|existing| existing.value != value) {
-            self.put_leader_value(&credentials, &key, create_revision, value, lease)
-                .await?;
+            self.put_leader_value(&credentials, &key, create_revision, value, lease).await?;
         }
 
         // The candidate is elected once all older candidates' keys are deleted. Then disarm the
         // guard, so that the candidate's key outlives this request.
-        self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
-            .await?;
+        self.wait_for_older_keys_deleted(&credentials, &name, create_revision).await?;
         key_guard.disarm();
 
         Ok(Response::new(pb::CampaignResponse {
             header: self.response_header(revision),
-            leader: Some(pb::LeaderKey {
-                name,
-                key,
-                rev: create_revision,
-                lease,
-            }),
+            leader: Some(pb::LeaderKey { name, key, rev: create_revision, lease }),
         }))
     }
 
@@ -72,18 +61,13 @@ impl pb::election_server::Election for EtcdServices {
         let credentials = self.extract_credentials(&request);
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(missing_leader_field_error)?;
-        let lease = self
-            .renew_or_grant_session_lease(&credentials, leader.lease)
-            .await?;
+        let lease = self.renew_or_grant_session_lease(&credentials, leader.lease).await?;
 
         let key = &leader.key;
         let create_revision = leader.rev;
-        let revision = self
-            .put_leader_value(&credentials, key, create_revision, value, lease)
-            .await?;
-        Ok(Response::new(pb::ProclaimResponse {
-            header: self.response_header(revision),
-        }))
+        let revision =
+            self.put_leader_value(&credentials, key, create_revision, value, lease).await?;
+        Ok(Response::new(pb::ProclaimResponse { header: self.response_header(revision) }))
     }
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> GrpcResult<pb::LeaderResponse> {
@@ -122,23 +106,17 @@ impl pb::election_server::Election for EtcdServices {
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> GrpcResult<pb::ResignResponse> {
         let credentials = self.extract_credentials(&request);
-        let leader = request
-            .into_inner()
-            .leader
-            .ok_or_else(missing_leader_field_error)?;
+        let leader = request.into_inner().leader.ok_or_else(missing_leader_field_error)?;
         // As in etcd, the candidate's lease is renewed or granted first, although resigning needs
         // no lease.
-        self.renew_or_grant_session_lease(&credentials, leader.lease)
-            .await?;
+        self.renew_or_grant_session_lease(&credentials, leader.lease).await?;
 
         // Leave the key alone if it has been deleted and created again, because it then belongs to
         // a later campaign.
         let is_same_key = Compare::create_revision_equals(leader.key.clone(), leader.rev);
         let resign = Txn::when([is_same_key]).then([Op::delete(leader.key)]);
         let (revision, _) = self.propose_txn_as_user(&credentials, resign).await?;
-        Ok(Response::new(pb::ResignResponse {
-            header: self.response_header(revision),
-        }))
+        Ok(Response::new(pb::ResignResponse { header: self.response_header(revision) }))
     }
 }
 
@@ -222,19 +200,15 @@ impl ElectionObserver {
                 }
                 let header = response.header;
                 let kv = event.kv;
-                self.pending_updates
-                    .push_back(pb::LeaderResponse { header, kv });
+                self.pending_updates.push_back(pb::LeaderResponse { header, kv });
             }
         }
     }
 
     async fn find_and_watch_leader(&mut self) -> Option<pb::LeaderResponse> {
         let oldest_key = oldest_key_request(&self.name);
-        let response = self
-            .services
-            .read_range_as_user(&self.credentials, &oldest_key)
-            .await
-            .ok()?;
+        let response =
+            self.services.read_range_as_user(&self.credentials, &oldest_key).await.ok()?;
         let (revision, kv) = match response.kvs.into_iter().next() {
             Some(kv) => (response.revision, kv.into()),
             None => self.wait_for_first_candidate(response.revision).await?,
@@ -242,10 +216,7 @@ impl ElectionObserver {
 
         let watch = WatchResponseStream::watch_key(&self.services, kv.key.clone(), revision + 1);
         self.leader_watch = Some(watch.ok()?);
-        Some(pb::LeaderResponse {
-            header: self.services.response_header(revision),
-            kv: Some(kv),
-        })
+        Some(pb::LeaderResponse { header: self.services.response_header(revision), kv: Some(kv) })
     }
 
     /// Waits until somebody campaigns, and returns that key with its revision. Returns `None` if
@@ -259,10 +230,7 @@ impl ElectionObserver {
             WatchResponseStream::watch_prefix(&self.services, prefix, start_revision).ok()?;
         loop {
             let response = watch_response_if_active(events.next().await)?;
-            let put = response
-                .events
-                .into_iter()
-                .find(|event| event.r#type() == EventType::Put);
+            let put = response.events.into_iter().find(|event| event.r#type() == EventType::Put);
             if let Some(kv) = put.and_then(|event| event.kv) {
                 return Some((kv.mod_revision, kv));
             }

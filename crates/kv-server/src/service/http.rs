@@ -51,10 +51,7 @@ pub async fn handle_monitoring_request(
     request: &Parts,
 ) -> RouterHttpResponse {
     let path = request.uri.path();
-    let is_endpoint = matches!(
-        path,
-        "/health" | "/version" | "/metrics" | "/livez" | "/readyz"
-    );
+    let is_endpoint = matches!(path, "/health" | "/version" | "/metrics" | "/livez" | "/readyz");
     if is_endpoint && request.method != Method::GET {
         return only_get_allowed_response();
     }
@@ -140,10 +137,7 @@ impl<'a> HealthQueryParams<'a> {
             .collect();
 
         let values = |name: &'static str| {
-            fields
-                .iter()
-                .filter(move |(field, _)| *field == name)
-                .map(|(_, value)| *value)
+            fields.iter().filter(move |(field, _)| *field == name).map(|(_, value)| *value)
         };
         Self {
             excluded: values("exclude").collect(),
@@ -192,10 +186,7 @@ async fn check_store_readable(services: &EtcdServices, serializable: bool) -> Re
         .state_machine_for_read(serializable)
         .await
         .map_err(|error| error.text().to_owned())?;
-    machine
-        .with_reader(|reader| Ok(reader.revision()))
-        .map(drop)
-        .map_err(|error| error.to_string())
+    machine.with_reader(|reader| Ok(reader.revision())).map(drop).map_err(|error| error.to_string())
 }
 
 pub fn alarm_name(kind: AlarmKind) -> &'static str {
@@ -240,11 +231,7 @@ async fn run_health_check(services: &EtcdServices, check: HealthCheck) -> Result
         HealthCheck::DataCorruption => {
             let alarms = services.node.state_machine().alarms();
             let corrupt = alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
-            if corrupt {
-                Err("alarm activated: CORRUPT".into())
-            } else {
-                Ok(())
-            }
+            if corrupt { Err("alarm activated: CORRUPT".into()) } else { Ok(()) }
         }
         HealthCheck::NonLearner if services.is_learner() => Err("not supported for learner".into()),
         HealthCheck::NonLearner => Ok(()),
@@ -257,11 +244,7 @@ async fn run_health_check(services: &EtcdServices, check: HealthCheck) -> Result
 
 fn version_response(services: &EtcdServices) -> RouterHttpResponse {
     let has_leader = services.node.leader().is_some();
-    let cluster = if has_leader {
-        CLUSTER_VERSION
-    } else {
-        "not_decided"
-    };
+    let cluster = if has_leader { CLUSTER_VERSION } else { "not_decided" };
     let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{cluster}"}}"#);
     gateway::json_response(StatusCode::OK, body)
 }

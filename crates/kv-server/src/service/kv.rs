@@ -46,18 +46,14 @@ impl pb::kv_server::Kv for EtcdServices {
 
         let response = self.read_range(&identity, &range).await?;
         let header = self.response_header(response.revision);
-        Ok(Response::new(pb::RangeResponse {
-            header,
-            ..response.into()
-        }))
+        Ok(Response::new(pb::RangeResponse { header, ..response.into() }))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
         validate_put_request(request.get_ref())?;
         let bytes = request.get_ref().key.len() + request.get_ref().value.len();
         self.check_request_size(bytes)?;
-        self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + bytes)
-            .await?;
+        self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + bytes).await?;
 
         let identity = self.identify_user(&request).await?;
         let put = PutRequest::from(request.into_inner());
@@ -83,18 +79,14 @@ impl pb::kv_server::Kv for EtcdServices {
 
         let identity = self.identify_user(&request).await?;
         let delete = DeleteRequest::from(request.into_inner());
-        let (revision, response) = self
-            .propose_single_op(identity, Op::DeleteRange(delete))
-            .await?;
+        let (revision, response) =
+            self.propose_single_op(identity, Op::DeleteRange(delete)).await?;
         let OpResponse::Delete(response) = response else {
             return Err(wrong_apply_response_error());
         };
 
         let header = self.response_header(revision);
-        Ok(Response::new(pb::DeleteRangeResponse {
-            header,
-            ..response.into()
-        }))
+        Ok(Response::new(pb::DeleteRangeResponse { header, ..response.into() }))
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
@@ -114,10 +106,7 @@ impl pb::kv_server::Kv for EtcdServices {
         };
 
         let header = self.response_header(revision);
-        Ok(Response::new(pb::TxnResponse {
-            header,
-            ..response.into()
-        }))
+        Ok(Response::new(pb::TxnResponse { header, ..response.into() }))
     }
 
     async fn compact(
@@ -126,23 +115,16 @@ impl pb::kv_server::Kv for EtcdServices {
     ) -> GrpcResult<pb::CompactionResponse> {
         let identity = self.require_admin(&request).await?;
         let compact = request.into_inner();
-        let outcome = self
-            .propose(identity, StateMachineOperation::Compact(compact.revision))
-            .await?;
+        let outcome =
+            self.propose(identity, StateMachineOperation::Compact(compact.revision)).await?;
         outcome.result?;
 
         // A compaction normally just hides the old revisions, and their rows are deleted later.
         // With `physical`, the client waits until the rows are deleted.
         if compact.physical {
-            self.node
-                .state_machine()
-                .delete_compacted_rows()
-                .await
-                .map_err(EtcdError::internal)?;
+            self.node.state_machine().delete_compacted_rows().await.map_err(EtcdError::internal)?;
         }
-        Ok(Response::new(pb::CompactionResponse {
-            header: self.response_header(outcome.revision),
-        }))
+        Ok(Response::new(pb::CompactionResponse { header: self.response_header(outcome.revision) }))
     }
 }
 
@@ -176,8 +158,7 @@ impl EtcdServices {
 
         let key = &range.key;
         let end = &range.range_end;
-        auth.state()
-            .check_range(identity, key, end, PermissionType::Read)?;
+        auth.state().check_range(identity, key, end, PermissionType::Read)?;
         let response = machine.read_range(range).await?;
         auth.state().check_auth_revision(identity)?;
         Ok(response)
@@ -223,8 +204,7 @@ impl EtcdServices {
         // A transaction without puts skips the quota, so that keys can still be deleted from a full
         // database.
         if has_put {
-            self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
-                .await?;
+            self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size).await?;
         }
         check_txn_is_well_formed(txn).map_err(EtcdError::from)?;
         Ok(())
@@ -237,10 +217,7 @@ impl EtcdServices {
     ) -> Result<(Revision, OpResponse), Status> {
         let (revision, response) = self.propose_txn(identity, Txn::unconditional([op])).await?;
         let op_response = response.responses.into_iter().next();
-        Ok((
-            revision,
-            op_response.ok_or_else(wrong_apply_response_error)?,
-        ))
+        Ok((revision, op_response.ok_or_else(wrong_apply_response_error)?))
     }
 
     /// Replicates a transaction. Returns the store's revision after it, and its response.
@@ -249,9 +226,7 @@ impl EtcdServices {
         identity: UserIdentity,
         txn: Txn,
     ) -> Result<(Revision, TxnResponse), Status> {
-        let outcome = self
-            .propose(identity, StateMachineOperation::Txn(txn))
-            .await?;
+        let outcome = self.propose(identity, StateMachineOperation::Txn(txn)).await?;
         match outcome.result? {
             ApplyResponse::Txn(response) => Ok((outcome.revision, response)),
             _ => Err(wrong_apply_response_error()),
@@ -269,14 +244,10 @@ impl EtcdServices {
         let auth = machine.auth();
         if auth.enabled() {
             // A read-only transaction has no puts, so no lease's keys need to be looked up.
-            auth.state()
-                .check_txn(&identity, &txn, &|_| Ok(Vec::new()))?;
+            auth.state().check_txn(&identity, &txn, &|_| Ok(Vec::new()))?;
         }
 
-        let response = machine
-            .run_read_only_txn(&txn)
-            .await
-            .map_err(EtcdError::from)?;
+        let response = machine.run_read_only_txn(&txn).await.map_err(EtcdError::from)?;
         if auth.enabled() {
             auth.state().check_auth_revision(&identity)?;
         }
@@ -302,14 +273,11 @@ fn validate_put_request(put: &pb::PutRequest) -> EtcdResult {
 }
 
 fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
-    txn.success
-        .iter()
-        .chain(&txn.failure)
-        .any(|op| match &op.request {
-            Some(OpRequest::RequestPut(_)) => true,
-            Some(OpRequest::RequestTxn(nested)) => txn_request_has_put(nested),
-            _ => false,
-        })
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(OpRequest::RequestPut(_)) => true,
+        Some(OpRequest::RequestTxn(nested)) => txn_request_has_put(nested),
+        _ => false,
+    })
 }
 
 /// Whether a transaction is read-only, and if so, how fresh its reads must be.
@@ -339,27 +307,17 @@ impl TxnAccess {
 /// Validates a transaction in etcd's order (`checkTxnRequest`), because the client sees only the
 /// first error.
 fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
-    let longest_list_len = txn
-        .compare
-        .len()
-        .max(txn.success.len())
-        .max(txn.failure.len());
+    let longest_list_len = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     // Subtract this transaction's operations from the `max_ops` limit. Nested transactions may use
     // only the remainder.
-    let remaining_ops = max_ops
-        .checked_sub(longest_list_len)
-        .ok_or(EtcdError::TooManyOps)?;
+    let remaining_ops = max_ops.checked_sub(longest_list_len).ok_or(EtcdError::TooManyOps)?;
 
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
     }
 
     let require_key = |key: &[u8]| {
-        if key.is_empty() {
-            Err(EtcdError::EmptyKey)
-        } else {
-            Ok(())
-        }
+        if key.is_empty() { Err(EtcdError::EmptyKey) } else { Ok(()) }
     };
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {

@@ -62,11 +62,8 @@ impl pb::lease_server::Lease for EtcdServices {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> GrpcResult<Self::LeaseKeepAliveStream> {
         let credentials = self.extract_credentials(&request);
-        let stream = KeepAliveStream {
-            services: self.clone(),
-            credentials,
-            requests: request.into_inner(),
-        };
+        let stream =
+            KeepAliveStream { services: self.clone(), credentials, requests: request.into_inner() };
         let responses = try_unfold(stream, KeepAliveStream::renew_next_lease);
         Ok(Response::new(Box::pin(responses)))
     }
@@ -76,10 +73,7 @@ impl pb::lease_server::Lease for EtcdServices {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
         let identity = self.identify_user(&request).await?;
-        let pb::LeaseTimeToLiveRequest {
-            id,
-            keys: with_keys,
-        } = request.into_inner();
+        let pb::LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
         let lease = self.node.lease_time_to_live(id, with_keys).await?;
 
         let auth = self.auth();
@@ -93,10 +87,7 @@ impl pb::lease_server::Lease for EtcdServices {
         }
 
         let header = self.response_header(self.node.state_machine().revision());
-        Ok(Response::new(pb::LeaseTimeToLiveResponse {
-            header,
-            ..lease.into()
-        }))
+        Ok(Response::new(pb::LeaseTimeToLiveResponse { header, ..lease.into() }))
     }
 
     async fn lease_leases(
@@ -121,10 +112,7 @@ impl pb::lease_server::Lease for EtcdServices {
 
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: self.response_header(machine.revision()),
-            leases: leases
-                .into_iter()
-                .map(|id| pb::LeaseStatus { id })
-                .collect(),
+            leases: leases.into_iter().map(|id| pb::LeaseStatus { id }).collect(),
         }))
     }
 }
@@ -149,10 +137,7 @@ impl KeepAliveStream {
             return Ok(None);
         };
 
-        let response = self
-            .services
-            .renew_lease(&self.credentials, request.id)
-            .await?;
+        let response = self.services.renew_lease(&self.credentials, request.id).await?;
         Ok(Some((response, self)))
     }
 }
@@ -170,8 +155,7 @@ impl EtcdServices {
         }
 
         let ttl = ttl.max(self.min_ttl_secs());
-        self.ensure_quota_or_raise_alarm(LEASE_OVERHEAD_BYTES)
-            .await?;
+        self.ensure_quota_or_raise_alarm(LEASE_OVERHEAD_BYTES).await?;
 
         let requested_id = (id != 0).then_some(id);
         loop {
@@ -204,11 +188,8 @@ impl EtcdServices {
 
     fn keys_of_lease(&self, id: LeaseId) -> EtcdResult<Vec<Vec<u8>>> {
         let with_keys = true;
-        let lease = self
-            .node
-            .state_machine()
-            .lease_time_to_live(id, with_keys)
-            .map_err(EtcdError::from)?;
+        let lease =
+            self.node.state_machine().lease_time_to_live(id, with_keys).map_err(EtcdError::from)?;
         Ok(lease.keys)
     }
 

@@ -18,14 +18,10 @@ impl pb::lock_server::Lock for EtcdServices {
     async fn lock(&self, request: Request<pb::LockRequest>) -> GrpcResult<pb::LockResponse> {
         let credentials = self.extract_credentials(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
-        let lease = self
-            .renew_or_grant_session_lease(&credentials, lease)
-            .await?;
+        let lease = self.renew_or_grant_session_lease(&credentials, lease).await?;
 
         let key = candidate_key(&name, lease);
-        let place = self
-            .join_lock_queue(&credentials, &name, &key, lease)
-            .await?;
+        let place = self.join_lock_queue(&credentials, &name, &key, lease).await?;
         let key_guard = CandidateKeyGuard::new(self, key, place.create_revision);
         if place.is_first {
             let header = self.response_header(place.store_revision);
@@ -33,8 +29,7 @@ impl pb::lock_server::Lock for EtcdServices {
             return Ok(Response::new(pb::LockResponse { header, key }));
         }
 
-        self.wait_for_older_keys_deleted(&credentials, &name, place.create_revision)
-            .await?;
+        self.wait_for_older_keys_deleted(&credentials, &name, place.create_revision).await?;
         // Check that this request's key still exists. It is deleted if its lease expired during the
         // wait.
         let own_key_lookup = self
@@ -58,12 +53,9 @@ impl pb::lock_server::Lock for EtcdServices {
             return Err(error_to_unknown_status(&EtcdError::EmptyKey));
         }
 
-        let (revision, _) = self
-            .propose_txn_as_user(&credentials, Txn::unconditional([Op::delete(key)]))
-            .await?;
-        Ok(Response::new(pb::UnlockResponse {
-            header: self.response_header(revision),
-        }))
+        let (revision, _) =
+            self.propose_txn_as_user(&credentials, Txn::unconditional([Op::delete(key)])).await?;
+        Ok(Response::new(pb::UnlockResponse { header: self.response_header(revision) }))
     }
 }
 

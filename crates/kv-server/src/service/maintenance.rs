@@ -76,11 +76,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         request: Request<pb::DefragmentRequest>,
     ) -> GrpcResult<pb::DefragmentResponse> {
         self.require_maintenance_admin(&request).await?;
-        self.node
-            .state_machine()
-            .defragment()
-            .await
-            .map_err(EtcdError::internal)?;
+        self.node.state_machine().defragment().await.map_err(EtcdError::internal)?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -115,19 +111,14 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         request: Request<pb::SnapshotRequest>,
     ) -> GrpcResult<Self::SnapshotStream> {
         self.require_maintenance_admin(&request).await?;
-        let snapshot = self
-            .node
-            .state_machine()
-            .save_etcd_snapshot()
-            .await
-            .map_err(EtcdError::internal)?;
+        let snapshot =
+            self.node.state_machine().save_etcd_snapshot().await.map_err(EtcdError::internal)?;
 
         // The stream's state is the snapshot and the number of its unsent bytes. That number does
         // not count the SHA-256 that follows the data.
         let data_bytes = snapshot.length;
-        let responses = try_unfold(
-            (snapshot, data_bytes),
-            |(mut snapshot, remaining)| async move {
+        let responses =
+            try_unfold((snapshot, data_bytes), |(mut snapshot, remaining)| async move {
                 let chunk = snapshot.read_chunk().await.map_err(EtcdError::internal)?;
                 let Some(blob) = chunk else { return Ok(None) };
                 let remaining = remaining.saturating_sub(blob.len() as u64);
@@ -137,8 +128,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
                     ..pb::SnapshotResponse::default()
                 };
                 Ok(Some((response, (snapshot, remaining))))
-            },
-        );
+            });
         Ok(Response::new(Box::pin(responses)))
     }
 
@@ -152,9 +142,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         if self.node.leader() != Some(self.node.id()) {
             return Err(EtcdError::NotLeader.into());
         }
-        self.node
-            .move_leader(request.into_inner().target_id)
-            .await?;
+        self.node.move_leader(request.into_inner().target_id).await?;
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))
     }
 
@@ -229,11 +217,7 @@ impl EtcdServices {
     }
 
     async fn check_downgrade_in_progress(&self) -> EtcdResult {
-        if self.read_is_downgrading().await? {
-            Ok(())
-        } else {
-            Err(EtcdError::NoInflightDowngrade)
-        }
+        if self.read_is_downgrading().await? { Ok(()) } else { Err(EtcdError::NoInflightDowngrade) }
     }
 
     /// Returns the cluster's downgrade flag, once this member has caught up with the leader.
@@ -248,9 +232,7 @@ impl EtcdServices {
         identity: UserIdentity,
         alarm_request: AlarmRequest,
     ) -> Result<(i64, Vec<MemberAlarm>), Status> {
-        let outcome = self
-            .propose(identity, StateMachineOperation::Alarm(alarm_request))
-            .await?;
+        let outcome = self.propose(identity, StateMachineOperation::Alarm(alarm_request)).await?;
         match outcome.result? {
             ApplyResponse::Alarms(alarms) => Ok((outcome.revision, alarms)),
             _ => Err(wrong_apply_response_error()),

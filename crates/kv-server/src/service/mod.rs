@@ -85,17 +85,11 @@ impl EtcdServices {
     /// dispatcher as the state machine's only observer, replacing any earlier observer.
     pub fn new(node: RaftNode) -> Self {
         let watch_dispatcher = Arc::new(WatchDispatcher::default());
-        node.state_machine()
-            .set_observer(Arc::clone(&watch_dispatcher) as Arc<_>);
+        node.state_machine().set_observer(Arc::clone(&watch_dispatcher) as Arc<_>);
         let call_counters = GrpcCallCounters::new();
         let health_counters = HealthCheckCounters::default();
 
-        Self(Arc::new(EtcdServicesInner {
-            node,
-            watch_dispatcher,
-            call_counters,
-            health_counters,
-        }))
+        Self(Arc::new(EtcdServicesInner { node, watch_dispatcher, call_counters, health_counters }))
     }
 
     pub async fn serve_clients(
@@ -104,8 +98,7 @@ impl EtcdServices {
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
         let listener = listener.with_client_filter(self.known_user_filter());
-        self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes)
-            .await
+        self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes).await
     }
 
     /// Returns the filter for `--known-users-only`, if that is set. It disconnects a client whose
@@ -127,8 +120,7 @@ impl EtcdServices {
 
     pub async fn serve_metrics(self, listener: ConnectionListener) -> netpipe_base::Result<()> {
         let runtimes = [Handle::current()];
-        self.serve_on_runtimes(&MetricsPortService(self.clone()), listener, &runtimes)
-            .await
+        self.serve_on_runtimes(&MetricsPortService(self.clone()), listener, &runtimes).await
     }
 
     /// Runs a server for `service` on each of `runtimes`, and returns when the first one ends.
@@ -156,9 +148,7 @@ impl EtcdServices {
         let mut servers = JoinSet::new();
         let connection_streams = listener.start_accepting_on_runtimes(runtimes);
         for (runtime, connections) in runtimes.iter().zip(connection_streams) {
-            let server_task = server
-                .clone()
-                .serve_with_incoming(service.clone(), connections);
+            let server_task = server.clone().serve_with_incoming(service.clone(), connections);
             servers.spawn_on(server_task, runtime);
         }
 

@@ -104,10 +104,7 @@ impl MemberRequestRouter {
 
         let path = request.uri().path();
         let response = if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
-            routes
-                .gateway
-                .handle_request(&self, self.max_message_bytes(), request)
-                .await
+            routes.gateway.handle_request(&self, self.max_message_bytes(), request).await
         } else {
             let (head, _) = request.into_parts();
             plain_http::handle_monitoring_request(&routes.services, &head).await
@@ -123,9 +120,8 @@ impl MemberRequestRouter {
         let services = &self.0.services;
         let path = request.uri().path();
         let method_counters = services.call_counters.find_method(path);
-        let is_streaming = method_counters
-            .as_ref()
-            .is_some_and(|counters| counters.is_server_streaming);
+        let is_streaming =
+            method_counters.as_ref().is_some_and(|counters| counters.is_server_streaming);
 
         let response_future: GrpcResponseFuture =
             if let Err(error) = services.check_leader_and_learner(path, request.headers()) {
@@ -281,9 +277,7 @@ impl Drop for StatusCountingGrpcCall {
 /// Converts tonic's error for an oversized message to the code and text that grpc-go, and so etcd,
 /// would return. Returns `None` for other errors.
 pub fn too_large_error_to_grpc_go(status: &Status) -> Option<Status> {
-    let text = status
-        .message()
-        .strip_prefix("Error, decoded message length too large: found ")?;
+    let text = status.message().strip_prefix("Error, decoded message length too large: found ")?;
     let (size, limit) = text.split_once(" bytes, the limit is: ")?;
     let limit = limit.split(' ').next()?;
     Some(Status::resource_exhausted(format!(

@@ -20,9 +20,7 @@ const MAX_NO_LEADER_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Returns whether the call has `hasleader: true`, and so must fail when there is no leader.
 pub fn has_require_leader_header(headers: &http::HeaderMap) -> bool {
-    headers
-        .get("hasleader")
-        .is_some_and(|value| value == "true")
+    headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 impl EtcdServices {
@@ -32,12 +30,8 @@ impl EtcdServices {
     ) -> Result<RouterHttpResponse, E> {
         let timeout = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election_timeout;
         let leader_lost = Box::pin(self.node.wait_until_leaderless(timeout));
-        let wrap_body = |body| {
-            Body::new(RequireLeaderBody {
-                body,
-                leader_lost: Some(leader_lost),
-            })
-        };
+        let wrap_body =
+            |body| Body::new(RequireLeaderBody { body, leader_lost: Some(leader_lost) });
         Ok(response.await?.map(wrap_body))
     }
 }

@@ -123,10 +123,7 @@ impl MemberAlarm {
             pb::AlarmType::Nospace => AlarmKind::NoSpace,
             pb::AlarmType::Corrupt => AlarmKind::Corrupt,
         };
-        Some(Self {
-            kind,
-            member: message.member_id,
-        })
+        Some(Self { kind, member: message.member_id })
     }
 }
 
@@ -136,9 +133,6 @@ impl From<MemberAlarm> for pb::AlarmMember {
             AlarmKind::NoSpace => pb::AlarmType::Nospace,
             AlarmKind::Corrupt => pb::AlarmType::Corrupt,
         };
-        Self {
-            member_id: alarm.member,
-            alarm: kind.into(),
-        }
+        Self { member_id: alarm.member, alarm: kind.into() }
     }
 }

@@ -45,10 +45,7 @@ impl AppliedStoreData {
         if self.auth.enabled() {
             self.auth.set_applied_index(index);
         }
-        Ok(ApplyOutcome {
-            revision: self.revision,
-            result,
-        })
+        Ok(ApplyOutcome { revision: self.revision, result })
     }
 
     fn try_apply(
@@ -66,9 +63,9 @@ impl AppliedStoreData {
             StateMachineOperation::Auth(change) => self
                 .apply_auth_command(index, &command.identity, change)
                 .map_err(ApplyError::Rejected),
-            StateMachineOperation::Alarm(request) => self
-                .apply_alarm_request(*request)
-                .map_err(ApplyError::Storage),
+            StateMachineOperation::Alarm(request) => {
+                self.apply_alarm_request(*request).map_err(ApplyError::Storage)
+            }
             StateMachineOperation::Downgrade(is_downgrading) => {
                 let row = is_downgrading.then_some(DOWNGRADE_ROW);
                 self.tables.set_system_row(DOWNGRADE_KEY, row);
@@ -116,12 +113,9 @@ impl AppliedStoreData {
     ) -> EtcdResult<ApplyResponse> {
         let updates = self.auth.apply(index, identity, command)?;
         for (key, row) in &updates.rows {
-            self.tables
-                .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
+            self.tables.set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
         }
-        Ok(updates
-            .token
-            .map_or(ApplyResponse::Done, ApplyResponse::Token))
+        Ok(updates.token.map_or(ApplyResponse::Done, ApplyResponse::Token))
     }
 
     fn apply_alarm_request(&mut self, request: AlarmRequest) -> KvResult<ApplyResponse> {
@@ -137,10 +131,7 @@ impl AppliedStoreData {
     /// serves watches.
     fn apply_kv_change(&mut self, change: &StateMachineOperation) -> KvResult<ApplyResponse> {
         // Collecting events takes time, so skip it while nobody watches.
-        let observer = self
-            .observer
-            .clone()
-            .filter(|observer| observer.needs_events());
+        let observer = self.observer.clone().filter(|observer| observer.needs_events());
         // The tables can expire leases by the clock, but the members' clocks differ. So pass a time
         // before every deadline. The leader expires leases instead, by proposing `LeaseRevoke`.
         let before_any_expiry = 0;

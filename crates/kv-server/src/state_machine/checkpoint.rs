@@ -44,10 +44,7 @@ impl CheckpointJob {
     /// Writes the checkpoint, and then switches the state to the new database view. A write error
     /// marks the state as failed.
     fn run(self, inner: &Weak<StateMachineInner>) {
-        let result = self
-            .view
-            .checkpoint_db
-            .write_checkpoint(&self.frozen, &self.position);
+        let result = self.view.checkpoint_db.write_checkpoint(&self.frozen, &self.position);
         // The state machine was dropped during the write, so there is nothing left to update.
         let Some(inner) = inner.upgrade() else {
             return;
@@ -57,10 +54,7 @@ impl CheckpointJob {
         state.checkpointing = false;
         state.sweep_running = false;
         let old_data = match result {
-            Ok(WrittenCheckpoint {
-                view,
-                more_to_sweep,
-            }) => {
+            Ok(WrittenCheckpoint { view, more_to_sweep }) => {
                 state.needs_sweep |= more_to_sweep;
                 let old_tables = state.tables.rebase_on_checkpoint(&view.rows);
                 let old_view = std::mem::replace(&mut state.view, view);
@@ -110,14 +104,12 @@ impl StateMachine {
     /// Waits until the database on disk has everything that was applied before this call.
     pub async fn write_checkpoint(&self) -> io::Result<()> {
         let target = self.inner.lock_state().position.applied;
-        self.checkpoint_until(|state| state.view.position.applied >= target)
-            .await
+        self.checkpoint_until(|state| state.view.position.applied >= target).await
     }
 
     /// Runs checkpoints until all compacted rows have been deleted from the database.
     pub async fn delete_compacted_rows(&self) -> io::Result<()> {
-        self.checkpoint_until(|state| !state.needs_sweep && !state.sweep_running)
-            .await
+        self.checkpoint_until(|state| !state.needs_sweep && !state.sweep_running).await
     }
 
     async fn checkpoint_until(

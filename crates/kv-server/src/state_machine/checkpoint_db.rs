@@ -39,16 +39,12 @@ struct CacheAndSyncLimits {
 
 /// The limits for the live database. The cache is small, because the kernel's page cache holds the
 /// other pages.
-const RUNTIME_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
-    cache_bytes: 12 << 20,
-    max_unsynced_bytes: 256 << 10,
-};
+const RUNTIME_LIMITS: CacheAndSyncLimits =
+    CacheAndSyncLimits { cache_bytes: 12 << 20, max_unsynced_bytes: 256 << 10 };
 
 /// The limits for bulk loading, which would take three times as long with the runtime limits.
-const BULK_LOAD_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
-    cache_bytes: 32 << 20,
-    max_unsynced_bytes: 16 << 20,
-};
+const BULK_LOAD_LIMITS: CacheAndSyncLimits =
+    CacheAndSyncLimits { cache_bytes: 32 << 20, max_unsynced_bytes: 16 << 20 };
 
 /// The number of bytes per commit during bulk loading. It is well below the cache size, because a
 /// page that is evicted before its commit must be written, read back for its checksum, and written
@@ -122,11 +118,8 @@ impl CheckpointDb {
         let open_error =
             |cause: io::Error| add_path(Error::failed("cannot open the state").with_cause(cause));
 
-        let file = private_open_options()
-            .create(true)
-            .truncate(false)
-            .open(path)
-            .map_err(open_error)?;
+        let file =
+            private_open_options().create(true).truncate(false).open(path).map_err(open_error)?;
         if !lock_file_with_retries(&file) {
             return Err(add_path(
                 Error::conflict("another process has the state open")
@@ -230,16 +223,10 @@ impl CheckpointDb {
             let (sweep_delta, has_more) =
                 netpipe_store::state::purge_compacted_rows(txn, MAX_COMPACTED_ROWS_PER_SWEEP)?;
             let live_bytes = live_bytes_before.saturating_add_signed(write_delta + sweep_delta);
-            Ok(CommitOutcome {
-                live_bytes,
-                has_more,
-            })
+            Ok(CommitOutcome { live_bytes, has_more })
         })?;
 
-        Ok(WrittenCheckpoint {
-            view: self.open_read_view()?,
-            more_to_sweep: outcome.has_more,
-        })
+        Ok(WrittenCheckpoint { view: self.open_read_view()?, more_to_sweep: outcome.has_more })
     }
 
     /// Bulk-loads a new, compact database at `path`. `load_batch` fills one commit, and returns the
@@ -308,10 +295,7 @@ impl CheckpointDb {
         loop {
             let outcome = self.commit_with_position(position, |txn| {
                 let (added_bytes, has_more) = load_batch(txn)?;
-                Ok(CommitOutcome {
-                    live_bytes: live_bytes + added_bytes,
-                    has_more,
-                })
+                Ok(CommitOutcome { live_bytes: live_bytes + added_bytes, has_more })
             })?;
             live_bytes = outcome.live_bytes;
             if !outcome.has_more {

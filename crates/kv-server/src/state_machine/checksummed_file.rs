@@ -93,8 +93,7 @@ impl BlockChecksums {
         let first_changed_sector = old_block_count.min(new_block_count) / CHECKSUMS_PER_SECTOR;
         let sector_count = new_block_count.div_ceil(CHECKSUMS_PER_SECTOR);
         self.dirty_sectors.retain(|sector| *sector < sector_count);
-        self.dirty_sectors
-            .extend(first_changed_sector..sector_count);
+        self.dirty_sectors.extend(first_changed_sector..sector_count);
     }
 
     /// Returns each changed sector of checksums, with the number of the first block that it covers.
@@ -102,14 +101,9 @@ impl BlockChecksums {
         let mut sectors = Vec::with_capacity(self.dirty_sectors.len());
         for sector in std::mem::take(&mut self.dirty_sectors) {
             let first_block = sector * CHECKSUMS_PER_SECTOR;
-            let checksums = self
-                .by_block
-                .iter()
-                .skip(first_block)
-                .take(CHECKSUMS_PER_SECTOR);
-            let mut bytes: Vec<u8> = checksums
-                .flat_map(|checksum| checksum.to_be_bytes())
-                .collect();
+            let checksums = self.by_block.iter().skip(first_block).take(CHECKSUMS_PER_SECTOR);
+            let mut bytes: Vec<u8> =
+                checksums.flat_map(|checksum| checksum.to_be_bytes()).collect();
             // The last sector may cover fewer blocks, and is padded with zeroes.
             bytes.resize(CHECKSUMS_PER_SECTOR * CHECKSUM_SIZE, 0);
             sectors.push((first_block as u64, bytes));
@@ -173,21 +167,14 @@ impl ChecksummedFile {
         for group in 0..block_count.div_ceil(BLOCKS_PER_GROUP) {
             disk.read(checksum_block_offset(group), &mut checksum_block)?;
             let (checksums, _) = checksum_block.as_chunks();
-            by_block.extend(
-                checksums
-                    .iter()
-                    .map(|checksum| u64::from_be_bytes(*checksum)),
-            );
+            by_block.extend(checksums.iter().map(|checksum| u64::from_be_bytes(*checksum)));
         }
         // The last group's block of checksums has room for more blocks than the file may have.
         by_block.truncate(to_usize(block_count));
 
         Ok(Self {
             disk,
-            checksums: Mutex::new(BlockChecksums {
-                by_block,
-                ..BlockChecksums::default()
-            }),
+            checksums: Mutex::new(BlockChecksums { by_block, ..BlockChecksums::default() }),
             disk_full_flags,
             max_unsynced_bytes,
         })
@@ -195,10 +182,7 @@ impl ChecksummedFile {
 
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = to_usize(block);
-        let checksum = lock_ignoring_poison(&self.checksums)
-            .by_block
-            .get(index)
-            .copied();
+        let checksum = lock_ignoring_poison(&self.checksums).by_block.get(index).copied();
         let checksum = checksum.ok_or(io::ErrorKind::UnexpectedEof)?;
 
         self.disk.read(data_block_offset(block), out)?;
@@ -220,10 +204,7 @@ impl ChecksummedFile {
         self.retry_while_disk_full(|| self.disk.write(data_block_offset(block), data))?;
 
         let mut checksums = lock_ignoring_poison(&self.checksums);
-        *checksums
-            .by_block
-            .get_mut(index)
-            .ok_or(io::ErrorKind::UnexpectedEof)? = checksum;
+        *checksums.by_block.get_mut(index).ok_or(io::ErrorKind::UnexpectedEof)? = checksum;
         checksums.dirty_sectors.insert(index / CHECKSUMS_PER_SECTOR);
         checksums.unsynced_bytes += BLOCK_SIZE;
 
@@ -258,9 +239,8 @@ impl ChecksummedFile {
     }
 
     fn should_wait_for_space(&self, result: &io::Result<()>) -> bool {
-        let is_disk_full = result
-            .as_ref()
-            .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        let is_disk_full =
+            result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         is_disk_full && !self.disk_full_flags.shutting_down.load(Ordering::Relaxed)
     }
 }
@@ -294,11 +274,7 @@ fn split_range_by_block(offset: u64, len: usize) -> impl Iterator<Item = BlockPa
         let part_len = (BLOCK_SIZE - offset_in_block).min(len - consumed);
         let buffer_range = consumed..consumed + part_len;
         consumed += part_len;
-        Some(BlockPart {
-            block: position / BLOCK_BYTES,
-            offset_in_block,
-            buffer_range,
-        })
+        Some(BlockPart { block: position / BLOCK_BYTES, offset_in_block, buffer_range })
     })
 }
 
@@ -342,11 +318,8 @@ impl StorageBackend for ChecksummedFile {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let mut block_buffer = [0; BLOCK_SIZE];
-        for BlockPart {
-            block,
-            offset_in_block,
-            buffer_range,
-        } in split_range_by_block(offset, out.len())
+        for BlockPart { block, offset_in_block, buffer_range } in
+            split_range_by_block(offset, out.len())
         {
             let out_part = out.get_mut(buffer_range).ok_or_else(unexpected_eof_error)?;
             if out_part.len() == BLOCK_SIZE {
@@ -384,11 +357,8 @@ impl StorageBackend for ChecksummedFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        for BlockPart {
-            block,
-            offset_in_block,
-            buffer_range,
-        } in split_range_by_block(offset, data.len())
+        for BlockPart { block, offset_in_block, buffer_range } in
+            split_range_by_block(offset, data.len())
         {
             let data_part = data.get(buffer_range).ok_or_else(unexpected_eof_error)?;
             if data_part.len() == BLOCK_SIZE {
@@ -397,8 +367,7 @@ impl StorageBackend for ChecksummedFile {
                 // The checksum of redb's first block is not verified, so write these bytes directly
                 // instead of rewriting the whole block.
                 self.retry_while_disk_full(|| {
-                    self.disk
-                        .write(data_block_offset(block) + offset_in_block as u64, data_part)
+                    self.disk.write(data_block_offset(block) + offset_in_block as u64, data_part)
                 })?;
             } else {
                 // The checksum covers the whole block, so a partial write has to read the rest
@@ -406,8 +375,7 @@ impl StorageBackend for ChecksummedFile {
                 let mut block_buffer = vec![0; BLOCK_SIZE];
                 self.read_block(block, &mut block_buffer)?;
                 let part = block_buffer.get_mut(offset_in_block..offset_in_block + data_part.len());
-                part.ok_or_else(unexpected_eof_error)?
-                    .copy_from_slice(data_part);
+                part.ok_or_else(unexpected_eof_error)?.copy_from_slice(data_part);
                 self.write_block(block, &block_buffer)?;
             }
         }

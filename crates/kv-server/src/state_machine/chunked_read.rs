@@ -16,9 +16,7 @@ const MAX_CHUNKED_ATTEMPTS: usize = 3;
 
 impl StateMachine {
     pub async fn read_range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
-        let [scan] = self
-            .read_in_chunks(|reader| Ok([reader.begin_range_scan(request)?]))
-            .await?;
+        let [scan] = self.read_in_chunks(|reader| Ok([reader.begin_range_scan(request)?])).await?;
         Ok(scan.into_response())
     }
 
@@ -33,10 +31,8 @@ impl StateMachine {
             })
             .await?;
 
-        response.responses = scans
-            .into_iter()
-            .map(|scan| OpResponse::Range(scan.into_response()))
-            .collect();
+        response.responses =
+            scans.into_iter().map(|scan| OpResponse::Range(scan.into_response())).collect();
         Ok(response)
     }
 
@@ -50,11 +46,7 @@ impl StateMachine {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let budget = if attempts > MAX_CHUNKED_ATTEMPTS {
-                usize::MAX
-            } else {
-                CHUNK_BUDGET
-            };
+            let budget = if attempts > MAX_CHUNKED_ATTEMPTS { usize::MAX } else { CHUNK_BUDGET };
 
             let (mut scans, finished) = self.with_reader(|reader| {
                 let mut scans = begin(reader)?;

@@ -73,10 +73,8 @@ pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File)
 /// Writes the `alarm` bucket, in which each alarm is encoded as a key with an empty value.
 fn write_alarm_bucket(out: &mut BoltWriter<'_>, alarms: &AlarmSet) -> std::io::Result<()> {
     out.begin_bucket(b"alarm")?;
-    let sorted_keys: BTreeSet<_> = alarms
-        .iter()
-        .map(|alarm| pb::AlarmMember::from(*alarm).encode_to_vec())
-        .collect();
+    let sorted_keys: BTreeSet<_> =
+        alarms.iter().map(|alarm| pb::AlarmMember::from(*alarm).encode_to_vec()).collect();
     for key in sorted_keys {
         out.append_pair(&key, &[])?;
     }
@@ -89,10 +87,7 @@ fn write_auth_buckets(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> KvR
     out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
 
     // The system rows of roles and users have etcd's encoding already.
-    for (bucket, prefix) in [
-        (b"authRoles", ROLE_KEY_PREFIX),
-        (b"authUsers", USER_KEY_PREFIX),
-    ] {
+    for (bucket, prefix) in [(b"authRoles", ROLE_KEY_PREFIX), (b"authUsers", USER_KEY_PREFIX)] {
         out.begin_bucket(bucket)?;
         let key_prefix = [AUTH_KEY_PREFIX, prefix].concat();
         for (name, row) in state.tables.list_system_rows(&key_prefix)? {
@@ -136,10 +131,7 @@ fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::i
         KvEventKind::Delete => {
             revision_key.push(TOMBSTONE_SUFFIX);
             // The row of a deletion has just the key.
-            mvccpb::KeyValue {
-                key: event.kv.key,
-                ..mvccpb::KeyValue::default()
-            }
+            mvccpb::KeyValue { key: event.kv.key, ..mvccpb::KeyValue::default() }
         }
     };
     out.append_pair(&revision_key, &kv.encode_to_vec())
@@ -175,9 +167,8 @@ fn write_meta_bucket(
     compacted_revision: Revision,
 ) -> std::io::Result<()> {
     out.begin_bucket(b"meta")?;
-    let (index, term) = position
-        .applied
-        .map_or((0, 0), |log_id| (log_id.index, log_id.leader_id.term));
+    let (index, term) =
+        position.applied.map_or((0, 0), |log_id| (log_id.index, log_id.leader_id.term));
     // `consistent_index` is etcd's name for the index of the last applied log entry.
     out.append_pair(b"consistent_index", &index.to_be_bytes())?;
     // A store that has never been compacted has no such rows. Otherwise both get the same revision,
@@ -300,10 +291,7 @@ fn import_auth(bolt: &BoltReader, importer: &mut HistoryImporter<'_>) -> netpipe
         importer.add_system_row(&[AUTH_KEY_PREFIX, SETTINGS_KEY].concat(), &row)?;
     }
 
-    for (bucket, prefix) in [
-        (b"authRoles", ROLE_KEY_PREFIX),
-        (b"authUsers", USER_KEY_PREFIX),
-    ] {
+    for (bucket, prefix) in [(b"authRoles", ROLE_KEY_PREFIX), (b"authUsers", USER_KEY_PREFIX)] {
         bolt.for_each_in_bucket(bucket, &mut |name, row| {
             Ok(importer.add_system_row(&[AUTH_KEY_PREFIX, prefix, name].concat(), row)?)
         })?;
@@ -313,9 +301,7 @@ fn import_auth(bolt: &BoltReader, importer: &mut HistoryImporter<'_>) -> netpipe
 
 fn decode_sub_revision(revision_key: &[u8]) -> netpipe_base::Result<u32> {
     let cut_off_error = || corrupt_snapshot_error("a revision is cut off");
-    let bytes = revision_key
-        .get(SUB_REVISION_OFFSET..)
-        .ok_or_else(cut_off_error)?;
+    let bytes = revision_key.get(SUB_REVISION_OFFSET..).ok_or_else(cut_off_error)?;
     u32::try_from(decode_non_negative_i64(bytes)?).map_err(|_| cut_off_error())
 }
 

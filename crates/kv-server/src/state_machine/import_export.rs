@@ -38,8 +38,7 @@ pub fn is_state_or_partial_file_name(name: &OsStr) -> bool {
 }
 
 fn is_partial_file_name(name: &OsStr) -> bool {
-    name.as_encoded_bytes()
-        .starts_with(PARTIAL_FILE_PREFIX.as_bytes())
+    name.as_encoded_bytes().starts_with(PARTIAL_FILE_PREFIX.as_bytes())
 }
 
 /// Creates a new member's state from an etcd-format snapshot, and returns its revision. `position`
@@ -85,20 +84,14 @@ pub fn import_embedded_store(
 pub fn export_to_embedded_store(data_dir: &Path, store_dir: &Path) -> netpipe_base::Result<()> {
     let path = data_dir.join(STATE_FILE);
     if !path.exists() {
-        return Err(Error::not_found(format!(
-            "there is no member state at {}",
-            path.display()
-        )));
+        return Err(Error::not_found(format!("there is no member state at {}", path.display())));
     }
 
     let disk_full_flags = Arc::default();
     let view = Arc::new(CheckpointDb::open_or_create(&path, &disk_full_flags)?).open_read_view()?;
     let rows = MvccTables::new_without_rollback(&view.rows)
         .export_rows(netpipe_store::local::unix_millis_now())?;
-    Ok(LocalKv::create_from_rows(
-        store_dir,
-        rows.into_iter().map(Ok),
-    )?)
+    Ok(LocalKv::create_from_rows(store_dir, rows.into_iter().map(Ok))?)
 }
 
 /// Creates the state file in `dir` atomically. `fill` writes all rows, and returns their size in

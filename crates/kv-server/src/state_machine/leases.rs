@@ -21,9 +21,7 @@ impl StateMachine {
     /// Starts the lease timers, each with its TTL plus `extension`. Call this on becoming leader, once
     /// all earlier leaders' entries are applied.
     pub fn start_lease_timers(&self, extension: Duration) {
-        self.lock_state()
-            .lessor
-            .start_all_timers(extension, Instant::now());
+        self.lock_state().lessor.start_all_timers(extension, Instant::now());
     }
 
     pub fn stop_lease_timers(&self) {

@@ -56,10 +56,7 @@ struct LeaseTimer {
 
 impl LeaseTimer {
     fn from_ttl(ttl: i64) -> Self {
-        Self {
-            ttl,
-            ..Self::default()
-        }
+        Self { ttl, ..Self::default() }
     }
 }
 
@@ -75,11 +72,7 @@ impl ExpiryWindow {
     const TARGET_LEASES: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
 
     fn starting_at(start: Instant) -> Self {
-        Self {
-            start,
-            end: start + Self::LENGTH,
-            lease_count: 0,
-        }
+        Self { start, end: start + Self::LENGTH, lease_count: 0 }
     }
 
     /// Counts a lease, and returns how long to postpone it if the window is full. For example, the
@@ -106,10 +99,7 @@ impl Lessor {
         now: Instant,
     ) {
         self.due.clear();
-        self.leases = leases
-            .into_iter()
-            .map(|(id, ttl)| (id, LeaseTimer::from_ttl(ttl)))
-            .collect();
+        self.leases = leases.into_iter().map(|(id, ttl)| (id, LeaseTimer::from_ttl(ttl))).collect();
         if self.is_primary {
             self.start_all_timers(Duration::ZERO, now);
         }
@@ -268,11 +258,7 @@ mod tests {
         assert_eq!(lessor.take_expired(now + SECOND * 4), NO_LEASES);
         assert_eq!(lessor.take_expired(now + SECOND * 5), [1]);
         assert_eq!(lessor.take_expired(now + SECOND * 6), NO_LEASES);
-        assert_eq!(
-            lessor.take_expired(now + SECOND * 8),
-            [1],
-            "it is still there"
-        );
+        assert_eq!(lessor.take_expired(now + SECOND * 8), [1], "it is still there");
         lessor.revoke(1);
         assert_eq!(lessor.take_expired(now + SECOND * 20), [2]);
     }
@@ -282,10 +268,7 @@ mod tests {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5)], now);
 
-        assert_eq!(
-            lessor.renew(1, now + SECOND * 4),
-            KeepAliveOutcome::Renewed(5)
-        );
+        assert_eq!(lessor.renew(1, now + SECOND * 4), KeepAliveOutcome::Renewed(5));
         assert_eq!(lessor.remaining_time(1, now + SECOND * 6), Some(SECOND * 3));
         assert_eq!(lessor.take_expired(now + SECOND * 8), NO_LEASES);
         assert_eq!(lessor.renew(1, now + SECOND * 9), KeepAliveOutcome::Expired);
@@ -318,10 +301,7 @@ mod tests {
         lessor.replace_leases((1..=5000).map(|id| (id, 10)), now);
         lessor.start_all_timers(Duration::ZERO, now);
 
-        assert_eq!(
-            lessor.take_expired(now + SECOND * 100).len(),
-            MAX_REVOKES_PER_SECOND / 2
-        );
+        assert_eq!(lessor.take_expired(now + SECOND * 100).len(), MAX_REVOKES_PER_SECOND / 2);
 
         lessor.start_all_timers(Duration::ZERO, now);
         let count_due_between = |from: u32, to: u32| {

@@ -28,10 +28,7 @@ impl StateMachine {
     /// Returns the approximate bytes of the database file that hold live data.
     pub fn db_size_in_use(&self) -> u64 {
         let state = self.lock_state();
-        state
-            .view
-            .live_bytes
-            .min(state.view.checkpoint_db.file_size())
+        state.view.live_bytes.min(state.view.checkpoint_db.file_size())
     }
 
     /// Returns whether another `bytes` fit into the quota. If not, the caller should raise
@@ -44,10 +41,7 @@ impl StateMachine {
     /// in-memory changes that no checkpoint has started to write.
     pub fn count_used_bytes(&self) -> u64 {
         let state = self.lock_state();
-        state
-            .view
-            .live_bytes
-            .saturating_add(state.tables.unfrozen_bytes() as u64)
+        state.view.live_bytes.saturating_add(state.tables.unfrozen_bytes() as u64)
     }
 
     /// Returns the store's revision after the last lease grant or transaction with a put, or 0 if
@@ -63,14 +57,12 @@ impl StateMachine {
     /// Hashes the key-value history up to `revision`, or the current revision for 0. Members that
     /// have compacted to the same revision return an equal hash.
     pub async fn hash_kv(&self, revision: Revision) -> EtcdResult<StoreHash> {
-        self.hash_on_blocking_thread(move |reader| reader.hash_kv(revision))
-            .await
+        self.hash_on_blocking_thread(move |reader| reader.hash_kv(revision)).await
     }
 
     /// Hashes the whole replicated state. Members at an equal applied index return an equal hash.
     pub async fn hash_state(&self) -> EtcdResult<StoreHash> {
-        self.hash_on_blocking_thread(|reader| reader.hash_replicated_state())
-            .await
+        self.hash_on_blocking_thread(|reader| reader.hash_replicated_state()).await
     }
 
     async fn hash_on_blocking_thread(

@@ -66,10 +66,7 @@ pub struct QuotaAndAuthConfig {
 
 impl Default for QuotaAndAuthConfig {
     fn default() -> Self {
-        Self {
-            quota: DEFAULT_QUOTA_BYTES,
-            auth: MemberAuthConfig::default(),
-        }
+        Self { quota: DEFAULT_QUOTA_BYTES, auth: MemberAuthConfig::default() }
     }
 }
 
@@ -96,9 +93,7 @@ struct StateMachineInner {
 
 impl StateMachineInner {
     fn stop_waiting_for_space(&self) {
-        self.disk_full_flags
-            .shutting_down
-            .store(true, Ordering::Relaxed);
+        self.disk_full_flags.shutting_down.store(true, Ordering::Relaxed);
     }
 
     fn lock_state(&self) -> MutexGuard<'_, AppliedStoreData> {
@@ -218,10 +213,7 @@ impl StateMachine {
     }
 
     pub fn is_downgrading(&self) -> netpipe_store::KvResult<bool> {
-        let downgrade_rows = self
-            .lock_state()
-            .tables
-            .list_system_rows(state::DOWNGRADE_KEY)?;
+        let downgrade_rows = self.lock_state().tables.list_system_rows(state::DOWNGRADE_KEY)?;
         Ok(!downgrade_rows.is_empty())
     }
 
@@ -231,9 +223,6 @@ impl StateMachine {
     }
 
     pub fn is_disk_full(&self) -> bool {
-        self.inner
-            .disk_full_flags
-            .waiting_for_space
-            .load(Ordering::Relaxed)
+        self.inner.disk_full_flags.waiting_for_space.load(Ordering::Relaxed)
     }
 }

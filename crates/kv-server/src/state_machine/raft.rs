@@ -20,10 +20,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
-        let AppliedLogIdAndMembership {
-            applied,
-            membership,
-        } = self.applied_position();
+        let AppliedLogIdAndMembership { applied, membership } = self.applied_position();
         Ok((applied, membership))
     }
 

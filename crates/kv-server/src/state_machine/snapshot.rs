@@ -55,14 +55,9 @@ impl StateMachine {
         })
         .await??;
 
-        let reader = ChunkReader::FileWithDigest {
-            file: temp_file,
-            hasher: Some(Hasher::new(&SHA256)),
-        };
-        Ok(EtcdSnapshotReader {
-            chunks: SnapshotChunks(Some(reader)),
-            length,
-        })
+        let reader =
+            ChunkReader::FileWithDigest { file: temp_file, hasher: Some(Hasher::new(&SHA256)) };
+        Ok(EtcdSnapshotReader { chunks: SnapshotChunks(Some(reader)), length })
     }
 
     /// Rebuilds the database with all applied data, but with `position` as its log id and
@@ -75,17 +70,13 @@ impl StateMachine {
     ) -> io::Result<()> {
         self.write_checkpoint().await?;
         let view = self.lock_state().view.clone();
-        self.install_snapshot_data(position, LocalOrReceivedSnapshot::from_view(view))
-            .await
+        self.install_snapshot_data(position, LocalOrReceivedSnapshot::from_view(view)).await
     }
 
     /// Returns the directory of the state file. Fails for a state machine that was not opened from
     /// a directory.
     pub(super) fn dir(&self) -> io::Result<&Path> {
-        self.inner
-            .dir
-            .as_deref()
-            .ok_or_else(|| io::ErrorKind::Unsupported.into())
+        self.inner.dir.as_deref().ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 
     /// Replaces this member's state with a snapshot, whose data reaches up to `position` in the
@@ -165,9 +156,7 @@ impl StateMachine {
         // Check that the new database opens, before it replaces the current one.
         let database = CheckpointDb::open_or_create(&temp_file.path, disk_full_flags)
             .map_err(io::Error::other)?;
-        let view = Arc::new(database)
-            .open_read_view()
-            .map_err(io::Error::other)?;
+        let view = Arc::new(database).open_read_view().map_err(io::Error::other)?;
         let loaded = LoadedCheckpoint::new(&view).map_err(io::Error::other)?;
 
         self.replace_state_file(dir, &temp_file.path)?;
@@ -232,19 +221,14 @@ impl TempSnapshotFile {
         static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("{PARTIAL_FILE_PREFIX}{number}"));
-        let file = private_open_options()
-            .create(true)
-            .truncate(true)
-            .open(&path)?;
+        let file = private_open_options().create(true).truncate(true).open(&path)?;
         Ok(Self { path, file })
     }
 
     /// Reads the next chunk, or returns `None` at the end of the file.
     fn read_chunk(&self) -> io::Result<Option<Vec<u8>>> {
         let mut chunk = Vec::new();
-        (&self.file)
-            .take(FILE_CHUNK_BYTES as u64)
-            .read_to_end(&mut chunk)?;
+        (&self.file).take(FILE_CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
         Ok((!chunk.is_empty()).then_some(chunk))
     }
 }

@@ -54,11 +54,7 @@ impl SnapshotEncoder {
         let (revision, compacted) = netpipe_store::state::read_store_revisions(&view.rows)?;
         Ok(Self {
             rows: view.rows.clone(),
-            header: Some(SnapshotHeader {
-                position: view.position.clone(),
-                revision,
-                compacted,
-            }),
+            header: Some(SnapshotHeader { position: view.position.clone(), revision, compacted }),
             cursor: SnapshotCursor::default(),
             last_checksum: 0,
             ended: false,
@@ -102,11 +98,7 @@ impl SnapshotEncoder {
     /// Encodes the last `block` and the end marker. An empty block is omitted, because the length 0
     /// marks the end.
     fn encode_last_chunk(&mut self, block: &[u8]) -> Vec<u8> {
-        let mut out = if block.is_empty() {
-            Vec::new()
-        } else {
-            self.frame_with_checksum(block)
-        };
+        let mut out = if block.is_empty() { Vec::new() } else { self.frame_with_checksum(block) };
         self.append_end_marker(&mut out);
         out
     }
@@ -121,12 +113,7 @@ impl SnapshotEncoder {
     fn frame_with_checksum(&mut self, block: &[u8]) -> Vec<u8> {
         self.last_checksum = xxh3_64_with_seed(block, self.last_checksum);
         let len = u32::try_from(block.len()).unwrap_or(u32::MAX);
-        [
-            &len.to_be_bytes()[..],
-            &self.last_checksum.to_be_bytes(),
-            block,
-        ]
-        .concat()
+        [&len.to_be_bytes()[..], &self.last_checksum.to_be_bytes(), block].concat()
     }
 }
 
@@ -203,11 +190,8 @@ impl<R: Read> SnapshotDecoder<R> {
         // Grow the buffer as data arrives, so that a bogus length does not allocate memory up
         // front.
         let expected_len = if self.ended { size_of::<u64>() } else { len };
-        let bytes_read = self
-            .reader
-            .by_ref()
-            .take(expected_len as u64)
-            .read_to_end(&mut self.block);
+        let bytes_read =
+            self.reader.by_ref().take(expected_len as u64).read_to_end(&mut self.block);
         if bytes_read? < expected_len {
             return Err(eof_to_truncated_error(io::ErrorKind::UnexpectedEof.into()));
         }
@@ -249,9 +233,7 @@ impl<R: Read> Iterator for &mut SnapshotDecoder<R> {
 
 fn read_array<const N: usize>(reader: &mut impl Read) -> KvResult<[u8; N]> {
     let mut bytes = [0; N];
-    reader
-        .read_exact(&mut bytes)
-        .map_err(eof_to_truncated_error)?;
+    reader.read_exact(&mut bytes).map_err(eof_to_truncated_error)?;
     Ok(bytes)
 }
 

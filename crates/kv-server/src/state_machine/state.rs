@@ -77,13 +77,7 @@ impl LoadedCheckpoint {
         let alarms = load_alarms(&tables)?;
         let auth = AuthState::from_rows(tables.list_system_rows(AUTH_KEY_PREFIX)?)?;
 
-        Ok(Self {
-            tables,
-            revision,
-            alarms,
-            leases,
-            auth,
-        })
+        Ok(Self { tables, revision, alarms, leases, auth })
     }
 }
 

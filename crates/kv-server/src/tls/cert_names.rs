@@ -75,9 +75,7 @@ pub(super) fn require_allowed_cn_and_hostname(
     if !is_name_allowed {
         // Escape the name: the remote side chose it, and it goes into the log.
         let name = name.escape_debug();
-        return reject(&format!(
-            "has the common name `{name}`, which is not allowed"
-        ));
+        return reject(&format!("has the common name `{name}`, which is not allowed"));
     }
 
     let is_valid_for = |host: &String| is_valid_for_host(certificate, host);

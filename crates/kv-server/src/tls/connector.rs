@@ -90,10 +90,10 @@ async fn perform_handshake(
 ) -> Result<Box<dyn AsyncByteStream>> {
     let name = ServerName::try_from(host.to_owned())
         .map_err(|cause| connect_error(host, port).with_cause(cause))?;
-    let stream = TlsConnector::from(tls.reload_and_get_client_config()?)
-        .connect(name, tcp)
-        .await
-        .map_err(|cause| tls.log_handshake_failure(connect_error(host, port).with_cause(cause)))?;
+    let stream =
+        TlsConnector::from(tls.reload_and_get_client_config()?).connect(name, tcp).await.map_err(
+            |cause| tls.log_handshake_failure(connect_error(host, port).with_cause(cause)),
+        )?;
 
     let (_, session) = stream.get_ref();
     if let Err(error) = tls.check_allowed_names(session.peer_certificates()) {
@@ -122,9 +122,7 @@ impl Service<Uri> for PeerConnector {
         Box::pin(async move {
             let host = uri.host().unwrap_or_default();
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let result = connector
-                .connect(host, uri.port_u16().unwrap_or(DEFAULT_HTTP_PORT))
-                .await;
+            let result = connector.connect(host, uri.port_u16().unwrap_or(DEFAULT_HTTP_PORT)).await;
             result.map(TokioIo::new).map_err(io::Error::other)
         })
     }

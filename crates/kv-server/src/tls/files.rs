@@ -56,12 +56,7 @@ impl TlsFileChangeStamps {
         if let Some((cert, key)) = &files.client_cert_and_key {
             paths.extend([cert, key]);
         }
-        Self(
-            paths
-                .into_iter()
-                .map(|path| FileStamp::read(path))
-                .collect(),
-        )
+        Self(paths.into_iter().map(|path| FileStamp::read(path)).collect())
     }
 }
 
@@ -111,11 +106,7 @@ impl RustlsConfigs {
             None => None,
         };
 
-        Ok(Self {
-            server: Arc::new(server),
-            client_verifier,
-            client: client.map(Arc::new),
-        })
+        Ok(Self { server: Arc::new(server), client_verifier, client: client.map(Arc::new) })
     }
 }
 
@@ -140,24 +131,13 @@ impl CertsAndKeys {
             None => Vec::new(),
         };
 
-        Ok(Self {
-            chain,
-            key,
-            client_chain_and_key,
-            roots,
-            ca_certs,
-            crls,
-        })
+        Ok(Self { chain, key, client_chain_and_key, roots, ca_certs, crls })
     }
 
     /// Returns the CA certificates that are not revoked. A client or member may present one of them
     /// directly, as its self-signed certificate.
     fn unrevoked_ca_certs(&self) -> Vec<CertificateDer<'static>> {
-        self.ca_certs
-            .iter()
-            .filter(|ca| !self.is_revoked(ca))
-            .cloned()
-            .collect()
+        self.ca_certs.iter().filter(|ca| !self.is_revoked(ca)).cloned().collect()
     }
 
     /// Returns whether any revocation list names `certificate`. A certificate that cannot be parsed
@@ -288,10 +268,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
         .collect::<std::result::Result<Vec<_>, _>>()
         .map_err(|cause| unusable_file_error(path, cause))?;
     if certificates.is_empty() {
-        return Err(Error::failed(format!(
-            "there is no certificate in {}",
-            path.display()
-        )));
+        return Err(Error::failed(format!("there is no certificate in {}", path.display())));
     }
     Ok(certificates)
 }
@@ -311,9 +288,7 @@ fn read_private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKey
 fn build_root_store(path: &Path, ca_certs: &[CertificateDer<'static>]) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in ca_certs {
-        roots
-            .add(certificate.clone())
-            .map_err(|cause| unusable_file_error(path, cause))?;
+        roots.add(certificate.clone()).map_err(|cause| unusable_file_error(path, cause))?;
     }
     Ok(roots)
 }
@@ -324,11 +299,7 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
     let crls = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<std::result::Result<Vec<_>, _>>()
         .map_err(|cause| unusable_file_error(path, cause))?;
-    Ok(if crls.is_empty() {
-        vec![bytes.into()]
-    } else {
-        crls
-    })
+    Ok(if crls.is_empty() { vec![bytes.into()] } else { crls })
 }
 
 /// Blames the CA file for `cause`, or the certificate if there is no CA file.

@@ -90,11 +90,7 @@ fn find_or_create_server_cert(
 
     if let Some(days) = flags.self_signed_days {
         let (cert, key) = certs::ensure_self_signed(directory, hosts, days)?;
-        return Ok(Some(ServerCert {
-            cert,
-            key,
-            is_self_signed: true,
-        }));
+        return Ok(Some(ServerCert { cert, key, is_self_signed: true }));
     }
 
     if flags.client_auth {
@@ -148,10 +144,8 @@ pub fn require_https_cert_or_loopback(
 ) -> Result<Option<Arc<ReloadingTls>>> {
     if https {
         let Some(tls) = tls else {
-            return Err(
-                Error::usage(format!("{flag} https://{address} needs a certificate"))
-                    .with_hint("create one with `netpipe kv certs`, and specify its files"),
-            );
+            return Err(Error::usage(format!("{flag} https://{address} needs a certificate"))
+                .with_hint("create one with `netpipe kv certs`, and specify its files"));
         };
         return Ok(Some(Arc::clone(tls)));
     }

@@ -18,10 +18,7 @@ pub struct ConnectionGate {
 impl ConnectionGate {
     /// An error of `check` refuses the connection, and is logged.
     pub fn new(check: impl Fn(&TcpStream) -> Result<()> + Send + Sync + 'static) -> Self {
-        Self {
-            check: Arc::new(check),
-            refusals: Arc::default(),
-        }
+        Self { check: Arc::new(check), refusals: Arc::default() }
     }
 
     /// Returns a gate that also admits every connection made while `is_open` holds.
@@ -35,9 +32,7 @@ impl ConnectionGate {
     }
 
     pub(super) fn admits(&self, stream: &TcpStream) -> bool {
-        (self.check)(stream)
-            .inspect_err(|error| self.refusals.log_rate_limited(error))
-            .is_ok()
+        (self.check)(stream).inspect_err(|error| self.refusals.log_rate_limited(error)).is_ok()
     }
 }
 

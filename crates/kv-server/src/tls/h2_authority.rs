@@ -142,9 +142,7 @@ impl AuthorityRewriter {
         }
 
         self.buffer.extend_from_slice(chunk.filled());
-        self.ready_len = self
-            .scan_state
-            .rewrite_authority_in_frames(&mut self.buffer);
+        self.ready_len = self.scan_state.rewrite_authority_in_frames(&mut self.buffer);
         Poll::Ready(Ok(()))
     }
 }
@@ -213,11 +211,7 @@ fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
         // The header fields come after an optional byte with the padding's length, and optional
         // priority fields.
         let pad_length_bytes = usize::from(flags & PADDED_FLAG != 0);
-        let priority_bytes = if flags & PRIORITY_FLAG != 0 {
-            PRIORITY_BYTES
-        } else {
-            0
-        };
+        let priority_bytes = if flags & PRIORITY_FLAG != 0 { PRIORITY_BYTES } else { 0 };
         if let Some(fields) = payload.get_mut(pad_length_bytes + priority_bytes..) {
             overwrite_authority_if_url(fields);
         }
@@ -239,13 +233,9 @@ fn overwrite_authority_if_url(fields: &mut [u8]) {
 /// Returns whether the Huffman-coded `value` starts with `/` or with a URL scheme. The codes are
 /// compared as they are, without decoding.
 fn is_huffman_url_or_path(value: &[u8]) -> bool {
-    let is_path = value
-        .first()
-        .is_some_and(|byte| byte >> (u8::BITS - HUFFMAN_SLASH_BITS) == HUFFMAN_SLASH);
-    is_path
-        || HUFFMAN_URL_SCHEMES
-            .iter()
-            .any(|scheme| value.starts_with(scheme))
+    let is_path =
+        value.first().is_some_and(|byte| byte >> (u8::BITS - HUFFMAN_SLASH_BITS) == HUFFMAN_SLASH);
+    is_path || HUFFMAN_URL_SCHEMES.iter().any(|scheme| value.starts_with(scheme))
 }
 
 /// A cursor in a header block. Its methods return `None` if the block ends too early.

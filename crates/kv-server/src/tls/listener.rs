@@ -77,19 +77,13 @@ impl ConnectionListener {
 
     /// Makes each open connection hold one of `permits`. New connections wait while none is free.
     pub fn with_connection_limit(self, permits: &Arc<Semaphore>) -> Self {
-        Self {
-            connection_permits: Some(Arc::clone(permits)),
-            ..self
-        }
+        Self { connection_permits: Some(Arc::clone(permits)), ..self }
     }
 
     /// Sets a filter that closes a client's connection at its next read or write once its
     /// certificate is no longer allowed. Clients without a certificate are not affected.
     pub fn with_client_filter(self, client_filter: Option<ClientAllowedPredicate>) -> Self {
-        Self {
-            client_filter,
-            ..self
-        }
+        Self { client_filter, ..self }
     }
 
     /// Makes TCP connections pass `gate`, unless the listener requires a client certificate.
@@ -192,12 +186,7 @@ impl ConnectionListener {
             _runtime_load: Arc::default(),
             is_client: false,
         };
-        Some(establish_connection(
-            socket,
-            tls,
-            client_filter,
-            uncounted_permit,
-        ))
+        Some(establish_connection(socket, tls, client_filter, uncounted_permit))
     }
 
     async fn accept_admitted(&self) -> io::Result<AcceptedSocket> {
@@ -297,10 +286,7 @@ fn build_revalidator(
     let chain = transport.peer_cert_chain()?;
     let client = client_filter.map(|filter| {
         let name = remote_info.common_name.clone().unwrap_or_default();
-        FilteredClient {
-            identity: CertNameAndRevokingAuthRole::new(name, &chain),
-            filter,
-        }
+        FilteredClient { identity: CertNameAndRevokingAuthRole::new(name, &chain), filter }
     });
     Some(ClientCertRevalidator {
         tls,
@@ -375,9 +361,7 @@ pub struct IncomingConnection {
 
 impl IncomingConnection {
     fn revalidate_client_cert(&mut self) -> io::Result<()> {
-        self.revalidator
-            .as_mut()
-            .map_or(Ok(()), ClientCertRevalidator::revalidate)
+        self.revalidator.as_mut().map_or(Ok(()), ClientCertRevalidator::revalidate)
     }
 }
 
@@ -398,9 +382,7 @@ impl AsyncRead for IncomingConnection {
         let this = self.get_mut();
         this.revalidate_client_cert()?;
         let filled_before = buf.filled().len();
-        let result = this
-            .authority_rewriter
-            .poll_read(Pin::new(&mut this.stream), cx, buf);
+        let result = this.authority_rewriter.poll_read(Pin::new(&mut this.stream), cx, buf);
         if this.permit.is_client {
             stats::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - filled_before) as u64);
         }
@@ -485,12 +467,7 @@ struct RuntimeAcceptQueue {
 impl RuntimeAcceptQueue {
     fn new(runtime: Handle, is_for_clients: bool) -> (Self, IncomingConnections) {
         let (sender, connections) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
-        let queue = Self {
-            runtime,
-            sender,
-            open_connections: Arc::default(),
-            is_for_clients,
-        };
+        let queue = Self { runtime, sender, open_connections: Arc::default(), is_for_clients };
         (queue, ReceiverStream::new(connections))
     }
 
@@ -498,18 +475,10 @@ impl RuntimeAcceptQueue {
     /// having `MAIN_RUNTIME_EXTRA_CONNECTIONS` more than they do.
     fn least_loaded(queues: &[Self]) -> Option<&Self> {
         let load = |(index, queue): &(usize, &Self)| {
-            let handicap = if *index == 0 {
-                0
-            } else {
-                MAIN_RUNTIME_EXTRA_CONNECTIONS
-            };
+            let handicap = if *index == 0 { 0 } else { MAIN_RUNTIME_EXTRA_CONNECTIONS };
             Arc::strong_count(&queue.open_connections) + handicap
         };
-        queues
-            .iter()
-            .enumerate()
-            .min_by_key(load)
-            .map(|(_, queue)| queue)
+        queues.iter().enumerate().min_by_key(load).map(|(_, queue)| queue)
     }
 }
 
@@ -544,9 +513,7 @@ impl TransportStream {
                 RemoteAddrAndTlsInfo {
                     address: stream.peer_addr().ok(),
                     encrypted: true,
-                    common_name: certificate
-                        .and_then(cert_names::parse_common_name)
-                        .map(Arc::from),
+                    common_name: certificate.and_then(cert_names::parse_common_name).map(Arc::from),
                 }
             }
         }

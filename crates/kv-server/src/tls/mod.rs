@@ -142,9 +142,7 @@ impl ReloadingTls {
         if self.last_checked_period.load(Ordering::Relaxed) >= period {
             return false;
         }
-        let previous = self
-            .last_checked_period
-            .fetch_max(period, Ordering::Relaxed);
+        let previous = self.last_checked_period.fetch_max(period, Ordering::Relaxed);
         previous < period
     }
 
@@ -155,9 +153,7 @@ impl ReloadingTls {
         let Some((end_entity, intermediates)) = chain.split_first() else {
             return false;
         };
-        verifier
-            .verify_client_cert(end_entity, intermediates, time)
-            .is_ok()
+        verifier.verify_client_cert(end_entity, intermediates, time).is_ok()
     }
 
     fn log_handshake_failure(&self, error: Error) -> Error {

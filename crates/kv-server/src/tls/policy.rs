@@ -22,10 +22,7 @@ pub struct TlsVersionsAndCiphers {
 
 impl Default for TlsVersionsAndCiphers {
     fn default() -> Self {
-        Self {
-            versions: vec![&TLS13, &TLS12],
-            provider: Arc::new(crypto_provider()),
-        }
+        Self { versions: vec![&TLS13, &TLS12], provider: Arc::new(crypto_provider()) }
     }
 }
 
@@ -95,10 +92,7 @@ impl TlsVersionsAndCiphers {
             [] => crypto_provider(),
             names => build_provider_with_ciphers(names)?,
         };
-        Ok(Self {
-            versions,
-            provider: Arc::new(provider),
-        })
+        Ok(Self { versions, provider: Arc::new(provider) })
     }
 }
 
@@ -135,12 +129,8 @@ const OTHER_GO_CIPHER_NAMES: &str = "\
 
 fn is_go_cipher_suite_name(name: &str) -> bool {
     let supported = crypto_provider().cipher_suites;
-    OTHER_GO_CIPHER_NAMES
-        .split(' ')
-        .any(|go_name| go_name == name)
-        || supported
-            .iter()
-            .any(|suite| matches_cipher_name(suite, name))
+    OTHER_GO_CIPHER_NAMES.split(' ').any(|go_name| go_name == name)
+        || supported.iter().any(|suite| matches_cipher_name(suite, name))
 }
 
 /// Returns whether `name` names `suite`. Go allows some names without the `_SHA256` suffix.
@@ -180,10 +170,7 @@ mod tests {
     fn flags_restrict_the_versions_and_ciphers() {
         let defaults = TlsVersionsAndCiphers::new("TLS1.2", "", &[]).unwrap();
         // Both versions, and all nine suites of the provider.
-        assert_eq!(
-            (defaults.versions.len(), count_cipher_suites(&defaults)),
-            (2, 9)
-        );
+        assert_eq!((defaults.versions.len(), count_cipher_suites(&defaults)), (2, 9));
 
         let tls13_only = TlsVersionsAndCiphers::new("TLS1.3", "TLS1.3", &[]).unwrap();
         assert_eq!(tls13_only.versions, [&TLS13]);

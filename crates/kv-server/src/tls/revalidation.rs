@@ -53,10 +53,7 @@ impl ClientCertRevalidator {
         let reject = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         let generation = self.tls.refresh_and_get_generation();
         if generation != self.generation {
-            if !self
-                .tls
-                .is_client_chain_trusted(&self.chain, self.handshake_time)
-            {
+            if !self.tls.is_client_chain_trusted(&self.chain, self.handshake_time) {
                 return reject("its certificate is no longer trusted");
             }
             self.generation = generation;
@@ -79,10 +76,7 @@ pub struct CertNameAndRevokingAuthRole {
 
 impl CertNameAndRevokingAuthRole {
     pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
-        Self {
-            name,
-            revocation_role: revoked_key_marker_role_name(&key_fingerprint(chain)),
-        }
+        Self { name, revocation_role: revoked_key_marker_role_name(&key_fingerprint(chain)) }
     }
 }
 
@@ -91,11 +85,7 @@ impl CertNameAndRevokingAuthRole {
 fn key_fingerprint(chain: &[CertificateDer<'_>]) -> String {
     let point = read_public_point(chain).unwrap_or_default();
     let digest = ring::digest::digest(&ring::digest::SHA256, &point);
-    let hex_pairs: Vec<_> = digest
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex_pairs: Vec<_> = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     hex_pairs.concat()
 }
 

@@ -125,11 +125,7 @@ pub fn format_write_file_command<T: AsRef<str>>(
     lines: impl IntoIterator<Item = T>,
 ) -> String {
     let lines = lines.into_iter().map(|line| line.as_ref().to_owned());
-    format!(
-        "{} >{}",
-        command!(r"printf '%s\n'", ..lines),
-        quote_word(path)
-    )
+    format!("{} >{}", command!(r"printf '%s\n'", ..lines), quote_word(path))
 }
 
 #[cfg(test)]

@@ -59,9 +59,7 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     }
 
     let is_line_of_link = |line: &str| line.split('=').next() == Some(&link.name);
-    let is_up = config_files::read_or_empty(state_file)
-        .lines()
-        .any(is_line_of_link);
+    let is_up = config_files::read_or_empty(state_file).lines().any(is_line_of_link);
     let configs = read_link_config_per_file(&link.name);
     // ifupdown is in charge if someone has run `ifup` for the link, or if the link is started
     // automatically.
@@ -76,10 +74,7 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     if !is_started || paths.is_empty() {
         return LinkManagementState::Unmanaged;
     }
-    let files = IfupdownLinkFiles {
-        paths,
-        has_only_addressing,
-    };
+    let files = IfupdownLinkFiles { paths, has_only_addressing };
     LinkManagementState::WithAddresses(LinkManagerConfig::Ifupdown(files))
 }
 
@@ -110,9 +105,8 @@ fn list_files_matching(pattern: &Path) -> Vec<PathBuf> {
 
 /// Returns whether a stanza line that starts with `option` can move to a bridge unchanged.
 fn is_movable_option(option: &str) -> bool {
-    let has_harmless_prefix = ["#", "dns-", "allow-"]
-        .iter()
-        .any(|prefix| option.starts_with(prefix));
+    let has_harmless_prefix =
+        ["#", "dns-", "allow-"].iter().any(|prefix| option.starts_with(prefix));
     has_harmless_prefix || ADDRESSING_OPTIONS.split(' ').any(|name| name == option)
 }
 
@@ -186,10 +180,7 @@ impl IfupdownLinkFiles {
             _ => c.to_string(),
         };
         let nic: String = nic.as_str().chars().map(escape).collect();
-        let replacement = replacement
-            .replace('\\', r"\\")
-            .replace('&', r"\&")
-            .replace('\n', r"\n");
+        let replacement = replacement.replace('\\', r"\\").replace('&', r"\&").replace('\n', r"\n");
         let script = format!("s/^[[:blank:]]*iface[[:blank:]]+{nic}[[:blank:]]/{replacement}/");
         let paths = self.paths.iter().map(|path| path.to_string_lossy());
         command!("sed -E -i", script, ..paths).into()
@@ -202,9 +193,7 @@ impl IfupdownLinkFiles {
         &self,
         bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        let ProposedManagerBridgeConfig {
-            bridge, nic, mac, ..
-        } = bridge_config;
+        let ProposedManagerBridgeConfig { bridge, nic, mac, .. } = bridge_config;
 
         // The stanzas of one link run in file order, so this `sed` script inserts its stanzas
         // before line 1. The bridge's `manual` stanza creates the bridge if it is missing, and
@@ -230,10 +219,7 @@ impl IfupdownLinkFiles {
             command!("(ifdown", nic).into(),
             self.format_iface_edit_command(nic, &format!("iface {bridge} ")),
             command!("sed -i", insert_script, INTERFACES_FILE).into(),
-            format!(
-                "{})",
-                command!("ip address flush dev", bridge, "scope global; ifup", bridge)
-            ),
+            format!("{})", command!("ip address flush dev", bridge, "scope global; ifup", bridge)),
         ]
     }
 
@@ -279,16 +265,11 @@ mod tests {
     #[test]
     fn only_plain_ethernet_gets_commands_and_they_save_the_files_first() {
         let commands = |kind: &str, has_only_addressing| {
-            let link = Link {
-                kind: Some(kind.into()),
-                hardware: libc::ARPHRD_ETHER,
-                ..Link::default()
-            };
+            let link =
+                Link { kind: Some(kind.into()), hardware: libc::ARPHRD_ETHER, ..Link::default() };
             let paths = vec!["/etc/network/interfaces.d/a".into()];
-            let manager = LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
-                paths,
-                has_only_addressing,
-            });
+            let manager =
+                LinkManagerConfig::Ifupdown(IfupdownLinkFiles { paths, has_only_addressing });
             format_commands_for_fixture_br0(|bridge_config| {
                 manager.format_bridge_commands(&link, bridge_config)
             })
@@ -311,13 +292,7 @@ mod tests {
             has_other_settings: false,
             sources: vec!["d/*".into(), "e/*".into()],
         };
-        assert_eq!(
-            parse_link_from_interfaces_file(text, "eth0"),
-            expected(true, true)
-        );
-        assert_eq!(
-            parse_link_from_interfaces_file(text, "eth1"),
-            expected(false, false)
-        );
+        assert_eq!(parse_link_from_interfaces_file(text, "eth0"), expected(true, true));
+        assert_eq!(parse_link_from_interfaces_file(text, "eth1"), expected(false, false));
     }
 }

@@ -46,11 +46,7 @@ impl std::fmt::Display for NetworkManagerAdvice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.problem)?;
         if !self.commands.is_empty() {
-            write!(
-                f,
-                "\nhint: run these commands as root:\n  {}",
-                self.commands.join("\n  ")
-            )?;
+            write!(f, "\nhint: run these commands as root:\n  {}", self.commands.join("\n  "))?;
         }
         Ok(())
     }
@@ -101,24 +97,15 @@ pub fn detect_link_manager(link: &Link) -> LinkManagementState {
         LinkManagementState::WithoutAddresses => 2,
         LinkManagementState::WithAddresses(_) => 3,
     };
-    let detectors = [
-        ifupdown::detect_management,
-        nm::detect_management,
-        networkd::detect_management,
-    ];
-    detectors
-        .into_iter()
-        .map(|detect| detect(link))
-        .max_by_key(rank)
-        .unwrap_or_default()
+    let detectors =
+        [ifupdown::detect_management, nm::detect_management, networkd::detect_management];
+    detectors.into_iter().map(|detect| detect(link)).max_by_key(rank).unwrap_or_default()
 }
 
 /// Returns whether a link is a wired Ethernet NIC, as opposed to a link that a manager has to
 /// create. A veth counts as such a NIC.
 fn is_ethernet(link: &Link) -> bool {
-    let wireless_path = Path::new("/sys/class/net")
-        .join(&link.name)
-        .join("phy80211");
+    let wireless_path = Path::new("/sys/class/net").join(&link.name).join("phy80211");
     matches!(link.kind.as_deref(), None | Some("veth"))
         && link.hardware == libc::ARPHRD_ETHER
         && !wireless_path.exists()

@@ -90,21 +90,14 @@ pub fn format_bridge_setup_commands(
         // Append the NIC's addressing keys to the bridge's entry. At each top-level key of the
         // NIC's YAML, awk sets `own` to whether it is an addressing key. While `own` is set, it
         // prints the lines, indented to fit.
-        format!(
-            "{} >>{}",
-            command!(..get, "| awk", awk_script),
-            quote_word(&path)
-        ),
+        format!("{} >>{}", command!(..get, "| awk", awk_script), quote_word(&path)),
         format_clear_addressing_command(netplan_id),
         "netplan apply".into(),
     ]
 }
 
 pub fn format_drop_ips_and_apply_commands(netplan_id: &str) -> Vec<String> {
-    vec![
-        format_clear_addressing_command(netplan_id),
-        "netplan apply".into(),
-    ]
+    vec![format_clear_addressing_command(netplan_id), "netplan apply".into()]
 }
 
 #[cfg(test)]
@@ -115,14 +108,8 @@ mod tests {
     fn a_generated_file_names_its_entry() {
         for (path, expected) in [
             ("/run/systemd/network/10-netplan-id0.network", Some("id0")),
-            (
-                "/run/NetworkManager/system-connections/netplan-eth0.nmconnection",
-                Some("eth0"),
-            ),
-            (
-                "/run/NetworkManager/system-connections/netplan-NM-1.nmconnection",
-                None,
-            ),
+            ("/run/NetworkManager/system-connections/netplan-eth0.nmconnection", Some("eth0")),
+            ("/run/NetworkManager/system-connections/netplan-NM-1.nmconnection", None),
             ("/etc/systemd/network/10-netplan-eth0.network", None),
         ] {
             assert_eq!(id_from_generated_file(path.as_ref()), expected);

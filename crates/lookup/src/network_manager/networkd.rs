@@ -51,16 +51,11 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     if admin_state == Some("unmanaged") {
         return LinkManagementState::Unmanaged;
     }
-    let Some(path) = link_state_file
-        .get(NO_SECTION, "NETWORK_FILE")
-        .map(PathBuf::from)
-    else {
+    let Some(path) = link_state_file.get(NO_SECTION, "NETWORK_FILE").map(PathBuf::from) else {
         return LinkManagementState::Undecided;
     };
 
-    let drop_ins = link_state_file
-        .get(NO_SECTION, "NETWORK_FILE_DROPINS")
-        .unwrap_or_default();
+    let drop_ins = link_state_file.get(NO_SECTION, "NETWORK_FILE_DROPINS").unwrap_or_default();
     let settings = read_with_drop_ins(&path, drop_ins);
     if !has_address_config(&settings) {
         return LinkManagementState::WithoutAddresses;
@@ -107,9 +102,7 @@ impl NetworkdConfig {
         &self,
         bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        let ProposedManagerBridgeConfig {
-            bridge, nic, mac, ..
-        } = bridge_config;
+        let ProposedManagerBridgeConfig { bridge, nic, mac, .. } = bridge_config;
         let Some(path_prefix) = path_prefix_sorting_before(&self.path) else {
             return Vec::new();
         };
@@ -195,12 +188,7 @@ pub fn format_unmanage_commands<'a>(
         let path = format!("{prefix}-{}.network", pattern.trim_end_matches('?'));
         format_write_file_command(
             &path,
-            [
-                "[Match]",
-                &format!("Name={pattern}"),
-                "[Link]",
-                "Unmanaged=yes",
-            ],
+            ["[Match]", &format!("Name={pattern}"), "[Link]", "Unmanaged=yes"],
         )
     };
     let commands = patterns.into_iter().map(write_file_command);
@@ -243,9 +231,7 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
     }
     // The new files must sort before all of those files, so take the first by name. If there is
     // none, no advice is needed.
-    let path = catching_files
-        .into_iter()
-        .min_by_key(|path| path.file_name())?;
+    let path = catching_files.into_iter().min_by_key(|path| path.file_name())?;
 
     let problem = format!(
         "`{}` matches netpipe's links too: systemd-networkd takes them out of their bridges, \
@@ -253,11 +239,7 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
         path.display()
     );
     let commands = format_unmanage_commands(path, caught_patterns);
-    Some(NetworkManagerAdvice::new(
-        problem,
-        commands,
-        "narrow its [Match]",
-    ))
+    Some(NetworkManagerAdvice::new(problem, commands, "narrow its [Match]"))
 }
 
 /// Reads all `.network` files in the order in which networkd tries them. A file replaces one with
@@ -273,10 +255,7 @@ fn read_network_files() -> Vec<(PathBuf, IniFile)> {
             }
         }
     }
-    paths_by_name
-        .into_values()
-        .map(|path| (path.clone(), IniFile::read(path)))
-        .collect()
+    paths_by_name.into_values().map(|path| (path.clone(), IniFile::read(path))).collect()
 }
 
 /// Returns the file that networkd would use for a link, unless that file names the link explicitly
@@ -288,9 +267,8 @@ fn find_catch_all_file<'f>(
 ) -> Option<&'f Path> {
     // A pattern stands for many names, so try one name that fits it.
     let name = name_pattern.replace('?', "0");
-    let (path, settings) = files
-        .iter()
-        .find(|(_, settings)| match_section_applies(settings, &name, kind))?;
+    let (path, settings) =
+        files.iter().find(|(_, settings)| match_section_applies(settings, &name, kind))?;
 
     // A file that lists this very name was written for the link on purpose.
     let is_named_explicitly = settings
@@ -334,29 +312,15 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
         "veth" | "macvlan" | "ipvlan" | "gretap" | "ip6gretap" => "ether",
         other => other,
     };
-    let link_properties = [
-        ("Name", name),
-        ("Kind", kind),
-        ("Driver", kind),
-        ("Type", device_type),
-    ];
-    let is_known = |key: &str| {
-        link_properties
-            .iter()
-            .any(|(known_key, _)| *known_key == key)
-    };
+    let link_properties = [("Name", name), ("Kind", kind), ("Driver", kind), ("Type", device_type)];
+    let is_known = |key: &str| link_properties.iter().any(|(known_key, _)| *known_key == key);
 
     // A key such as `MACAddress` cannot be evaluated for a link that does not exist yet.
-    let keys: Vec<&str> = settings
-        .section_entries("Match")
-        .map(|(key, _)| key)
-        .collect();
+    let keys: Vec<&str> = settings.section_entries("Match").map(|(key, _)| key).collect();
     if keys.is_empty() || !keys.into_iter().all(is_known) {
         return false;
     }
-    link_properties
-        .iter()
-        .all(|(key, value)| match_key_accepts(settings, key, value))
+    link_properties.iter().all(|(key, value)| match_key_accepts(settings, key, value))
 }
 
 #[cfg(test)]
@@ -376,11 +340,7 @@ mod tests {
             ("/run/0-eth0.network", None),
         ] {
             let path = prefix.map(|prefix| format!("/etc/systemd/network/{prefix}"));
-            assert_eq!(
-                path_prefix_sorting_before(user_file.as_ref()),
-                path,
-                "{user_file}"
-            );
+            assert_eq!(path_prefix_sorting_before(user_file.as_ref()), path, "{user_file}");
         }
     }
 
@@ -394,11 +354,7 @@ mod tests {
             ("[Network]\nDHCP=yes\nBridge=br0", false),
             ("[Network]\nKeepMaster=yes", false),
         ] {
-            assert_eq!(
-                has_address_config(&IniFile::parse(text)),
-                expected,
-                "{text}"
-            );
+            assert_eq!(has_address_config(&IniFile::parse(text)), expected, "{text}");
         }
     }
 
@@ -410,11 +366,8 @@ mod tests {
             settings: IniFile::default(),
         });
         for (kind, expects_no_commands) in [("veth", false), ("bond", true), ("vlan", true)] {
-            let link = Link {
-                kind: Some(kind.into()),
-                hardware: libc::ARPHRD_ETHER,
-                ..Link::default()
-            };
+            let link =
+                Link { kind: Some(kind.into()), hardware: libc::ARPHRD_ETHER, ..Link::default() };
             let lines = format_commands_for_fixture_br0(|bridge_config| {
                 manager.format_bridge_commands(&link, bridge_config)
             });
@@ -438,11 +391,7 @@ mod tests {
             ("", false),
         ] {
             let settings = IniFile::parse(&format!("[Match]\n{lines}"));
-            assert_eq!(
-                match_section_applies(&settings, "np00", "veth"),
-                expected,
-                "{lines}"
-            );
+            assert_eq!(match_section_applies(&settings, "np00", "veth"), expected, "{lines}");
         }
     }
 

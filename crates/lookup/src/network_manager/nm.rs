@@ -51,17 +51,13 @@ fn find_profile(link: &Link, active_uuid: Option<&str>) -> Option<NmProfile> {
     // Find a bridge's profile by interface name: the device state names a profile only once it is
     // active, and a bridge's profile needs a port to become active.
     if link.is_bridge()
-        && let Some(profile) = profiles
-            .iter()
-            .find(|profile| profile.autoconnects(&link.name))
+        && let Some(profile) = profiles.iter().find(|profile| profile.autoconnects(&link.name))
     {
         return Some(profile.clone());
     }
 
     let active_uuid = active_uuid?;
-    profiles
-        .into_iter()
-        .find(|profile| profile.connection_setting("uuid") == Some(active_uuid))
+    profiles.into_iter().find(|profile| profile.connection_setting("uuid") == Some(active_uuid))
 }
 
 fn read_profiles() -> Vec<NmProfile> {
@@ -69,15 +65,8 @@ fn read_profiles() -> Vec<NmProfile> {
     let directory_listings = roots.map(|root| {
         config_files::list_dir_sorted(format!("{root}/NetworkManager/system-connections"))
     });
-    let read_profile = |path| NmProfile {
-        settings: IniFile::read(&path),
-        path,
-    };
-    directory_listings
-        .into_iter()
-        .flatten()
-        .map(read_profile)
-        .collect()
+    let read_profile = |path| NmProfile { settings: IniFile::read(&path), path };
+    directory_listings.into_iter().flatten().map(read_profile).collect()
 }
 
 impl NmProfile {
@@ -98,10 +87,8 @@ impl NmProfile {
 
     /// Returns whether the profile is known to be for Ethernet without 802.1X.
     pub(super) fn is_plain_ethernet(&self) -> bool {
-        matches!(
-            self.connection_setting("type"),
-            Some("ethernet" | "802-3-ethernet" | "veth")
-        ) && self.settings.section_entries("802-1x").next().is_none()
+        matches!(self.connection_setting("type"), Some("ethernet" | "802-3-ethernet" | "veth"))
+            && self.settings.section_entries("802-1x").next().is_none()
     }
 
     /// Returns whether the profile gives the link IPv4 or IPv6 addresses, and does not make it a
@@ -136,10 +123,7 @@ impl NmProfile {
                     // `10.1.0.0/16 10.0.0.9 table=7`.
                     let options = self.settings.get(family, &format!("{key}_options"));
                     let route = [value].into_iter().chain(options).collect::<Vec<_>>();
-                    push_setting(
-                        &format!("+{family}.routes"),
-                        &route.join(",").replace(',', " "),
-                    );
+                    push_setting(&format!("+{family}.routes"), &route.join(",").replace(',', " "));
                 }
                 "routing-rule" => push_setting(&format!("+{family}.routing-rules"), value),
                 // A route's options have already been added together with the route.
@@ -231,15 +215,9 @@ fn format_device_conf_command(bridge: &str, nic: &str) -> String {
 }
 
 pub fn format_unmanage_commands(nic: &IfName) -> Vec<String> {
-    let lines = [
-        "[keyfile]",
-        &format!("unmanaged-devices+=interface-name:{nic}"),
-    ];
+    let lines = ["[keyfile]", &format!("unmanaged-devices+=interface-name:{nic}")];
     vec![
-        format_write_file_command(
-            &format!("/etc/NetworkManager/conf.d/netpipe-{nic}.conf"),
-            lines,
-        ),
+        format_write_file_command(&format!("/etc/NetworkManager/conf.d/netpipe-{nic}.conf"), lines),
         "nmcli general reload conf".into(),
     ]
 }
@@ -250,10 +228,7 @@ mod tests {
     use super::{IniFile, NmProfile};
 
     fn parse_profile(text: &str) -> NmProfile {
-        NmProfile {
-            settings: IniFile::parse(text),
-            ..NmProfile::default()
-        }
+        NmProfile { settings: IniFile::parse(text), ..NmProfile::default() }
     }
 
     #[test]

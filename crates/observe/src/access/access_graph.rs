@@ -90,10 +90,7 @@ impl CollectedDenyLogs {
         // A flow is not drawn if its container is gone, or if `netpipe trace` may have sent all of
         // its packets.
         flows.retain(|flow| flow.owner.is_some() && !flow.is_only_trace_probes());
-        Ok(tenants
-            .into_iter()
-            .map(|tenant| self.build_tenant_graph(tenant, &flows))
-            .collect())
+        Ok(tenants.into_iter().map(|tenant| self.build_tenant_graph(tenant, &flows)).collect())
     }
 
     fn build_tenant_graph(
@@ -107,9 +104,8 @@ impl CollectedDenyLogs {
         let mut nodes_by_source = NodesBySource::new();
         for (name, attachments) in &services {
             let index = builder.add_service_node(name, attachments);
-            for source in attachments
-                .iter()
-                .flat_map(|attachment| attachment.inbound_source_names())
+            for source in
+                attachments.iter().flat_map(|attachment| attachment.inbound_source_names())
             {
                 nodes_by_source.entry(source).or_default().insert(index);
             }
@@ -131,10 +127,7 @@ impl CollectedDenyLogs {
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for attachment in &self.attachments.all {
             if attachment.tenant == *tenant {
-                services
-                    .entry(attachment.label.as_str())
-                    .or_default()
-                    .push(attachment);
+                services.entry(attachment.label.as_str()).or_default().push(attachment);
             }
         }
         services
@@ -204,11 +197,7 @@ impl AccessGraphBuilder {
             edge.ports.sort_by_cached_key(sort_key);
             edge.ports.dedup();
         }
-        AccessGraph {
-            tenant: tenant.to_string(),
-            nodes: self.nodes,
-            edges,
-        }
+        AccessGraph { tenant: tenant.to_string(), nodes: self.nodes, edges }
     }
 
     /// Adds the node of a service, and returns its index. If the replicas' access lists differ, the
@@ -226,13 +215,9 @@ impl AccessGraphBuilder {
         let containers =
             replicas().map(|attachment| (attachment.host(), &attachment.record.owner.target));
         node.containers = BTreeSet::from_iter(containers).len();
-        node.hosts = replicas()
-            .map(|attachment| attachment.host().to_owned())
-            .collect();
+        node.hosts = replicas().map(|attachment| attachment.host().to_owned()).collect();
         let balanced_services = replicas().flat_map(|attachment| attachment.record.services());
-        node.services = balanced_services
-            .map(|service| service.name.to_string())
-            .collect();
+        node.services = balanced_services.map(|service| service.name.to_string()).collect();
         node.inbound =
             replicas().find_map(|attachment| Some(attachment.inbound.as_ref()?.to_string()));
         node.outbound =
@@ -275,10 +260,7 @@ impl AccessGraphBuilder {
         let mut destinations_by_owner: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for flow in flows {
             if matches!(flow.peer, FlowClientOrDestination::Destination(_)) {
-                destinations_by_owner
-                    .entry(&flow.owner_name)
-                    .or_default()
-                    .insert(&flow.peer_name);
+                destinations_by_owner.entry(&flow.owner_name).or_default().insert(&flow.peer_name);
             }
         }
 
@@ -320,17 +302,13 @@ fn peer_node_of_flow(
         // thousands.
         FlowClientOrDestination::Client(client) => {
             let is_public = client.matching_sources.contains(&InboundSource::Internet);
-            let source = if is_public {
-                InboundSource::Internet
-            } else {
-                client.preferred_source()
-            };
+            let source =
+                if is_public { InboundSource::Internet } else { client.preferred_source() };
             (AccessNodeKind::Client, source.to_string())
         }
-        FlowClientOrDestination::Destination(to) if merge_destinations => (
-            AccessNodeKind::Destination,
-            to.widest_destination().to_string(),
-        ),
+        FlowClientOrDestination::Destination(to) if merge_destinations => {
+            (AccessNodeKind::Destination, to.widest_destination().to_string())
+        }
         FlowClientOrDestination::Destination(_) => {
             (AccessNodeKind::Destination, flow.peer_name.clone())
         }

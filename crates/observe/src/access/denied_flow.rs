@@ -35,11 +35,7 @@ pub(super) struct DeniedFlowWithContainers<'s> {
 
 impl DeniedFlowWithContainers<'_> {
     pub fn verdict(&self) -> AccessVerdict {
-        if self.flow.is_watched {
-            AccessVerdict::Watched
-        } else {
-            AccessVerdict::Denied
-        }
+        if self.flow.is_watched { AccessVerdict::Watched } else { AccessVerdict::Denied }
     }
 
     pub fn is_only_trace_probes(&self) -> bool {
@@ -87,9 +83,8 @@ impl CollectedDenyLogs {
                     to.and_then(|to| probes.get(&(&flow.tenant, from, to, flow.traffic)));
                 resolved.probe_packets = probe_packets.copied().unwrap_or_default();
 
-                let current_verdict = resolved
-                    .owner
-                    .map(|owner| owner.verdict_for(&resolved.peer, flow.traffic));
+                let current_verdict =
+                    resolved.owner.map(|owner| owner.verdict_for(&resolved.peer, flow.traffic));
                 // A flow whose container is gone has no list to check against, and is kept.
                 if current_verdict != Some(AccessVerdict::Allowed) {
                     still_denied.push(resolved);
@@ -119,28 +114,13 @@ impl CollectedDenyLogs {
                     }
                     FlowClientOrDestination::Destination(_) => false,
                 };
-                let name = if is_host {
-                    InboundSource::Host.to_string()
-                } else {
-                    ip.to_string()
-                };
+                let name = if is_host { InboundSource::Host.to_string() } else { ip.to_string() };
                 (peer, name)
             }
-            LoggedPeer::Destination {
-                address,
-                names,
-                is_nearby,
-            } => {
-                let to = OutboundPeer {
-                    address,
-                    names,
-                    is_nearby,
-                };
+            LoggedPeer::Destination { address, names, is_nearby } => {
+                let to = OutboundPeer { address, names, is_nearby };
                 let name = to.preferred_destinations().first().map(ToString::to_string);
-                (
-                    FlowClientOrDestination::Destination(to),
-                    name.unwrap_or_default(),
-                )
+                (FlowClientOrDestination::Destination(to), name.unwrap_or_default())
             }
         };
 

@@ -102,8 +102,7 @@ impl LoggedFlow {
 /// Publishes this host's deny log in the store, in response to another host's query.
 pub fn publish_deny_log(ctx: &Context) -> Result<()> {
     let value = encode(&HostDenyLog::read(ctx)?.truncate_for_response())?;
-    ctx.records
-        .publish_query_response(HostQueryKind::Denied, value)
+    ctx.records.publish_query_response(HostQueryKind::Denied, value)
 }
 
 impl HostDenyLog {
@@ -162,18 +161,13 @@ impl HostDenyLog {
         let mut lookups_by_client = BTreeMap::new();
         for client_lookups in lookups {
             if client_lookups.tenant == *tenant {
-                lookups_by_client.extend(
-                    client_lookups
-                        .clients
-                        .iter()
-                        .map(|ip| (*ip, client_lookups)),
-                );
+                lookups_by_client
+                    .extend(client_lookups.clients.iter().map(|ip| (*ip, client_lookups)));
             }
         }
         for entry in entries {
             let client_lookups = lookups_by_client.get(&entry.from).copied();
-            self.flows
-                .push(log_entry_to_flow(tenant, entry, lan, client_lookups));
+            self.flows.push(log_entry_to_flow(tenant, entry, lan, client_lookups));
         }
     }
 
@@ -272,10 +266,7 @@ fn find_rate_limited_containers(entries: &[DeniedFlowLogEntry]) -> Vec<IpAddr> {
     }
 
     group_sizes.retain(|_, count| *count >= DENY_LOG_BURST);
-    group_sizes
-        .into_keys()
-        .map(|group| group.container_ip)
-        .collect()
+    group_sizes.into_keys().map(|group| group.container_ip).collect()
 }
 
 /// One of the four nftables sets that hold a router's log.
@@ -290,15 +281,11 @@ struct LogSet {
 fn is_any_log_set_full(entries: &[DeniedFlowLogEntry]) -> bool {
     let mut set_sizes = BTreeMap::new();
     for entry in entries {
-        let log_set = LogSet {
-            is_ipv6: container_ip_of_entry(entry).is_ipv6(),
-            has_ports: entry.port != 0,
-        };
+        let log_set =
+            LogSet { is_ipv6: container_ip_of_entry(entry).is_ipv6(), has_ports: entry.port != 0 };
         *set_sizes.entry(log_set).or_insert(0) += 1;
     }
-    set_sizes
-        .values()
-        .any(|count| *count >= MAX_DENY_LOG_ENTRIES)
+    set_sizes.values().any(|count| *count >= MAX_DENY_LOG_ENTRIES)
 }
 
 fn container_ip_of_entry(entry: &DeniedFlowLogEntry) -> IpAddr {
@@ -319,10 +306,9 @@ fn log_entry_to_flow(
     let from = entry.from;
     let to = entry.to;
     let (container_ip, peer) = match entry.direction {
-        AccessDirection::In if entry.is_from_outside => (
-            to,
-            LoggedPeer::Outside(from, ExternalClientZone::all_containing(lan, from)),
-        ),
+        AccessDirection::In if entry.is_from_outside => {
+            (to, LoggedPeer::Outside(from, ExternalClientZone::all_containing(lan, from)))
+        }
         AccessDirection::In => (to, LoggedPeer::Member(from)),
         AccessDirection::Out => {
             let names = lookups.and_then(|lookup| lookup.resolved.get(&to));
@@ -392,11 +378,7 @@ mod tests {
 
         let mut flows = Vec::from_iter((1..=10_000).map(|port| flow("10.1.0.5", port, 100)));
         flows.push(flow("10.1.0.6", 80, 1));
-        let log = HostDenyLog {
-            version: RECORD_VERSION,
-            flows,
-            ..HostDenyLog::default()
-        };
+        let log = HostDenyLog { version: RECORD_VERSION, flows, ..HostDenyLog::default() };
 
         let value = encode(&log.truncate_for_response()).unwrap();
         // The limit applies to the flows. The other fields add a few bytes.

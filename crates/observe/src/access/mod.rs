@@ -80,8 +80,7 @@ impl CollectedDenyLogs {
     fn add_gap(&mut self, host: &str, reason: &str) {
         let host = host.to_owned();
         let reason = format!("host `{}` {reason}", escape_and_truncate(&host));
-        self.gaps
-            .push(HostWithIncompleteDenyLog { host, why: reason });
+        self.gaps.push(HostWithIncompleteDenyLog { host, why: reason });
     }
 
     /// Fetches the deny logs of other hosts. A host is queried if its agent is running and it has a
@@ -114,10 +113,7 @@ impl CollectedDenyLogs {
             } else {
                 "did not respond in time".to_owned()
             };
-            self.add_gap(
-                &host,
-                &format!("{reason}; run `netpipe denied` on that host"),
-            );
+            self.add_gap(&host, &format!("{reason}; run `netpipe denied` on that host"));
         }
         Ok(())
     }
@@ -137,8 +133,7 @@ impl CollectedDenyLogs {
 
     fn query_and_store_logs(&mut self, ctx: &Context, hosts: &BTreeSet<String>) -> Result<()> {
         let responses =
-            ctx.records
-                .publish_query_and_wait(HostQueryKind::Denied, hosts, &ctx.interrupt)?;
+            ctx.records.publish_query_and_wait(HostQueryKind::Denied, hosts, &ctx.interrupt)?;
         for (host, value) in responses {
             if let Ok(log) = decode(&keys::query_response_key(&host), &value) {
                 self.logs.insert(host, log);
@@ -161,9 +156,8 @@ impl CollectedDenyLogs {
 
         let ended = self.logs.values().flat_map(|log| &log.ended);
         let relevant = ended.filter(|record| {
-            let is_logged = record
-                .tenant_addresses()
-                .any(|address| logged_addresses.contains(&address));
+            let is_logged =
+                record.tenant_addresses().any(|address| logged_addresses.contains(&address));
             let is_compose_service = record.dns.as_ref().is_some_and(|dns| dns.compose.is_some());
             let has_compose_labels = is_compose_service && !record.own_access_lists().is_empty();
             is_logged || has_compose_labels
@@ -218,25 +212,18 @@ impl CollectedDenyLogs {
     /// Fails if no tenant on any host has a container or service that matches `target`.
     pub fn require_known_target(&self, target: &Target) -> Result<()> {
         let attachments = &self.attachments.all;
-        if attachments
-            .iter()
-            .any(|attachment| attachment.matches_target(target))
-        {
+        if attachments.iter().any(|attachment| attachment.matches_target(target)) {
             return Ok(());
         }
 
         let name = target.to_string();
-        let names = attachments
-            .iter()
-            .map(|attachment| attachment.label.as_str());
+        let names = attachments.iter().map(|attachment| attachment.label.as_str());
         let hint = match find_similar_name(&name, names) {
             Some(similar) => format!("did you mean `{similar}`?"),
             None => "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
         };
         let name = escape_and_truncate(&name);
-        Err(
-            Error::not_found(format!("no tenant has a container or service `{name}`"))
-                .with_hint(hint),
-        )
+        Err(Error::not_found(format!("no tenant has a container or service `{name}`"))
+            .with_hint(hint))
     }
 }

@@ -75,9 +75,7 @@ impl CollectedDenyLogs {
         let mut suggestions = Vec::new();
         for ServiceGroup { attachments, flows } in groups.values() {
             if let Some(target) = target
-                && !attachments
-                    .iter()
-                    .any(|attachment| attachment.matches_target(target))
+                && !attachments.iter().any(|attachment| attachment.matches_target(target))
             {
                 continue;
             }
@@ -86,9 +84,7 @@ impl CollectedDenyLogs {
             // identical, because a container's label applies to all of its links.
             let mut first_by_tenant = BTreeMap::new();
             for attachment in attachments {
-                first_by_tenant
-                    .entry(&attachment.tenant)
-                    .or_insert(*attachment);
+                first_by_tenant.entry(&attachment.tenant).or_insert(*attachment);
             }
             for first_attachment in first_by_tenant.into_values() {
                 if let Some(suggestion) =
@@ -114,9 +110,8 @@ fn suggest_access_lists_for_service(
     // With nothing watched and nothing logged, there is nothing to change. Lists from Compose
     // labels are repeated anyway, so that an override file keeps them.
     let is_repeated = !lists.is_watched() && flows.is_empty();
-    let has_access_labels = attachments
-        .iter()
-        .any(|attachment| attachment.has_compose_access_labels());
+    let has_access_labels =
+        attachments.iter().any(|attachment| attachment.has_compose_access_labels());
     if is_repeated && !has_access_labels {
         return None;
     }
@@ -126,9 +121,8 @@ fn suggest_access_lists_for_service(
 
     // A host has no labels, so it gets a command instead, which sets only the inbound list.
     let mut command = None;
-    if let Some(host_attachment) = attachments
-        .iter()
-        .find(|attachment| attachment.record.is_host_target())
+    if let Some(host_attachment) =
+        attachments.iter().find(|attachment| attachment.record.is_host_target())
     {
         command = format_host_command(host_attachment, lists.inbound.as_ref());
         lists.outbound = None;
@@ -155,11 +149,7 @@ fn format_host_command(
 ) -> Option<String> {
     let network = host.record.network.as_ref()?;
     let list = inbound?;
-    Some(
-        command!("netpipe attach host", format!("net:{network}"), "--in")
-            .quoted(list)
-            .to_string(),
-    )
+    Some(command!("netpipe attach host", format!("net:{network}"), "--in").quoted(list).to_string())
 }
 
 /// The access lists of a service. A list is `None` if no replica has one.
@@ -170,12 +160,9 @@ struct ServiceLists {
 
 impl ServiceLists {
     fn current(attachments: &[&AttachmentWithAccessLists]) -> Self {
-        let inbound_lists = attachments
-            .iter()
-            .filter_map(|attachment| attachment.inbound.as_ref());
-        let outbound_lists = attachments
-            .iter()
-            .filter_map(|attachment| attachment.outbound.as_ref());
+        let inbound_lists = attachments.iter().filter_map(|attachment| attachment.inbound.as_ref());
+        let outbound_lists =
+            attachments.iter().filter_map(|attachment| attachment.outbound.as_ref());
         Self {
             inbound: merge_current_lists_of_replicas(inbound_lists),
             outbound: merge_current_lists_of_replicas(outbound_lists),
@@ -192,10 +179,7 @@ impl ServiceLists {
     fn extend_to_allow(&mut self, flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
         let mut clients = Vec::new();
         let mut destinations = Vec::new();
-        for denied in flows
-            .iter()
-            .filter(|denied| LeftOutReason::of(denied).is_none())
-        {
+        for denied in flows.iter().filter(|denied| LeftOutReason::of(denied).is_none()) {
             let traffic = denied.flow.traffic;
             match &denied.peer {
                 FlowClientOrDestination::Client(client) => clients.push((client, traffic)),
@@ -228,9 +212,9 @@ fn format_precision_note(
             "`{direction}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
              entries"
         )),
-        ListExtensionPrecision::Full => Some(format!(
-            "`{direction}` has no room for the traffic that was seen"
-        )),
+        ListExtensionPrecision::Full => {
+            Some(format!("`{direction}` has no room for the traffic that was seen"))
+        }
         ListExtensionPrecision::Exact => None,
     }
 }
@@ -307,9 +291,8 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
     for denied in flows {
         match LeftOutReason::of(denied) {
             Some(reason) => {
-                let entries = entries_by_heading
-                    .entry(reason.note_heading().to_owned())
-                    .or_default();
+                let entries =
+                    entries_by_heading.entry(reason.note_heading().to_owned()).or_default();
                 entries.insert(reason.format_flow(denied));
             }
             None => suggested_flows.push(denied),
@@ -354,9 +337,7 @@ fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String
     if is_inbound_ping(denied) {
         // An entry without ports would open all ports, so the entry for a ping has a placeholder
         // port.
-        headings.push(format!(
-            "port {PING_PLACEHOLDER_PORT} stands for the pings of"
-        ));
+        headings.push(format!("port {PING_PLACEHOLDER_PORT} stands for the pings of"));
     } else if traffic == TrafficProtocolPort::Lookup {
         headings.push("only the name was seen, so add the port:".into());
     } else if !matches!(traffic, TrafficProtocolPort::Port(..)) {

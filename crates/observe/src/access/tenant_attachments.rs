@@ -95,10 +95,7 @@ impl FlowClientOrDestination {
         let by_address = is_public.then(|| InboundSource::Subnet(address.into()));
         let zones = zones.iter().map(|zone| zone.to_inbound_source());
         let matching_sources = by_address.into_iter().chain(zones).collect();
-        Self::Client(InboundClient {
-            address,
-            matching_sources,
-        })
+        Self::Client(InboundClient { address, matching_sources })
     }
 
     /// Returns whether the peer is a client whose real address was hidden by masquerading on the
@@ -143,10 +140,7 @@ pub enum ServiceGroupKey<'a> {
     /// The replicas of a Compose service, in all tenants.
     Compose { project: &'a str, service: &'a str },
     /// Any other container, by its display name.
-    Container {
-        tenant: &'a TenantName,
-        label: &'a str,
-    },
+    Container { tenant: &'a TenantName, label: &'a str },
 }
 
 #[derive(Default)]
@@ -163,10 +157,8 @@ pub struct TenantAttachmentIndex {
 
 impl TenantAttachmentIndex {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let mut index = Self {
-            managed_networks: TenantAndNatNetworkList::read(ctx)?,
-            ..Self::default()
-        };
+        let mut index =
+            Self { managed_networks: TenantAndNatNetworkList::read(ctx)?, ..Self::default() };
         if index.managed_networks.tenants().is_empty() {
             return Ok(index);
         }
@@ -309,16 +301,13 @@ impl TenantAttachmentIndex {
         tenant: &TenantName,
         ip: IpAddr,
     ) -> Option<&AttachmentWithAccessLists> {
-        self.all
-            .get(*self.index_by_address.get(&(tenant.clone(), ip))?)
+        self.all.get(*self.index_by_address.get(&(tenant.clone(), ip))?)
     }
 
     /// Returns the name of the container that has this address in the tenant, even if the container
     /// has stopped.
     pub fn name_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&str> {
-        let indexed_label = self
-            .find_by_address(tenant, ip)
-            .map(|attachment| &attachment.label);
+        let indexed_label = self.find_by_address(tenant, ip).map(|attachment| &attachment.label);
         let name = indexed_label.or_else(|| self.stopped.get(&(tenant.clone(), ip)));
         name.map(String::as_str)
     }
@@ -338,8 +327,7 @@ impl TenantAttachmentIndex {
             Some(attachment) => attachment.inbound_source_names(),
             // A stopped container is known by just its name.
             None => Vec::from_iter(
-                self.name_by_address(tenant, address)
-                    .and_then(InboundSource::from_container_name),
+                self.name_by_address(tenant, address).and_then(InboundSource::from_container_name),
             ),
         };
         if matching_sources.is_empty() {
@@ -348,10 +336,7 @@ impl TenantAttachmentIndex {
         if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
             matching_sources.push(InboundSource::Network(network.name.clone()));
         }
-        FlowClientOrDestination::Client(InboundClient {
-            address,
-            matching_sources,
-        })
+        FlowClientOrDestination::Client(InboundClient { address, matching_sources })
     }
 
     pub fn tenants(&self) -> BTreeSet<&TenantName> {
@@ -391,11 +376,7 @@ impl AttachmentWithAccessLists {
     /// that do not come from its image.
     pub fn has_compose_access_labels(&self) -> bool {
         self.record.compose_project_and_service().is_some()
-            && !self
-                .record
-                .own_access_lists()
-                .without_image_lists()
-                .is_empty()
+            && !self.record.own_access_lists().without_image_lists().is_empty()
     }
 
     /// Returns whether `target` refers to this container: by display name, Compose project, alias,
@@ -407,19 +388,13 @@ impl AttachmentWithAccessLists {
         };
 
         let id = self.record.container.as_deref().unwrap_or_default();
-        let project = self
-            .record
-            .compose_project_and_service()
-            .map(|(project, _)| project);
+        let project = self.record.compose_project_and_service().map(|(project, _)| project);
         let is_id_prefix = name.len() >= SHORT_CONTAINER_ID_LEN && id.starts_with(name.as_str());
 
         self.label.eq_ignore_ascii_case(name)
             || project == Some(name)
             || targets::aliases::matches_name_or_alias(&self.record, target)
-            || self
-                .record
-                .access_list_names()
-                .contains(&name.to_ascii_lowercase())
+            || self.record.access_list_names().contains(&name.to_ascii_lowercase())
             || is_id_prefix
     }
 
@@ -431,10 +406,9 @@ impl AttachmentWithAccessLists {
         traffic: TrafficProtocolPort,
     ) -> AccessVerdict {
         let (has_entry, is_watched) = match (peer, &self.inbound, &self.outbound) {
-            (FlowClientOrDestination::Client(client), Some(list), _) => (
-                list.find_allowing_entry(client, traffic).is_some(),
-                list.watch,
-            ),
+            (FlowClientOrDestination::Client(client), Some(list), _) => {
+                (list.find_allowing_entry(client, traffic).is_some(), list.watch)
+            }
             (FlowClientOrDestination::Destination(to), _, Some(list)) => {
                 (list.find_allowing_entry(to, traffic).is_some(), list.watch)
             }
@@ -467,11 +441,7 @@ impl AttachmentWithAccessLists {
         if record.is_host_target() {
             sources.push(InboundSource::Host);
         }
-        sources.extend(
-            names
-                .into_iter()
-                .filter_map(InboundSource::from_container_name),
-        );
+        sources.extend(names.into_iter().filter_map(InboundSource::from_container_name));
         sources
     }
 
@@ -488,20 +458,13 @@ impl AttachmentWithAccessLists {
     pub fn service_group_key(&self) -> ServiceGroupKey<'_> {
         match self.record.compose_project_and_service() {
             Some((project, service)) => ServiceGroupKey::Compose { project, service },
-            None => ServiceGroupKey::Container {
-                tenant: &self.tenant,
-                label: &self.label,
-            },
+            None => ServiceGroupKey::Container { tenant: &self.tenant, label: &self.label },
         }
     }
 
     fn qualified_label(&self) -> Option<String> {
         if self.record.is_host_target() {
-            return Some(format!(
-                "{}@{}",
-                self.label,
-                escape_and_truncate(self.host())
-            ));
+            return Some(format!("{}@{}", self.label, escape_and_truncate(self.host())));
         }
         self.record
             .compose_project_and_service()

@@ -86,10 +86,7 @@ fn qdisc_error_finding(discipline: QdiscKind, error: &KernelError) -> Finding {
     );
     FindingCode::HostSetup
         .finding(label, detail)
-        .with_fix(format!(
-            "{}, or use a kernel built with {option}",
-            command!("modprobe", module)
-        ))
+        .with_fix(format!("{}, or use a kernel built with {option}", command!("modprobe", module)))
 }
 
 fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Finding {
@@ -158,13 +155,9 @@ fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Findin
     let fix = match feature {
         // The bridge module is loaded, but was built without VLAN filtering.
         KernelLinkFeature::VlanFiltering => format!("use a kernel built with {option}"),
-        _ => format!(
-            "{}, or use a kernel built with {option}",
-            command!("modprobe", module)
-        ),
+        _ => format!("{}, or use a kernel built with {option}", command!("modprobe", module)),
     };
-    code.finding(link_check_label(feature), detail)
-        .with_fix(fix)
+    code.finding(link_check_label(feature), detail).with_fix(fix)
 }
 
 const TENANTS_CHECK_LABEL: &str = "tenants";
@@ -182,9 +175,8 @@ fn is_unloaded(feature: NftFeature) -> bool {
 
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_required_nftables() -> Finding {
-    let (unloaded, loaded): (Vec<_>, Vec<_>) = NftFeature::REQUIRED
-        .into_iter()
-        .partition(|feature| is_unloaded(*feature));
+    let (unloaded, loaded): (Vec<_>, Vec<_>) =
+        NftFeature::REQUIRED.into_iter().partition(|feature| is_unloaded(*feature));
     for feature in &unloaded {
         let module = module_of(*feature);
         if let Some(finding) =
@@ -199,9 +191,7 @@ pub fn probe_required_nftables() -> Finding {
         if unloaded.contains(&NftFeature::Tables) {
             return None;
         }
-        loaded
-            .iter()
-            .find_map(|feature| Some((*feature, feature.create_test_table().err()?)))
+        loaded.iter().find_map(|feature| Some((*feature, feature.create_test_table().err()?)))
     };
     let scratch =
         netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
@@ -240,11 +230,7 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
             libc::EPERM => "run netpipe outside a user namespace".to_owned(),
             _ => format!("use a kernel built with {kconfig_option}"),
         };
-        Some(
-            FindingCode::HostSetup
-                .finding("guards", detail)
-                .with_fix(fix),
-        )
+        Some(FindingCode::HostSetup.finding("guards", detail).with_fix(fix))
     };
 
     let probe_all = || {
@@ -255,17 +241,12 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
         if !has_tables {
             return Vec::new();
         }
-        NftFeature::OPTIONAL
-            .into_iter()
-            .filter_map(probe_feature)
-            .collect()
+        NftFeature::OPTIONAL.into_iter().filter_map(probe_feature).collect()
     };
 
     let scratch =
         netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
-    scratch
-        .and_then(|scratch| scratch.run_inside(probe_all))
-        .unwrap_or_default()
+    scratch.and_then(|scratch| scratch.run_inside(probe_all)).unwrap_or_default()
 }
 
 fn nftables_error_finding(feature: NftFeature, error: &KernelError) -> Finding {
@@ -306,10 +287,7 @@ mod tests {
         let finding = qdisc_error_finding(QdiscKind::Netem, &kernel_error(libc::ENOENT));
         assert!(finding.detail.starts_with("kernel has no netem support"));
         assert!(finding.fix.unwrap().starts_with("modprobe sch_netem"));
-        assert_eq!(
-            qdisc_error_finding(QdiscKind::Tbf, &kernel_error(libc::EPERM)).fix,
-            None
-        );
+        assert_eq!(qdisc_error_finding(QdiscKind::Tbf, &kernel_error(libc::EPERM)).fix, None);
     }
 
     #[test]
@@ -324,10 +302,7 @@ mod tests {
     #[test]
     fn another_refusal_is_not_a_missing_module() {
         let finding = link_error_finding(KernelLinkFeature::Gre, &kernel_error(libc::EPERM));
-        assert!(
-            finding.detail.contains("Operation not permitted"),
-            "{finding:?}"
-        );
+        assert!(finding.detail.contains("Operation not permitted"), "{finding:?}");
         assert_eq!(finding.fix, None);
     }
 }

@@ -27,9 +27,7 @@ pub fn run_all_checks(
 ) -> Result<Vec<Finding>> {
     let file = options.read_settings_file()?;
     let paths = SetupPaths::under_root(root);
-    let settings = options
-        .with_defaults_from(&file.options)
-        .to_settings_with_fabric()?;
+    let settings = options.with_defaults_from(&file.options).to_settings_with_fabric()?;
     let ctx = &settings.build_context(StoreAccessMode::Read, interrupt)?;
 
     let store_finding = store::check_readable(ctx).always_shown();
@@ -51,9 +49,7 @@ pub fn run_all_checks(
     let mut findings = host_kernel::check_process_capabilities();
     findings.extend(probe_findings);
     findings.extend(host_kernel::check_netns_cookie_and_mount());
-    findings.extend(settings::setting_and_permission_findings(
-        ctx, options, &file, &paths,
-    ));
+    findings.extend(settings::setting_and_permission_findings(ctx, options, &file, &paths));
     findings.extend(host_kernel::forward_policy_info_findings());
 
     let mut health_findings = health?.root_causes();

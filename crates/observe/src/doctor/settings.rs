@@ -17,10 +17,7 @@ pub fn setting_and_permission_findings(
 ) -> Vec<Finding> {
     let mut findings = vec![settings_file_finding(file)];
 
-    let entries = options
-        .with_defaults_from(&file.options)
-        .name_value_pairs()
-        .into_iter();
+    let entries = options.with_defaults_from(&file.options).name_value_pairs().into_iter();
     // Both lists have the same keys in the same order. `entries` includes the values from the file,
     // and `options` has only those from the command line and the environment.
     for ((key, value), (_, explicit_value)) in entries.zip(options.name_value_pairs()) {
@@ -29,10 +26,8 @@ pub fn setting_and_permission_findings(
             (Some(_), None) => file.option_sources.get(key).cloned().unwrap_or_default(),
             (None, None) => "default".into(),
         };
-        let Some(value) = value
-            .as_ref()
-            .map(format_setting_value)
-            .or_else(|| default_of_global_option(ctx, key))
+        let Some(value) =
+            value.as_ref().map(format_setting_value).or_else(|| default_of_global_option(ctx, key))
         else {
             continue;
         };
@@ -65,11 +60,7 @@ fn settings_file_finding(file: &SettingsFile) -> Finding {
 
 fn format_setting_value(value: &Value) -> String {
     match value {
-        Value::Array(items) => items
-            .iter()
-            .map(format_setting_value)
-            .collect::<Vec<_>>()
-            .join(","),
+        Value::Array(items) => items.iter().map(format_setting_value).collect::<Vec<_>>().join(","),
         Value::String(text) => text.escape_debug().to_string(),
         other => other.to_string(),
     }

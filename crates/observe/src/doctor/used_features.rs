@@ -35,10 +35,7 @@ impl UsedKernelFeatures {
         Ok(Self {
             attachments: registry.attachments()?.records,
             tunnels: tunnels.chain(fabric_kind).collect(),
-            has_vlan_network: managed_networks
-                .networks
-                .values()
-                .any(|spec| spec.vlan.is_some()),
+            has_vlan_network: managed_networks.networks.values().any(|spec| spec.vlan.is_some()),
             has_tenant_with_rate: !managed_networks.rates.is_empty(),
             has_tenants: !managed_networks.tenants.is_empty(),
         })
@@ -77,10 +74,7 @@ impl UsedKernelFeatures {
         if matches!(discipline, QdiscKind::Tbf) && self.has_tenant_with_rate {
             return true;
         }
-        let mut shapes = self
-            .attachments
-            .iter()
-            .filter_map(|record| record.shape.as_ref());
+        let mut shapes = self.attachments.iter().filter_map(|record| record.shape.as_ref());
         shapes.any(|shape| match discipline {
             QdiscKind::Tbf => shape.rate.is_some(),
             QdiscKind::Netem => shape.needs_netem(),

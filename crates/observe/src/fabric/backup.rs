@@ -43,9 +43,7 @@ impl LatestBackupTimes {
         // and daily backups on a host without the CA's key.
         let has_ca_key = FabricFileName::CaKey.path(&ctx.state_dir).exists();
         Ok(Self {
-            saved_at: saved
-                .filter(|backup| backup.ca == ca)
-                .map(|backup| backup.at),
+            saved_at: saved.filter(|backup| backup.ca == ca).map(|backup| backup.at),
             daily_at: if has_ca_key { daily } else { None },
         })
     }

@@ -38,21 +38,13 @@ fn find_missing_address_fault(
     membership: &FabricMembership,
 ) -> Result<Option<Finding>> {
     let host_addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
-    if host_addresses
-        .iter()
-        .any(|address| address.ip.ip() == membership.local)
-    {
+    if host_addresses.iter().any(|address| address.ip.ip() == membership.local) {
         return Ok(None);
     }
 
     let detail = format!("this host waits for its address {}", membership.local);
     let fix = "restore that address, or specify another: netpipe fabric init --advertise ADDRESS";
-    Ok(Some(new_finding_for_host(
-        FindingCode::AddressMissing,
-        &membership.name,
-        &detail,
-        fix,
-    )))
+    Ok(Some(new_finding_for_host(FindingCode::AddressMissing, &membership.name, &detail, fix)))
 }
 
 /// Returns the findings for at most one problem with the store: the first that applies.
@@ -62,12 +54,7 @@ fn find_store_faults(
     hosts: &[FabricHostStatus],
 ) -> Result<Vec<Finding>> {
     let single_finding = |code, detail: &str, fix: &str| {
-        Ok(vec![new_finding_for_host(
-            code,
-            &membership.name,
-            detail,
-            fix,
-        )])
+        Ok(vec![new_finding_for_host(code, &membership.name, detail, fix)])
     };
 
     if ctx.records.is_full() {

@@ -34,30 +34,15 @@ pub fn explain_fault_in_host_status(
     } else {
         explain_lost_tcp()
     };
-    let code = if probe.small {
-        FindingCode::PacketsLost
-    } else {
-        FindingCode::HostUnreachable
-    };
+    let code = if probe.small { FindingCode::PacketsLost } else { FindingCode::HostUnreachable };
     Some(new_finding_for_host(code, &host.name, &detail, &hint))
 }
 
 pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
-    let lost = host
-        .probe?
-        .lost_percent
-        .filter(|lost| *lost >= LOSS_THRESHOLD_PERCENT)?;
+    let lost = host.probe?.lost_percent.filter(|lost| *lost >= LOSS_THRESHOLD_PERCENT)?;
     let detail = format!("{lost} % of the packets through the tunnel are lost");
-    let hint = format!(
-        "test the network between the hosts: {}",
-        command!("ping", host.address)
-    );
-    Some(new_finding_for_host(
-        FindingCode::PacketsLost,
-        &host.name,
-        &detail,
-        &hint,
-    ))
+    let hint = format!("test the network between the hosts: {}", command!("ping", host.address));
+    Some(new_finding_for_host(FindingCode::PacketsLost, &host.name, &detail, &hint))
 }
 
 /// Returns a finding if a host whose tunnel has no known fault has a failing store member, or no
@@ -67,10 +52,7 @@ fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
     let is_agent_down = host.agent == Some(false);
 
     let (detail, hint) = if host.member_fails {
-        (
-            "its copy of the store keeps failing, or lags",
-            SEE_AGENT_LOG_HINT.to_owned(),
-        )
+        ("its copy of the store keeps failing, or lags", SEE_AGENT_LOG_HINT.to_owned())
     // Without an agent, a lagging copy is no surprise, so it is not reported.
     } else if host.member_keeps_up == Some(false) && !is_agent_down {
         (
@@ -92,11 +74,7 @@ fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
         return None;
     };
 
-    let code = if is_agent_down {
-        FindingCode::AgentDown
-    } else {
-        FindingCode::StoreLags
-    };
+    let code = if is_agent_down { FindingCode::AgentDown } else { FindingCode::StoreLags };
     Some(new_finding_for_host(code, name, detail, &hint))
 }
 
@@ -119,10 +97,7 @@ fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) ->
             command!("ping", address),
             command!("netpipe host del").operand(name)
         );
-        return Explanation {
-            detail: detail.into(),
-            hint,
-        };
+        return Explanation { detail: detail.into(), hint };
     }
 
     let transport_traffic = match overlay.port.zip(host.port) {
@@ -186,8 +161,5 @@ fn explain_lost_full_size_packets(
 fn explain_lost_tcp() -> Explanation {
     let hint = "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool \
                     -K INTERFACE tx-checksum-ip-generic off";
-    Explanation {
-        detail: "pings pass, and TCP does not".into(),
-        hint: hint.into(),
-    }
+    Explanation { detail: "pings pass, and TCP does not".into(), hint: hint.into() }
 }

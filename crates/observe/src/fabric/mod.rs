@@ -169,10 +169,7 @@ pub fn probe_hosts_and_collect_status(
 
     let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
     for host in &hosts {
-        faults.extend(explain_fault_in_host_status(
-            &membership.overlay_config(),
-            host,
-        ));
+        faults.extend(explain_fault_in_host_status(&membership.overlay_config(), host));
     }
     faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
     // Right after a join, new managers still need time to become voters, so only a full check
@@ -204,10 +201,9 @@ fn select_hosts_to_probe(
 ) -> Vec<&mut NumberedHost> {
     let other_hosts = hosts.iter_mut().filter(|host| !host.status.this_host);
     match max_hosts {
-        Some(max_hosts) => other_hosts
-            .filter(|host| host.status.agent == Some(true))
-            .take(max_hosts)
-            .collect(),
+        Some(max_hosts) => {
+            other_hosts.filter(|host| host.status.agent == Some(true)).take(max_hosts).collect()
+        }
         None => other_hosts.collect(),
     }
 }
@@ -237,15 +233,10 @@ pub fn list_and_probe_hosts(
         return Ok(Vec::new());
     };
 
-    let depth = if measure {
-        ProbeDepth::Measure
-    } else {
-        ProbeDepth::PassOrFail
-    };
+    let depth = if measure { ProbeDepth::Measure } else { ProbeDepth::PassOrFail };
     let mut hosts = list_recorded_hosts(ctx, membership)?;
-    let to_probe = hosts
-        .iter_mut()
-        .filter(|host| !host.status.this_host && should_probe(&host.status));
+    let to_probe =
+        hosts.iter_mut().filter(|host| !host.status.this_host && should_probe(&host.status));
     probe_hosts_in_parallel(ctx, &mut Vec::from_iter(to_probe), depth)?;
     Ok(hosts.into_iter().map(|host| host.status).collect())
 }
@@ -407,17 +398,12 @@ fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<V
             relay,
             member_fails: vtep.member_fails,
             member_keeps_up: None,
-            agent: running_agents
-                .as_ref()
-                .map(|running_agents| running_agents.contains_key(name)),
+            agent: running_agents.as_ref().map(|running_agents| running_agents.contains_key(name)),
             drained: drained_hosts.contains_key(name),
             mtu: overlay.inner_mtu_to_peer(vtep.mtu),
             probe: None,
         };
-        hosts.push(NumberedHost {
-            number: node.number,
-            status,
-        });
+        hosts.push(NumberedHost { number: node.number, status });
     }
     Ok(hosts)
 }
@@ -456,11 +442,7 @@ fn probe_which_voters_are_caught_up(
         .collect();
 
     let address_of = |host: &&mut FabricHostStatus| {
-        if host.this_host {
-            membership.loopback_address()
-        } else {
-            host.address
-        }
+        if host.this_host { membership.loopback_address() } else { host.address }
     };
     let addresses: Vec<_> = voters.iter().map(address_of).collect();
     let results =

@@ -101,11 +101,11 @@ pub fn probe_store_and_explain_tls_failure(
     host: &str,
 ) -> Option<(String, String)> {
     let tls = &store_config.access.tls;
-    let uses_tls = store_config.access.endpoints.iter().any(|endpoint| {
-        endpoint
-            .format_url(tls.is_configured())
-            .starts_with("https:")
-    });
+    let uses_tls = store_config
+        .access
+        .endpoints
+        .iter()
+        .any(|endpoint| endpoint.format_url(tls.is_configured()).starts_with("https:"));
     if !uses_tls {
         return None;
     }
@@ -119,15 +119,8 @@ pub fn probe_store_and_explain_tls_failure(
 
     // Treat a closed connection as a rejected client certificate too: the store may close the
     // connection before this host has read the TLS alert.
-    let refusal_messages = [
-        "fatal alert",
-        "broken pipe",
-        "connection closed",
-        "connection reset",
-    ];
-    let is_refused = refusal_messages
-        .iter()
-        .any(|message| text.to_lowercase().contains(message));
+    let refusal_messages = ["fatal alert", "broken pipe", "connection closed", "connection reset"];
+    let is_refused = refusal_messages.iter().any(|message| text.to_lowercase().contains(message));
     if !is_refused {
         return None;
     }
@@ -145,10 +138,7 @@ fn probe_store_for_error(mut store_config: SharedStoreConfig, host: &str) -> Opt
     store_config.access.dial_timeout = Duration::from_secs(1);
     store_config.access.request_timeout = Duration::from_secs(1);
 
-    store_config
-        .connect(host, None)
-        .and_then(|kv| fabric::read_fabric_record(&*kv))
-        .err()
+    store_config.connect(host, None).and_then(|kv| fabric::read_fabric_record(&*kv)).err()
 }
 
 struct ManagerProbe<'a> {
@@ -183,12 +173,7 @@ fn probe_managers<'a>(
             _ => Some(reachability::probe_tcp_port((ip, port).into())),
         };
         let name = host.map_or("a manager", |host| host.name.as_str());
-        managers.push(ManagerProbe {
-            ip,
-            name,
-            answers_ping,
-            tcp,
-        });
+        managers.push(ManagerProbe { ip, name, answers_ping, tcp });
     }
     managers
 }
@@ -197,19 +182,11 @@ fn probe_managers<'a>(
 fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
     // `member.json` holds the member's identity. Without it, the member has lost its data
     // directory.
-    if !FabricFileName::Member
-        .path(state_dir)
-        .join("member.json")
-        .exists()
-    {
+    if !FabricFileName::Member.path(state_dir).join("member.json").exists() {
         return Some("its data is missing".into());
     }
 
-    let written_at = FabricFileName::MemberError
-        .path(state_dir)
-        .metadata()
-        .ok()?
-        .mtime();
+    let written_at = FabricFileName::MemberError.path(state_dir).metadata().ok()?.mtime();
     let text = FabricFileName::MemberError.read(state_dir).ok()?;
     let is_recent = unix_now_secs().abs_diff(written_at.unsigned_abs()) < MAX_MEMBER_ERROR_AGE_SECS;
     (is_recent && !text.is_empty()).then_some(text)
@@ -246,9 +223,7 @@ fn diagnose_wrong_clock(
 ) -> Option<OutageDiagnosis> {
     // Query the last reachable manager, which is another host if possible: a host cannot detect its
     // wrong clock by connecting to itself.
-    let manager = managers
-        .iter()
-        .rfind(|manager| manager.accepts_connections())?;
+    let manager = managers.iter().rfind(|manager| manager.accepts_connections())?;
     let error = probe_manager_store_for_error(state_dir, membership.clone(), manager.ip)?;
     if !mentions_any(&error, WRONG_CLOCK_ERRORS) {
         return None;
@@ -259,11 +234,7 @@ fn diagnose_wrong_clock(
     let fix = format!(
         "compare `date` here and on {names}, and set the wrong clock: timedatectl set-ntp true"
     );
-    Some(OutageDiagnosis::because(
-        FindingCode::ClockWrong,
-        cause,
-        fix,
-    ))
+    Some(OutageDiagnosis::because(FindingCode::ClockWrong, cause, fix))
 }
 
 fn probe_manager_store_for_error(
@@ -276,9 +247,8 @@ fn probe_manager_store_for_error(
     membership.votes = false;
     membership.fabric.managers = vec![manager_ip];
 
-    let store_config = membership
-        .shared_store_config(state_dir, FabricFileName::Certificate)
-        .ok()?;
+    let store_config =
+        membership.shared_store_config(state_dir, FabricFileName::Certificate).ok()?;
     Some(probe_store_for_error(store_config, &membership.name)?.to_string())
 }
 
@@ -297,16 +267,9 @@ fn diagnose_manager_connections(
     let port = membership.fabric.client_port();
     let peer_port = membership.fabric.peer_port();
 
-    let Some(manager) = managers
-        .iter()
-        .find(|manager| !manager.accepts_connections())
-    else {
+    let Some(manager) = managers.iter().find(|manager| !manager.accepts_connections()) else {
         let names = join_with_commas(managers.iter().map(|manager| manager.name));
-        let leader_text = if managers.len() == 1 {
-            ""
-        } else {
-            " or has no leader"
-        };
+        let leader_text = if managers.len() == 1 { "" } else { " or has no leader" };
         let cause = format!("it hangs{leader_text} on {names}");
         let fix = format!(
             "a hung process is replaced within a minute; if this lasts, run `systemctl \
@@ -356,9 +319,5 @@ fn format_last_resort_hint(state_dir: &Path) -> String {
 /// Returns `RECOVER_HINT` with its trailing separator, or an empty text with only one manager, for
 /// which `fabric init --recover` does not help.
 fn recover_hint(managers: &[ManagerProbe<'_>]) -> &'static str {
-    if managers.len() == 1 {
-        ""
-    } else {
-        RECOVER_HINT
-    }
+    if managers.len() == 1 { "" } else { RECOVER_HINT }
 }

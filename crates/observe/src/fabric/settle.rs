@@ -68,10 +68,8 @@ fn are_voters_changing(ctx: &Context, status: &FabricStatus) -> bool {
         return false;
     }
 
-    let has_manager_without_vote = status
-        .hosts
-        .iter()
-        .any(|host| host.role == FabricHostRole::Manager);
+    let has_manager_without_vote =
+        status.hosts.iter().any(|host| host.role == FabricHostRole::Manager);
     let agents_may_be_restarting = status.hosts.len() > 1
         && membership_file_age(ctx).is_some_and(|age| age < AGENT_RESTART_GRACE);
     has_manager_without_vote || agents_may_be_restarting
@@ -79,10 +77,7 @@ fn are_voters_changing(ctx: &Context, status: &FabricStatus) -> bool {
 
 /// Returns how long ago this host last wrote its membership file, which lists the voters.
 fn membership_file_age(ctx: &Context) -> Option<Duration> {
-    let metadata = FabricFileName::Membership
-        .path(&ctx.state_dir)
-        .metadata()
-        .ok()?;
+    let metadata = FabricFileName::Membership.path(&ctx.state_dir).metadata().ok()?;
     metadata.modified().ok()?.elapsed().ok()
 }
 
@@ -93,9 +88,7 @@ pub fn wait_for_settled_status(
     membership: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
-    let retry_timer = ctx
-        .interrupt
-        .retry_timer(VOTER_PROMOTION_TIMEOUT, SETTLE_RETRY_INTERVAL);
+    let retry_timer = ctx.interrupt.retry_timer(VOTER_PROMOTION_TIMEOUT, SETTLE_RETRY_INTERVAL);
     let mut status = probe_all_hosts_once(ctx, membership)?;
     while !status.faults.is_empty()
         && may_faults_clear_by_themselves(ctx, &status)
@@ -128,10 +121,7 @@ const NO_QUORUM_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Sets the timeout for probing the fabric's own store. The timeout is short if at least half of
 /// the managers are unreachable, because no leader can be elected then.
 pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
-    let membership = settings
-        .membership
-        .as_ref()
-        .filter(|membership| membership.etcd.is_none());
+    let membership = settings.membership.as_ref().filter(|membership| membership.etcd.is_none());
     let (Some(membership), Some(remote)) = (membership, &mut settings.remote) else {
         return;
     };
@@ -154,9 +144,6 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
 
     // Without a majority, shorten the timeout but still try the store. A manager that this host
     // cannot reach may still reach the other managers.
-    remote.access.probe_timeout = Some(if has_majority {
-        ELECTION_TIMEOUT
-    } else {
-        NO_QUORUM_PROBE_TIMEOUT
-    });
+    remote.access.probe_timeout =
+        Some(if has_majority { ELECTION_TIMEOUT } else { NO_QUORUM_PROBE_TIMEOUT });
 }

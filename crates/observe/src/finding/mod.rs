@@ -88,11 +88,8 @@ impl FindingCode {
         let definition = self.definition();
         let subject = subject.to_string();
         // A code without a check name of its own is reported under its subject.
-        let check = if definition.check.is_empty() {
-            subject.clone()
-        } else {
-            definition.check.to_owned()
-        };
+        let check =
+            if definition.check.is_empty() { subject.clone() } else { definition.check.to_owned() };
         Finding {
             code: Some(self),
             check,
@@ -263,10 +260,7 @@ mod tests {
             // Without a cycle, a chain of causes ends within as many steps as there are codes.
             for _step in 0..FINDING_CODE_DEFINITIONS.len() {
                 causes = Vec::from_iter(
-                    causes
-                        .iter()
-                        .flat_map(|cause| cause.definition().explained_by)
-                        .copied(),
+                    causes.iter().flat_map(|cause| cause.definition().explained_by).copied(),
                 );
                 causes.sort_unstable();
                 causes.dedup();
@@ -295,9 +289,6 @@ mod tests {
         let findings =
             Finding::from_check_result("firewall", Err(Error::failed("no rules").with_hint("ask")));
         assert!(findings[0].is_problem());
-        assert_eq!(
-            (&*findings[0].check, findings[0].fix_hint()),
-            ("firewall", "ask")
-        );
+        assert_eq!((&*findings[0].check, findings[0].fix_hint()), ("firewall", "ask"));
     }
 }

@@ -61,10 +61,8 @@ pub(super) fn probe_hosts_and_add_to_graph(
         Ok(None) => GraphElementState::Missing,
         Err(_) => GraphElementState::Recorded,
     };
-    let local_id = builder
-        .ensure_node_on_host(NodeKind::Tunnel, &ctx.host, "fabric", hub_state)
-        .id
-        .clone();
+    let local_id =
+        builder.ensure_node_on_host(NodeKind::Tunnel, &ctx.host, "fabric", hub_state).id.clone();
 
     let mut carried_vlans = builder.list_tenant_vlan_nodes();
     carried_vlans.retain(|(_, network)| network.spec.is_carried_by_fabric());

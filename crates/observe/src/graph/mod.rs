@@ -58,10 +58,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     builder.add_remote_attachments(&all_records.attachments.records);
     for unreadable_record in all_records.attachments.unreadable {
         // `add_local_attachments` has already warned about this host's unreadable records.
-        let is_local = unreadable_record
-            .owner
-            .as_ref()
-            .is_some_and(|owner| owner.host == ctx.host);
+        let is_local = unreadable_record.owner.as_ref().is_some_and(|owner| owner.host == ctx.host);
         if !is_local {
             ctx.warn(unreadable_record.to_string());
         }
@@ -139,17 +136,10 @@ impl<'a> GraphBuilder<'a> {
 
             // A link to a tenant's router also counts as down if it has no carrier, because netpipe
             // manages both of its ends. For any other link, only the administrative state counts.
-            let is_router_link = link
-                .alias
-                .as_deref()
-                .and_then(names::parse_router_owner_mark)
-                .is_some();
+            let is_router_link =
+                link.alias.as_deref().and_then(names::parse_router_owner_mark).is_some();
             let is_up = link.up && (link.running || !is_router_link);
-            let state = if is_up {
-                GraphElementState::Up
-            } else {
-                GraphElementState::Down
-            };
+            let state = if is_up { GraphElementState::Up } else { GraphElementState::Down };
             link_states.insert(link.name, state);
         }
 
@@ -169,11 +159,8 @@ impl<'a> GraphBuilder<'a> {
         for listed in list::local_attachments(ctx, any_target)? {
             // A veth pair between two containers is one edge, which is missing if either end is.
             let is_peer_missing = matches!(listed.peer, Some((_, KernelLinkState::Missing)));
-            let kernel_state = if is_peer_missing {
-                KernelLinkState::Missing
-            } else {
-                listed.kernel
-            };
+            let kernel_state =
+                if is_peer_missing { KernelLinkState::Missing } else { listed.kernel };
             self.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel_state));
         }
         Ok(())
@@ -190,10 +177,7 @@ impl<'a> GraphBuilder<'a> {
     fn set_local_bridge_addresses(&mut self, bridge: &bridge::LinuxBridge) {
         let id = node_id(NodeKind::Bridge, self.local_host, &bridge.link.name);
         if let Some(node) = self.node_mut(NodeKind::Bridge, &id) {
-            let addresses = bridge
-                .addresses
-                .iter()
-                .filter(|address| !address.link_scope);
+            let addresses = bridge.addresses.iter().filter(|address| !address.link_scope);
             node.addresses = addresses.map(|address| address.ip.to_string()).collect();
         }
     }
@@ -219,11 +203,7 @@ impl<'a> GraphBuilder<'a> {
 
     fn ensure_host_node(&mut self, host: &str) {
         let is_local = host == self.local_host;
-        let state = if is_local {
-            GraphElementState::Up
-        } else {
-            GraphElementState::Recorded
-        };
+        let state = if is_local { GraphElementState::Up } else { GraphElementState::Recorded };
         let id = host_node_id(host);
         self.insert_node_if_absent(GraphNode::new(NodeKind::Host, id, host, Some(host), state));
     }
@@ -250,10 +230,7 @@ impl<'a> GraphBuilder<'a> {
     }
 
     fn link_state(&self, name: &str) -> GraphElementState {
-        self.link_states
-            .get(name)
-            .copied()
-            .unwrap_or(GraphElementState::Missing)
+        self.link_states.get(name).copied().unwrap_or(GraphElementState::Missing)
     }
 
     fn ensure_nic_node(&mut self, host: &str, name: &str) -> String {
@@ -262,9 +239,7 @@ impl<'a> GraphBuilder<'a> {
         } else {
             GraphElementState::Recorded
         };
-        self.ensure_node_on_host(NodeKind::Nic, host, name, state)
-            .id
-            .clone()
+        self.ensure_node_on_host(NodeKind::Nic, host, name, state).id.clone()
     }
 
     /// Adds the edge from a NIC to the bridge that it is a port of. The edge has the NIC's state.
@@ -380,14 +355,8 @@ impl<'a> GraphBuilder<'a> {
             network: network.map(str::to_owned),
             shape: record.shape.as_ref().map(ToString::to_string),
             publish: record.publish.iter().map(ToString::to_string).collect(),
-            services: record
-                .services()
-                .map(|service| service.name.to_string())
-                .collect(),
-            backend: self
-                .services
-                .backend_state(&record.owner)
-                .map(|state| state.as_str()),
+            services: record.services().map(|service| service.name.to_string()).collect(),
+            backend: self.services.backend_state(&record.owner).map(|state| state.as_str()),
             ..GraphEdge::new(EdgeKind::Attachment, &container_id, "", state)
         };
 
@@ -450,18 +419,11 @@ impl<'a> GraphBuilder<'a> {
         self.edges.sort_by(|a, b| {
             (a.kind, &a.from, &a.ifname, &a.to).cmp(&(b.kind, &b.from, &b.ifname, &b.to))
         });
-        NetworkGraph {
-            nodes: self.nodes.into_values().collect(),
-            edges: self.edges,
-        }
+        NetworkGraph { nodes: self.nodes.into_values().collect(), edges: self.edges }
     }
 
     fn mark_missing_containers(&mut self) {
-        for node in self
-            .nodes
-            .values_mut()
-            .filter(|node| node.kind == NodeKind::Container)
-        {
+        for node in self.nodes.values_mut().filter(|node| node.kind == NodeKind::Container) {
             // A container's edges start at it, except for a veth pair, which may end at it.
             let mut edges = self.edges.iter().filter(|edge| {
                 let is_peer_end =

@@ -175,13 +175,7 @@ pub struct GraphEdge {
 
 impl GraphEdge {
     pub fn new(kind: EdgeKind, from: &str, to: &str, state: GraphElementState) -> Self {
-        Self {
-            kind,
-            from: from.to_owned(),
-            to: Some(to.to_owned()),
-            state,
-            ..Self::default()
-        }
+        Self { kind, from: from.to_owned(), to: Some(to.to_owned()), state, ..Self::default() }
     }
 
     /// Formats a backend's state, such as `service api: healthy`. Returns `None` if the attachment

@@ -55,10 +55,7 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
 fn add_remote_routers_of_vlans(builder: &mut GraphBuilder<'_>) {
     let state = GraphElementState::Recorded;
     for (vlan, network) in builder.list_tenant_vlan_nodes() {
-        if let Some(host) = vlan
-            .host
-            .as_deref()
-            .filter(|host| *host != builder.local_host)
+        if let Some(host) = vlan.host.as_deref().filter(|host| *host != builder.local_host)
             && let Some(id) = builder.ensure_network_node(host, network, state)
         {
             builder.push_vlan_link_edge(&id, &vlan.id, network, state);
@@ -98,9 +95,7 @@ fn add_uplinks_of_nat_bridges(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     for network in managed_networks.0.iter().filter(|network| network.spec.nat) {
         if let Some(bridge) = &network.spec.bridge {
             let id = builder.ensure_network_bridge_node(ctx, bridge.as_str());
-            let state = builder
-                .node_mut(NodeKind::Bridge, &id)
-                .map(|node| node.state);
+            let state = builder.node_mut(NodeKind::Bridge, &id).map(|node| node.state);
             let name = network.name.as_str();
             builder.add_uplink_node(local_host, name, &id, state.unwrap_or_default(), Some(name));
         }
@@ -111,10 +106,7 @@ impl<'a> GraphBuilder<'a> {
     pub(super) fn list_tenant_vlan_nodes(&self) -> Vec<(GraphNode, &'a TenantOrNatNetwork)> {
         let networks = self.managed_networks.0.iter();
         let by_name = BTreeMap::from_iter(networks.map(|network| (network.name.as_str(), network)));
-        let vlans = self
-            .nodes
-            .values()
-            .filter(|node| node.kind == NodeKind::Vlan);
+        let vlans = self.nodes.values().filter(|node| node.kind == NodeKind::Vlan);
         vlans
             .filter_map(|node| Some((node.clone(), *by_name.get(node.network.as_deref()?)?)))
             .filter(|(_, network)| network.spec.vlan.is_some())
@@ -153,14 +145,8 @@ impl<'a> GraphBuilder<'a> {
     fn ensure_network_bridge_node(&mut self, ctx: &Context, name: &str) -> String {
         let is_ovs = !self.bridges.contains(name)
             && ctx.has_ovs()
-            && completion::list_bridges(ctx)
-                .iter()
-                .any(|bridge| bridge == name);
-        let kind = if is_ovs {
-            LinkKind::Ovs
-        } else {
-            LinkKind::Bridge
-        };
+            && completion::list_bridges(ctx).iter().any(|bridge| bridge == name);
+        let kind = if is_ovs { LinkKind::Ovs } else { LinkKind::Bridge };
         self.ensure_bridge_node(self.local_host, name, kind)
     }
 
@@ -188,12 +174,7 @@ impl<'a> GraphBuilder<'a> {
     ) {
         self.edges.push(GraphEdge {
             ifname: Some(names::vlan_link_ifname(&network.name).to_string()),
-            addresses: network
-                .spec
-                .gateways
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            addresses: network.spec.gateways.iter().map(ToString::to_string).collect(),
             vlan: network.spec.vlan.map(|vlan| vlan.to_string()),
             network: Some(network.name.to_string()),
             ..GraphEdge::new(EdgeKind::RouterVlanLink, from, to, state)

@@ -20,10 +20,7 @@ impl GraphBuilder<'_> {
         }
 
         let managed_networks = self.managed_networks;
-        let network = service
-            .network
-            .as_ref()
-            .and_then(|name| managed_networks.find_by_name(name));
+        let network = service.network.as_ref().and_then(|name| managed_networks.find_by_name(name));
 
         for host in hosts {
             // The service is down only if it has no healthy backend on any host.
@@ -64,9 +61,7 @@ impl GraphBuilder<'_> {
         }
 
         let router_id = format!("router:{host}/{}", service.tenant);
-        let router_state = self
-            .node_mut(NodeKind::Router, &router_id)
-            .map(|node| node.state);
+        let router_state = self.node_mut(NodeKind::Router, &router_id).map(|node| node.state);
         self.ensure_network_node(host, network, router_state.unwrap_or_default())
     }
 }

@@ -30,25 +30,16 @@ pub(super) struct GraphTunnelEnd {
 
 impl GraphTunnelEnd {
     fn from_record(record: TunnelRecord, state: GraphElementState) -> Self {
-        let kind = if record.ovs {
-            LinkKind::Ovs
-        } else {
-            LinkKind::Bridge
-        };
-        let trunk = record
-            .port_vlans()
-            .and_then(|vlans| Some(PortVlanMode::Trunk(vlans.as_trunk()?)));
+        let kind = if record.ovs { LinkKind::Ovs } else { LinkKind::Bridge };
+        let trunk =
+            record.port_vlans().and_then(|vlans| Some(PortVlanMode::Trunk(vlans.as_trunk()?)));
         Self {
             host: record.host,
             name: record.name.to_string(),
             encap: record.encap,
             peers: record.peers,
             bridge: record.bridge.map(|name| (name.to_string(), kind)),
-            vlan: record
-                .vlan
-                .map(PortVlanMode::Access)
-                .or(trunk)
-                .map(|mode| mode.to_string()),
+            vlan: record.vlan.map(PortVlanMode::Access).or(trunk).map(|mode| mode.to_string()),
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
             state,
         }
@@ -59,10 +50,7 @@ impl GraphTunnelEnd {
     }
 
     fn remote_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.encap
-            .remote
-            .into_iter()
-            .chain(self.peers.iter().copied())
+        self.encap.remote.into_iter().chain(self.peers.iter().copied())
     }
 
     fn can_pair_with(&self, other: &Self) -> bool {
@@ -72,13 +60,7 @@ impl GraphTunnelEnd {
     }
 
     fn description(&self) -> String {
-        let TunnelEncapParams {
-            kind,
-            local,
-            remote,
-            id,
-            ..
-        } = &self.encap;
+        let TunnelEncapParams { kind, local, remote, id, .. } = &self.encap;
         let id_label = if kind.is_gre() { "key" } else { "VNI" };
         let mut parts = vec![kind.as_str().to_owned()];
         if let Some(id) = id {
@@ -112,9 +94,7 @@ pub(super) fn list_ends_of_all_hosts(
             Some(false) => GraphElementState::Down,
             None => GraphElementState::Missing,
         };
-        let record = local_records
-            .iter()
-            .find(|record| record.name.as_str() == entry.name());
+        let record = local_records.iter().find(|record| record.name.as_str() == entry.name());
         // A tunnel that is not among netpipe's own, such as one that another tool has created, is
         // not drawn.
         if let Some(record) = record {
@@ -122,9 +102,7 @@ pub(super) fn list_ends_of_all_hosts(
         }
     }
 
-    let remote_records = recorded
-        .into_iter()
-        .filter(|record| record.host != ctx.host);
+    let remote_records = recorded.into_iter().filter(|record| record.host != ctx.host);
     ends.extend(
         remote_records
             .map(|record| GraphTunnelEnd::from_record(record, GraphElementState::Recorded)),
@@ -154,10 +132,8 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
 
     for (index, end) in ends.iter().enumerate() {
         for remote in end.remote_addresses() {
-            let reached: Vec<&GraphTunnelEnd> = ends
-                .iter()
-                .filter(|other| tunnel_reaches_end(end, remote, other, ends))
-                .collect();
+            let reached: Vec<&GraphTunnelEnd> =
+                ends.iter().filter(|other| tunnel_reaches_end(end, remote, other, ends)).collect();
             if reached.is_empty() {
                 add_edge_to_foreign_peer(builder, end, remote);
             }
@@ -165,12 +141,10 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
             for other in reached {
                 // If two tunnel ends point at each other, draw only one edge, from the end that is
                 // listed first.
-                let points_back = other
-                    .remote_addresses()
-                    .any(|ip| tunnel_reaches_end(other, ip, end, ends));
-                let comes_earlier = ends[..index]
-                    .iter()
-                    .any(|earlier| earlier.node_id() == other.node_id());
+                let points_back =
+                    other.remote_addresses().any(|ip| tunnel_reaches_end(other, ip, end, ends));
+                let comes_earlier =
+                    ends[..index].iter().any(|earlier| earlier.node_id() == other.node_id());
                 if points_back && comes_earlier {
                     continue;
                 }

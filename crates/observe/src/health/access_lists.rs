@@ -18,21 +18,13 @@ pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct the list (for a label, recreate the container), or start the container that it \
          names";
     let codes = [FindingCode::ListDoubtful, FindingCode::ListMistake];
-    Ok(warnings_to_findings(
-        unknown_client_warnings(ctx, None)?,
-        codes,
-        fix,
-    ))
+    Ok(warnings_to_findings(unknown_client_warnings(ctx, None)?, codes, fix))
 }
 
 pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct its labels or networks, and recreate the container";
     let codes = [FindingCode::LabelIgnored, FindingCode::LabelMistake];
-    Ok(warnings_to_findings(
-        find_ineffective_label_warnings(ctx, None)?,
-        codes,
-        fix,
-    ))
+    Ok(warnings_to_findings(find_ineffective_label_warnings(ctx, None)?, codes, fix))
 }
 
 /// Finds Podman containers that may be unprotected: netpipe could not read their labels, and they
@@ -52,11 +44,7 @@ pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
                 "container `{name}` is not in Podman's database, so access lists in its labels \
                  have no effect"
             );
-            findings.push(
-                FindingCode::LabelsUnknown
-                    .finding(name, detail)
-                    .with_fix(fix),
-            );
+            findings.push(FindingCode::LabelsUnknown.finding(name, detail).with_fix(fix));
         }
     }
     Ok(findings)
@@ -71,9 +59,7 @@ fn warnings_to_findings(
         doubtful_code.replaced_if(warning.is_mistake, mistake_code)
     };
     let convert = |warning: LabelOrAccessListWarning| {
-        code_of(&warning)
-            .finding(warning.subject, warning.text)
-            .with_fix(fix)
+        code_of(&warning).finding(warning.subject, warning.text).with_fix(fix)
     };
     warnings.into_iter().map(convert).collect()
 }
@@ -89,9 +75,7 @@ pub fn find_recent_intra_tenant_denials(ctx: &Context) -> Result<Vec<Finding>> {
         let entry = row.entry;
         let detail = format!("the list `in` of `{owner}` has just denied {traffic} from `{from}`");
         let fix = format!("correct the port that `{from}` uses, or add `{entry}` to that list");
-        FindingCode::TrafficDenied
-            .finding(owner, detail)
-            .with_fix(fix)
+        FindingCode::TrafficDenied.finding(owner, detail).with_fix(fix)
     });
     Ok(findings.collect())
 }

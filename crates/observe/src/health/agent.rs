@@ -96,17 +96,13 @@ fn explain_unresponsive_agent(
     let fix = error.hints().join("; ");
 
     if needs_agent {
-        FindingCode::AgentDown
-            .finding("", NO_AGENT_MESSAGE)
-            .with_fix(fix)
+        FindingCode::AgentDown.finding("", NO_AGENT_MESSAGE).with_fix(fix)
     } else if paths.is_host && systemd::is_init_system() {
         FindingCode::HostSetup
             .finding(CHECK_NAME, "this host is not set up")
             .with_fix("netpipe setup")
     } else {
-        Finding::info(CHECK_NAME, error.to_string())
-            .with_fix(fix)
-            .always_shown()
+        Finding::info(CHECK_NAME, error.to_string()).with_fix(fix).always_shown()
     }
 }
 
@@ -120,9 +116,7 @@ fn check_agent_store(ctx: &Context, process: &str, store: &str) -> Finding {
     let detail = format!("{process} uses another store: {store}");
     let fix = "options and variables override the settings: see this shell's, and the agent's in \
                    `systemctl cat netpipe-agent`";
-    FindingCode::AgentOtherStore
-        .finding("", detail)
-        .with_fix(fix)
+    FindingCode::AgentOtherStore.finding("", detail).with_fix(fix)
 }
 
 fn is_dns_server_responding(ctx: &Context) -> bool {
@@ -134,20 +128,11 @@ fn is_dns_server_responding(ctx: &Context) -> bool {
 }
 
 fn failed_repair_finding(mut problem: UnrepairedProblemReport) -> Finding {
-    problem.detail = format!(
-        "the agent cannot repair {}: {}",
-        problem.name, problem.detail
-    );
+    problem.detail = format!("the agent cannot repair {}: {}", problem.name, problem.detail);
     // `netpipe check --repair` can retry an object that has a record. For any other problem, the
     // agent's log is the place to look.
-    let is_recorded = ObjectKind::ALL
-        .iter()
-        .any(|kind| kind.as_str() == problem.kind);
-    let fix = if is_recorded {
-        REPAIR_HINT
-    } else {
-        AGENT_LOG_HINT
-    };
+    let is_recorded = ObjectKind::ALL.iter().any(|kind| kind.as_str() == problem.kind);
+    let fix = if is_recorded { REPAIR_HINT } else { AGENT_LOG_HINT };
     report_to_finding(FindingCode::RepairFailed, problem, fix)
 }
 

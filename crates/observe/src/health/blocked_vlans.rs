@@ -35,9 +35,7 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
             let is_in_fabric = spec.is_carried_by_fabric() && ctx.fabric_overlay().is_some();
             let needs_uplink = |ip: &IpAddr| !is_in_fabric && !spec.gateways.contains(ip);
             record.gateways.retain(needs_uplink);
-            record
-                .routes
-                .retain(|route| route.via.as_ref().is_some_and(needs_uplink));
+            record.routes.retain(|route| route.via.as_ref().is_some_and(needs_uplink));
         }
         if matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) {
             let records = records_by_bridge.entry(record.link.clone()).or_default();
@@ -49,10 +47,7 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let host_links = links::list(netlink)?;
     let by_name = BTreeMap::from_iter(host_links.iter().map(|link| (link.name.as_str(), link)));
     let mut vlan_links = BTreeMap::<u32, Vec<Link>>::new();
-    add_vlan_links(
-        &mut vlan_links,
-        host_links.iter().filter(|link| !link.peer_in_other_netns),
-    );
+    add_vlan_links(&mut vlan_links, host_links.iter().filter(|link| !link.peer_in_other_netns));
 
     // A bridge without containers may still carry the host's own VLANs.
     let own_links = host_links.iter().filter(|link| links::has_owner_mark(link));
@@ -66,9 +61,7 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
         }
     }
     records_by_bridge.retain(|name, records| {
-        by_name
-            .get(name.as_str())
-            .is_some_and(|link| link.vlan_filtering)
+        by_name.get(name.as_str()).is_some_and(|link| link.vlan_filtering)
             || records.iter().any(|record| record.vlan.is_some())
     });
     if records_by_bridge.is_empty() {
@@ -85,10 +78,7 @@ pub fn find_blocked_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     // The comparison with the records reports a missing bridge.
     let bridges = LiveBridge::read_all(ctx, &host_links, &records_by_bridge.keys().collect());
     host.add_vlan_links_in_containers(&bridges)?;
-    if bridges
-        .values()
-        .any(|bridge| host.vlan_links.contains_key(&bridge.link.index))
-    {
+    if bridges.values().any(|bridge| host.vlan_links.contains_key(&bridge.link.index)) {
         let routes = raw_ip_config::list_routes_of_all_links(netlink)
             .or_fail_with(|| "cannot read the host's routes".into())?;
         let routes = routes.iter().filter(|(_, route)| route.gateway.is_some());
@@ -141,16 +131,11 @@ impl HostLinks<'_> {
         bridges: &BTreeMap<IfName, LiveBridge>,
     ) -> Result<()> {
         let uplinks = bridges.values().flat_map(LiveBridge::uplinks);
-        let trunks = uplinks.filter(|port| {
-            port.vlans
-                .as_ref()
-                .is_none_or(|vlans| !vlans.tagged.is_empty())
-        });
+        let trunks =
+            uplinks.filter(|port| port.vlans.as_ref().is_none_or(|vlans| !vlans.tagged.is_empty()));
         let lowers = trunks.filter_map(|port| self.by_name.get(port.name.as_str()));
-        let lowers: HashSet<_> = lowers
-            .filter(|link| !links::has_owner_mark(link))
-            .map(|link| link.index)
-            .collect();
+        let lowers: HashSet<_> =
+            lowers.filter(|link| !links::has_owner_mark(link)).map(|link| link.index).collect();
         if !lowers.is_empty() {
             add_vlan_links(
                 &mut self.vlan_links,
@@ -161,10 +146,7 @@ impl HostLinks<'_> {
     }
 
     fn list_vlan_interfaces(&self, lower: &str) -> &[Link] {
-        let uppers = self
-            .by_name
-            .get(lower)
-            .and_then(|link| self.vlan_links.get(&link.index));
+        let uppers = self.by_name.get(lower).and_then(|link| self.vlan_links.get(&link.index));
         uppers.map_or(&[], Vec::as_slice)
     }
 }
@@ -212,21 +194,12 @@ impl<'a> BridgeCheck<'a> {
                 && !records.contains_key(port.name.as_str())
         };
         let uplinks = bridge.uplinks().filter(is_uplink).collect();
-        Self {
-            ctx,
-            host,
-            bridge,
-            attachments,
-            uplinks,
-            recorded_addresses,
-        }
+        Self { ctx, host, bridge, attachments, uplinks, recorded_addresses }
     }
 
     fn finding(&self, vlan: VlanId, detail: String, fix: String) -> Finding {
         let subject = format!("{} VLAN {vlan}", self.bridge.link.name);
-        FindingCode::VlanBlocked
-            .finding(subject, detail)
-            .with_fix(fix)
+        FindingCode::VlanBlocked.finding(subject, detail).with_fix(fix)
     }
 
     /// Finds the containers' VLANs that a VLAN interface takes from an uplink. It gets their frames before the bridge
@@ -238,11 +211,7 @@ impl<'a> BridgeCheck<'a> {
         }
 
         let mut used_vlans = VlanSet::default();
-        for vlans in self
-            .attachments
-            .values()
-            .filter_map(|(_, port)| port.vlans.as_ref())
-        {
+        for vlans in self.attachments.values().filter_map(|(_, port)| port.vlans.as_ref()) {
             used_vlans.insert_all(&vlans.all_vlans());
         }
 
@@ -292,14 +261,8 @@ impl<'a> BridgeCheck<'a> {
             }
 
             // A stopped router has no port, but is still meant to be here.
-            let is_carried = self
-                .bridge
-                .ports
-                .iter()
-                .any(|port| port.carries_vlan(Some(vlan)))
-                || records
-                    .iter()
-                    .any(|record| record.access_vlan() == Some(vlan));
+            let is_carried = self.bridge.ports.iter().any(|port| port.carries_vlan(Some(vlan)))
+                || records.iter().any(|record| record.access_vlan() == Some(vlan));
             let is_member = own_vlans.contains(vlan);
             if is_member && (is_carried || !self.host.links_with_gateway.contains(&interface.index))
             {
@@ -312,12 +275,7 @@ impl<'a> BridgeCheck<'a> {
                 fix = fix.and_then(&self.build_vlan_addition(uplink, vlan));
             }
             if !is_member {
-                fix = fix.and_then(&command!(
-                    "netpipe vlan add",
-                    bridge.name,
-                    bridge.name,
-                    vlan
-                ));
+                fix = fix.and_then(&command!("netpipe vlan add", bridge.name, bridge.name, vlan));
             } else if uplink.is_none() {
                 continue;
             }
@@ -338,11 +296,7 @@ impl<'a> BridgeCheck<'a> {
         taker: &Link,
     ) -> Finding {
         let bridge = &self.bridge.link.name;
-        let place = if taker.peer_in_other_netns {
-            " in a container"
-        } else {
-            ""
-        };
+        let place = if taker.peer_in_other_netns { " in a container" } else { "" };
         let detail = format!(
             "`{}`{place} takes VLAN {vlan} from `{}`, so the containers of `{bridge}` get none of its frames",
             escape_and_truncate(&taker.name),
@@ -372,16 +326,9 @@ impl<'a> BridgeCheck<'a> {
             let Some(vlan) = port.vlans.as_ref().and_then(|vlans| vlans.pvid) else {
                 continue;
             };
-            if !self
-                .uplinks
-                .iter()
-                .any(|port| port.carries_vlan(Some(vlan)))
-            {
+            if !self.uplinks.iter().any(|port| port.carries_vlan(Some(vlan))) {
                 for gateway in list_gateways(record) {
-                    clients_by_gateway
-                        .entry((vlan, gateway))
-                        .or_default()
-                        .push(record);
+                    clients_by_gateway.entry((vlan, gateway)).or_default().push(record);
                 }
             }
         }
@@ -398,17 +345,13 @@ impl<'a> BridgeCheck<'a> {
                 clients[0].owner.target
             );
             // A container without a VLAN is meant for the uplink's untagged frames.
-            let fix = match (
-                &clients[0].vlan,
-                uplink.vlans.as_ref().and_then(|vlans| vlans.pvid),
-            ) {
+            let fix = match (&clients[0].vlan, uplink.vlans.as_ref().and_then(|vlans| vlans.pvid)) {
                 (None, Some(native)) => {
                     format!("repeat its `netpipe attach` command with --vlan {native} --exact")
                 }
-                (None, None) if uplink.link.is_some() => self
-                    .build_vlan_addition(uplink, vlan)
-                    .literal("--pvid --untagged")
-                    .to_string(),
+                (None, None) if uplink.link.is_some() => {
+                    self.build_vlan_addition(uplink, vlan).literal("--pvid --untagged").to_string()
+                }
                 _ => self.build_vlan_addition(uplink, vlan).to_string(),
             };
             findings.insert(vlan, self.finding(vlan, detail, fix));
@@ -419,9 +362,7 @@ impl<'a> BridgeCheck<'a> {
     /// Returns the uplink to which a further VLAN most likely belongs. A tunnel for one VLAN takes no other.
     fn choose_trunk(&self) -> Option<&'a PortWithVlansAndIsolation> {
         let has_tags = |port: &PortWithVlansAndIsolation| {
-            port.vlans
-                .as_ref()
-                .is_some_and(|vlans| !vlans.tagged.is_empty())
+            port.vlans.as_ref().is_some_and(|vlans| !vlans.tagged.is_empty())
         };
         let takes_more_vlans = |port: &&PortWithVlansAndIsolation| {
             has_tags(port) || !self.is_tunnel(port) || port.carries_vlan(Some(VlanId::DEFAULT))
@@ -445,35 +386,22 @@ impl<'a> BridgeCheck<'a> {
         if !is_ovs || self.is_tunnel(uplink) {
             // Only the first link of a mesh has the tunnel's name.
             let tunnels = self.ctx.registry().and_then(|registry| registry.tunnels());
-            let tunnel = tunnels
-                .into_iter()
-                .flatten()
-                .find(|tunnel| tunnel.has_link(&uplink.name));
+            let tunnel = tunnels.into_iter().flatten().find(|tunnel| tunnel.has_link(&uplink.name));
             let port = tunnel.map_or(uplink.name.clone(), |tunnel| tunnel.name.to_string());
             return command!("netpipe vlan add", self.bridge.link.name, port, vlan);
         }
 
-        let is_access_port = uplink
-            .vlans
-            .as_ref()
-            .is_some_and(|vlans| vlans.tagged.is_empty());
+        let is_access_port = uplink.vlans.as_ref().is_some_and(|vlans| vlans.tagged.is_empty());
         let addition = command!("ovs-vsctl add port", uplink.name, "trunks", vlan);
         if is_access_port {
-            return command!(
-                ..addition,
-                "-- set port",
-                uplink.name,
-                "vlan_mode=native-untagged"
-            );
+            return command!(..addition, "-- set port", uplink.name, "vlan_mode=native-untagged");
         }
         addition
     }
 
     /// Returns whether the host, or one of its guests in `vlan`, has the address `gateway` or may have it.
     fn may_be_on_host(&self, gateway: IpAddr, vlan: VlanId, clients: &[&AttachmentRecord]) -> bool {
-        let client_ports = clients
-            .iter()
-            .filter_map(|record| record.host_ifname.as_ref());
+        let client_ports = clients.iter().filter_map(|record| record.host_ifname.as_ref());
         let client_ports = BTreeSet::from_iter(client_ports.map(IfName::as_str));
         let may_lead_to_gateway = |port: &&PortWithVlansAndIsolation| {
             port.vlans.is_some()
@@ -483,9 +411,7 @@ impl<'a> BridgeCheck<'a> {
         let ports = Vec::from_iter(self.bridge.ports.iter().filter(may_lead_to_gateway));
 
         // A stopped router has no port, but is still meant to be here.
-        let is_recorded = self
-            .recorded_addresses
-            .contains(&(clients[0].access_vlan(), gateway));
+        let is_recorded = self.recorded_addresses.contains(&(clients[0].access_vlan(), gateway));
         if is_recorded || self.host.addresses.contains(&gateway) {
             return true;
         }
@@ -495,7 +421,5 @@ impl<'a> BridgeCheck<'a> {
 }
 
 fn is_tagged_on(port: &PortWithVlansAndIsolation, vlan: VlanId) -> bool {
-    port.vlans
-        .as_ref()
-        .is_none_or(|vlans| vlans.tagged.contains(vlan))
+    port.vlans.as_ref().is_none_or(|vlans| vlans.tagged.contains(vlan))
 }

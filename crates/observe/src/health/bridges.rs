@@ -39,11 +39,7 @@ fn check_multicast_snooping(bridge: &VlanFilteringBridge) -> Option<Finding> {
     } else {
         command!("ip link set", name, "type bridge mcast_snooping 0").to_string()
     };
-    Some(
-        FindingCode::MulticastSnooping
-            .finding(name, detail)
-            .with_fix(fix),
-    )
+    Some(FindingCode::MulticastSnooping.finding(name, detail).with_fix(fix))
 }
 
 /// Returns a finding for the first IP family in which the bridge's trunks lose fragmented datagrams.
@@ -67,9 +63,7 @@ fn check_trunk_fragment_loss(
                  VLANs, because {cause}"
             );
             let fix = tracking_cause.format_fix(name, program);
-            return Ok(Some(
-                FindingCode::VlanTracked.finding(name, detail).with_fix(fix),
-            ));
+            return Ok(Some(FindingCode::VlanTracked.finding(name, detail).with_fix(fix)));
         }
     }
     Ok(None)
@@ -127,11 +121,9 @@ impl TrackingCause {
             Self::FirewallNeedsTracking => {
                 command!(program, "-I FORWARD -i", name, "-o", name, "-j ACCEPT").into()
             }
-            Self::KernelLacksNotrack => command!(
-                "sysctl -w",
-                format!("net.bridge.bridge-nf-call-{program}=0")
-            )
-            .to_string(),
+            Self::KernelLacksNotrack => {
+                command!("sysctl -w", format!("net.bridge.bridge-nf-call-{program}=0")).to_string()
+            }
         };
         format!(
             "if the host need not filter bridged frames, exempt them permanently, as in: \

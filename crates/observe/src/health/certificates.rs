@@ -57,10 +57,7 @@ impl CertificateFile {
     }
 
     fn with_remedy(self, remedy: &str) -> Self {
-        Self {
-            remedy: remedy.into(),
-            ..self
-        }
+        Self { remedy: remedy.into(), ..self }
     }
 
     /// Returns when the file stops working, in seconds since the Unix epoch. `presented_certs` are
@@ -97,9 +94,7 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
             && let Some((code, expiry_text)) = classify_expiry(expires_at, unix_now_secs())
         {
             let report = reports_by_code.entry(code).or_default();
-            report
-                .details
-                .insert(format!("certificate {} {expiry_text}", file.path.display()));
+            report.details.insert(format!("certificate {} {expiry_text}", file.path.display()));
             report.remedies.insert(&file.remedy);
         }
     }
@@ -114,9 +109,7 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
 }
 
 fn has_built_in_store(ctx: &Context) -> bool {
-    ctx.membership
-        .as_ref()
-        .is_some_and(|membership| membership.etcd.is_none())
+    ctx.membership.as_ref().is_some_and(|membership| membership.etcd.is_none())
 }
 
 /// Checks the expiry of the TLS certificates that the store's members present, unless the fabric
@@ -131,26 +124,17 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
     // This host's member is recognised by presenting exactly the chain that is in one of the local
     // files.
     let is_local = |member: &MemberCertsAndQuota| {
-        local_member_files
-            .iter()
-            .any(|file| file.contents == member.chain)
+        local_member_files.iter().any(|file| file.contents == member.chain)
     };
     let to_finding = |member: &MemberCertsAndQuota| {
         let (code, expiry_text) =
             classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
-        let detail = format!(
-            "the certificate of the store at {} {expiry_text}",
-            member.url
-        );
+        let detail = format!("the certificate of the store at {} {expiry_text}", member.url);
         let remedy = "on that machine, replace the files of --cert-file and --peer-cert-file";
         Some(code.finding(&member.url, detail).with_fix(remedy))
     };
 
-    members
-        .iter()
-        .filter(|member| !is_local(member))
-        .filter_map(to_finding)
-        .collect()
+    members.iter().filter(|member| !is_local(member)).filter_map(to_finding).collect()
 }
 
 fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
@@ -191,10 +175,7 @@ fn read_store_client_cert_files(ctx: &Context) -> Vec<CertificateFile> {
 /// Returns how to renew the fabric's copy of the etcd client certificate. If the copy was made from
 /// a file on this host, renewing that file is enough, because netpipe copies it again.
 fn format_etcd_cert_copy_remedy(membership: &FabricMembership) -> String {
-    let source = membership
-        .etcd
-        .as_ref()
-        .and_then(|etcd| etcd.sources.certificate.as_ref());
+    let source = membership.etcd.as_ref().and_then(|etcd| etcd.sources.certificate.as_ref());
     let alternative =
         source.map(|path| format!(", or as root to {}, which netpipe follows", path.display()));
     format!(
@@ -209,15 +190,11 @@ fn read_fabric_cert_files(state_dir: &Path) -> Vec<CertificateFile> {
 
     let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and \
                             compare the hosts' clocks";
-    for name in [
-        FabricFileName::Certificate,
-        FabricFileName::ManagerCertificate,
-    ] {
+    for name in [FabricFileName::Certificate, FabricFileName::ManagerCertificate] {
         let mut file = CertificateFile::read(&name.path(state_dir), CertificateRole::Identity);
         // Ignore expired host certificates: they are still renewed automatically, and the outage
         // before the renewal has its own finding.
-        file.contents
-            .retain(|cert| cert.expires_at >= unix_now_secs());
+        file.contents.retain(|cert| cert.expires_at >= unix_now_secs());
         files.push(file.with_remedy(renewal_hint));
     }
     files
@@ -234,16 +211,9 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
 
     // The member's options can be in netpipe's settings, or in an etcd configuration file that
     // those settings name.
-    let yaml = member_options
-        .get("config-file")
-        .and_then(|path| fs::read_to_string(path).ok());
-    let yaml_options = yaml
-        .iter()
-        .flat_map(|text| text.lines())
-        .filter_map(parse_yaml_option_line);
-    let settings_options = member_options
-        .iter()
-        .map(|(key, value)| (*key, value.as_str()));
+    let yaml = member_options.get("config-file").and_then(|path| fs::read_to_string(path).ok());
+    let yaml_options = yaml.iter().flat_map(|text| text.lines()).filter_map(parse_yaml_option_line);
+    let settings_options = member_options.iter().map(|(key, value)| (*key, value.as_str()));
 
     let mut files = Vec::new();
     // Matching the end of the key covers the variants for clients and peers, such as
@@ -252,10 +222,7 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
         if key.ends_with("ca-file") {
             files.push(CertificateFile::read(Path::new(path), CertificateRole::Ca));
         } else if key.ends_with("cert-file") {
-            files.push(CertificateFile::read(
-                Path::new(path),
-                CertificateRole::Identity,
-            ));
+            files.push(CertificateFile::read(Path::new(path), CertificateRole::Identity));
         }
     }
     files
@@ -280,9 +247,7 @@ fn earliest_expiry_of_used_cas(
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()
     });
-    issuer_expiries
-        .min()
-        .or_else(|| bundle.iter().map(|ca| ca.expires_at).max())
+    issuer_expiries.min().or_else(|| bundle.iter().map(|ca| ca.expires_at).max())
 }
 
 /// Returns the finding code and a phrase for a certificate that has expired or expires within 30
@@ -306,14 +271,8 @@ mod tests {
     fn the_warning_begins_30_days_before_the_end() {
         let classify = |now| classify_expiry(100 * SECONDS_PER_DAY, now).map(|(code, _)| code);
         assert_eq!(classify(70 * SECONDS_PER_DAY - 1), None);
-        assert_eq!(
-            classify(70 * SECONDS_PER_DAY),
-            Some(FindingCode::CertificateExpiring)
-        );
-        assert_eq!(
-            classify(100 * SECONDS_PER_DAY + 1),
-            Some(FindingCode::CertificateExpired)
-        );
+        assert_eq!(classify(70 * SECONDS_PER_DAY), Some(FindingCode::CertificateExpiring));
+        assert_eq!(classify(100 * SECONDS_PER_DAY + 1), Some(FindingCode::CertificateExpired));
     }
 
     #[test]
@@ -323,16 +282,8 @@ mod tests {
             subject: name.into(),
             expires_at,
         };
-        let bundle = [
-            create("old", 1),
-            create("ours", 2),
-            create("ours", 3),
-            create("other", 4),
-        ];
-        assert_eq!(
-            earliest_expiry_of_used_cas(&bundle, &[create("ours", 9)]),
-            Some(3)
-        );
+        let bundle = [create("old", 1), create("ours", 2), create("ours", 3), create("other", 4)];
+        assert_eq!(earliest_expiry_of_used_cas(&bundle, &[create("ours", 9)]), Some(3));
         assert_eq!(earliest_expiry_of_used_cas(&bundle, &[]), Some(4));
     }
 }

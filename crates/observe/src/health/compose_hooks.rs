@@ -32,17 +32,11 @@ pub(super) fn find_failed_or_unfinished_hooks(
         }
         findings.extend(find_leftovers(ctx, &record)?);
         if let Some(run) = find_unfinished_run(&record.hooks, containers) {
-            causes.insert(
-                (record.project, run.service.clone()),
-                "its hooks have not finished",
-            );
+            causes.insert((record.project, run.service.clone()), "its hooks have not finished");
         }
     }
 
-    for sidecar in containers
-        .iter()
-        .filter(|container| has_failed_hook(container))
-    {
+    for sidecar in containers.iter().filter(|container| has_failed_hook(container)) {
         if let Some(names) = compose_project_and_service(&sidecar.labels) {
             causes.insert(names, "a hook has failed or was skipped");
         }
@@ -55,9 +49,7 @@ pub(super) fn find_failed_or_unfinished_hooks(
             command!("docker compose logs", service),
             command!("docker compose up -d --force-recreate", service)
         );
-        FindingCode::HookFailed
-            .finding(project, detail)
-            .with_fix(fix)
+        FindingCode::HookFailed.finding(project, detail).with_fix(fix)
     }));
     Ok(findings)
 }
@@ -65,10 +57,8 @@ pub(super) fn find_failed_or_unfinished_hooks(
 /// Names what each hook that may be left over has added, with the command that removes it. Later
 /// hooks come first, because they may use the objects of earlier ones.
 fn find_leftovers(ctx: &Context, record: &ProjectHooksRecord) -> Result<Vec<Finding>> {
-    let (left_over, mut current): (Vec<_>, Vec<_>) = record
-        .hooks
-        .iter()
-        .partition(|hook| hook.may_be_left_over());
+    let (left_over, mut current): (Vec<_>, Vec<_>) =
+        record.hooks.iter().partition(|hook| hook.may_be_left_over());
     current.retain(|hook| !hook.expired);
 
     let mut findings = Vec::new();
@@ -91,22 +81,12 @@ fn find_leftovers(ctx: &Context, record: &ProjectHooksRecord) -> Result<Vec<Find
             };
             let detail =
                 format!("{what}{name} may be left over from a deleted hook of project `{project}`");
-            findings.push(
-                FindingCode::HookFailed
-                    .finding(project.clone(), detail)
-                    .with_fix(fix),
-            );
+            findings.push(FindingCode::HookFailed.finding(project.clone(), detail).with_fix(fix));
         };
 
         if let Some(subject) = hook.objects().first() {
-            let is_shared = current
-                .iter()
-                .any(|other| other.objects().contains(subject));
-            report(
-                subject.to_string(),
-                build_removal_command(subject),
-                is_shared,
-            );
+            let is_shared = current.iter().any(|other| other.objects().contains(subject));
+            report(subject.to_string(), build_removal_command(subject), is_shared);
         }
         for link in &hook.links {
             let owner = ctx.attachment_id(&link.target, &link.ifname);
@@ -115,14 +95,9 @@ fn find_leftovers(ctx: &Context, record: &ProjectHooksRecord) -> Result<Vec<Find
             };
             let name = format!("`{}` of `{}`", link.ifname, link.target);
             if !matches!(hook.request, HookCommand::Shape(_)) {
-                let is_shared = current
-                    .iter()
-                    .any(|other| other.find_requested_link(&owner).is_some());
-                report(
-                    name,
-                    command!("netpipe detach", link.target, link.ifname),
-                    is_shared,
-                );
+                let is_shared =
+                    current.iter().any(|other| other.find_requested_link(&owner).is_some());
+                report(name, command!("netpipe detach", link.target, link.ifname), is_shared);
             } else if attachment.shape.is_some() {
                 let removal = command!("netpipe shape", link.target, link.ifname, "--clear");
                 report(format!("the shaping of {name}"), removal, false);
@@ -166,9 +141,7 @@ pub(super) fn has_just_started(container: &ListedContainer) -> bool {
 /// Returns whether a container is a sidecar whose hook failed. After a failed hook, the sidecar's
 /// main process exits with 2, or the hook's wrapper kills that process with SIGUSR1 (status 138).
 fn has_failed_hook(container: &ListedContainer) -> bool {
-    ["Exited (2)", "Exited (138)"]
-        .iter()
-        .any(|status| container.status.starts_with(status))
+    ["Exited (2)", "Exited (138)"].iter().any(|status| container.status.starts_with(status))
         && is_recording_sidecar(container)
         && !is_one_off(&container.labels)
 }
@@ -194,12 +167,8 @@ fn find_unfinished_run<'h>(
             }
         }
 
-        let is_latest = numbers_of_same_sidecar
-            .iter()
-            .all(|number| *number <= run.number);
-        let has_earlier_hooks = numbers_of_same_sidecar
-            .iter()
-            .any(|number| *number < run.number);
+        let is_latest = numbers_of_same_sidecar.iter().all(|number| *number <= run.number);
+        let has_earlier_hooks = numbers_of_same_sidecar.iter().any(|number| *number < run.number);
         let may_be_in_progress = containers
             .iter()
             .any(|container| container.id == run.container && has_just_started(container));

@@ -82,39 +82,19 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
         let tenant = record.tenant.as_ref().map_or("", |tenant| tenant.as_str());
 
         for balanced_service in record.services() {
-            let key = NameInTenant {
-                tenant,
-                name: balanced_service.name.as_str(),
-            };
-            usage
-                .projects_with_backends
-                .entry(key)
-                .or_default()
-                .insert(project);
+            let key = NameInTenant { tenant, name: balanced_service.name.as_str() };
+            usage.projects_with_backends.entry(key).or_default().insert(project);
         }
         let key = ProjectInNetwork { network, project };
-        usage
-            .compose_services
-            .entry(key)
-            .or_default()
-            .insert(compose_service);
+        usage.compose_services.entry(key).or_default().insert(compose_service);
 
         // Skip the backends of load-balanced services, which are intended replicas. Also skip a
         // one-off job (`docker compose run`), which belongs to a Compose service but does not
         // answer to its name.
         let answers_to_service_name = !backends.contains(&(project, compose_service))
-            && record
-                .answered_dns_names()
-                .contains(&compose_service.to_ascii_lowercase());
+            && record.answered_dns_names().contains(&compose_service.to_ascii_lowercase());
         if answers_to_service_name {
-            usage.add_dns_name(
-                tenant,
-                NameInNetwork {
-                    network,
-                    name: compose_service,
-                },
-                project,
-            );
+            usage.add_dns_name(tenant, NameInNetwork { network, name: compose_service }, project);
         }
     }
     usage
@@ -122,28 +102,15 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
 
 impl<'r> NameUsage<'r> {
     fn add_dns_name(&mut self, tenant: &'r str, key: NameInNetwork<'r>, project: &'r str) {
-        let tenant_key = NameInTenant {
-            tenant,
-            name: key.name,
-        };
-        self.projects_with_dns_name
-            .entry(tenant_key)
-            .or_default()
-            .insert(project);
+        let tenant_key = NameInTenant { tenant, name: key.name };
+        self.projects_with_dns_name.entry(tenant_key).or_default().insert(project);
 
-        self.projects_in_network
-            .entry(key)
-            .or_default()
-            .insert(project);
+        self.projects_in_network.entry(key).or_default().insert(project);
     }
 }
 
 fn quote_all(names: &BTreeSet<&str>) -> String {
-    join_with_commas(
-        names
-            .iter()
-            .map(|name| format!("`{}`", escape_and_truncate(name))),
-    )
+    join_with_commas(names.iter().map(|name| format!("`{}`", escape_and_truncate(name))))
 }
 
 fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
@@ -238,20 +205,11 @@ mod tests {
         // part of the expected finding.
         for (records, expected) in [
             // Two projects have backends of one load-balanced service.
-            (
-                "h1 a live api backend|h1 b test api backend",
-                Some("share the service `api`"),
-            ),
+            ("h1 a live api backend|h1 b test api backend", Some("share the service `api`")),
             // One project's load-balanced service hides the other project's container.
-            (
-                "h1 a live api backend|h1 b test api",
-                Some("share the service `api`"),
-            ),
+            ("h1 a live api backend|h1 b test api", Some("share the service `api`")),
             // Two projects have a `db` in one network, where `app` may look it up.
-            (
-                "h1 a live db|h1 a test db|h1 a test app",
-                Some("`db` in network `a`"),
-            ),
+            ("h1 a live db|h1 a test db|h1 a test app", Some("`db` in network `a`")),
             // The second `db` of a project runs without the name.
             ("h1 a live db|h2 a live db withheld", Some("on `h2`")),
             // The projects are in different networks.
@@ -267,10 +225,7 @@ mod tests {
                 records.split('|').map(parse_test_attachment),
             ));
             assert_eq!(findings.len(), usize::from(expected.is_some()), "{records}");
-            assert!(
-                expected.is_none_or(|text| findings[0].detail.contains(text)),
-                "{findings:?}"
-            );
+            assert!(expected.is_none_or(|text| findings[0].detail.contains(text)), "{findings:?}");
         }
     }
 }

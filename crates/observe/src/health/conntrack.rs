@@ -81,10 +81,7 @@ fn check_tenant(
     if let Some(usage) = usage
         && usage.is_nearly_full()
     {
-        let detail = format!(
-            "in the router of tenant `{tenant}`, {}",
-            table_full_message(usage)
-        );
+        let detail = format!("in the router of tenant `{tenant}`, {}", table_full_message(usage));
         let finding = FindingCode::ConnectionsDropped.finding(tenant, detail);
         findings.push(finding.with_fix(enlarge_table_hint(usage)));
     }
@@ -147,14 +144,9 @@ fn check_host_table_usage(
     let table = format!("the conntrack table has {entries} of {size} entries");
     Some(if size > 0 && max_connections > size / 2 {
         let detail = format!("{table}, and tenant `{tenant}` alone may take {max_connections}");
-        FindingCode::ConnectionsAtRisk
-            .finding(tenant, detail)
-            .with_fix(enlarge_table_hint(usage))
+        FindingCode::ConnectionsAtRisk.finding(tenant, detail).with_fix(enlarge_table_hint(usage))
     } else {
-        Finding::ok(
-            CHECK_NAME,
-            format!("{table}; no tenant may take more than {max_connections}"),
-        )
+        Finding::ok(CHECK_NAME, format!("{table}; no tenant may take more than {max_connections}"))
     })
 }
 
@@ -172,14 +164,8 @@ mod tests {
                 managed_networks.tenants.insert(tenant.clone(), 1);
                 managed_networks.limits.insert(tenant, limit);
             }
-            check_host_table_usage(
-                ConntrackUsage {
-                    entries,
-                    size: 1000,
-                },
-                &managed_networks,
-            )
-            .map(|check| check.status)
+            check_host_table_usage(ConntrackUsage { entries, size: 1000 }, &managed_networks)
+                .map(|check| check.status)
         };
         assert_eq!(status(899, None), None);
         assert_eq!(status(900, None), Some(FindingStatus::Warn));

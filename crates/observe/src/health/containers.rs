@@ -38,9 +38,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     // netpipe's networks are those that Docker runs through netpipe's plugin, and those whose
     // gateway netpipe provides.
     let mut netpipe_networks = BTreeSet::from_iter(
-        engine
-            .list_networks_using_plugin(DRIVER_NAME, interrupt)
-            .unwrap_or_default(),
+        engine.list_networks_using_plugin(DRIVER_NAME, interrupt).unwrap_or_default(),
     );
     let managed_networks = lookup::read_managed_networks(ctx)?.networks;
     netpipe_networks.extend(managed_networks.keys().map(ToString::to_string));
@@ -52,12 +50,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let mut findings = find_failed_or_unfinished_hooks(ctx, &containers)?;
     let mut stopped_names = Vec::new();
     for container in &containers {
-        let usage = NetpipeUsage::of(
-            container,
-            &attachment_records,
-            &netpipe_networks,
-            &hook_targets,
-        );
+        let usage =
+            NetpipeUsage::of(container, &attachment_records, &netpipe_networks, &hook_targets);
         let closed_port = usage
             .attachments
             .iter()
@@ -115,10 +109,7 @@ impl<'a> NetpipeUsage<'a> {
         hook_targets: &[String],
     ) -> Self {
         let attachments = match container.name.parse::<Target>() {
-            Ok(target) => records
-                .iter()
-                .filter(|record| record.owner.target == target)
-                .collect(),
+            Ok(target) => records.iter().filter(|record| record.owner.target == target).collect(),
             Err(_) => Vec::new(),
         };
         let connected_networks = container.endpoints.iter().map(|endpoint| &endpoint.network);
@@ -161,20 +152,14 @@ fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding>
     let fix = match usage.network {
         Some(network) => format!(
             "{}; {RECREATE_HINT}",
-            command!("docker network connect")
-                .operand(network)
-                .word(name)
+            command!("docker network connect").operand(network).word(name)
         ),
         None if usage.is_hook_target => RERUN_HOOKS_HINT.into(),
         // The container just has a label, which does not say how to reconnect it.
         None => return None,
     };
     let detail = format!("container `{name}` is not connected to any network");
-    Some(
-        FindingCode::ContainerDisconnected
-            .finding(name, detail)
-            .with_fix(fix),
-    )
+    Some(FindingCode::ContainerDisconnected.finding(name, detail).with_fix(fix))
 }
 
 fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
@@ -182,34 +167,21 @@ fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
     stopped.sort_unstable();
     stopped.truncate(MAX_LISTED_STOPPED_CONTAINERS);
 
-    let mut detail = format!(
-        "stopped containers do not respond: {}",
-        join_with_commas(&stopped)
-    );
+    let mut detail = format!("stopped containers do not respond: {}", join_with_commas(&stopped));
     if unlisted_count > 0 {
         detail += &format!(", and {unlisted_count} more");
     }
 
     let names = stopped.join(" ");
-    let fix = format!(
-        "if they are needed: {}",
-        command!("docker start", ..&stopped)
-    );
-    FindingCode::ContainerStopped
-        .finding(names, detail)
-        .with_fix(fix)
+    let fix = format!("if they are needed: {}", command!("docker start", ..&stopped));
+    FindingCode::ContainerStopped.finding(names, detail).with_fix(fix)
 }
 
 /// Finds running targets that netpipe disconnected from a network, and that have not been
 /// reconnected.
 pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
     let to_finding = |entry: TargetMissingItsNetwork| {
-        let TargetMissingItsNetwork {
-            target,
-            network,
-            reason,
-            ..
-        } = &entry;
+        let TargetMissingItsNetwork { target, network, reason, .. } = &entry;
         let detail = format!(
             "netpipe has disconnected `{target}` from network `{network}`, because {reason}"
         );
@@ -222,14 +194,9 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
             fix = format!("{fix}; to accept this: {command}");
         }
 
-        Ok(FindingCode::ContainerDisconnected
-            .finding(target.to_string(), detail)
-            .with_fix(fix))
+        Ok(FindingCode::ContainerDisconnected.finding(target.to_string(), detail).with_fix(fix))
     };
-    disconnected::list_still_disconnected(ctx)?
-        .into_iter()
-        .map(to_finding)
-        .collect()
+    disconnected::list_still_disconnected(ctx)?.into_iter().map(to_finding).collect()
 }
 
 /// `closed_port` describes a needed port on which the container does not listen.
@@ -243,10 +210,7 @@ fn crashed_or_unhealthy_finding(
         let detail = format!("container `{name}` {problem}");
         Some(code.finding(name, detail).with_fix(fix))
     };
-    let logs_hint = format!(
-        "correct the error that `{}` shows",
-        command!("docker logs", name)
-    );
+    let logs_hint = format!("correct the error that `{}` shows", command!("docker logs", name));
     let start_hint = format!(
         "then: {}; if it is not needed: {}",
         command!("docker start", name),
@@ -276,10 +240,7 @@ fn crashed_or_unhealthy_finding(
             }
         }
         ContainerRunState::CannotStart(reason) => {
-            let problem = format!(
-                "cannot start: {:.400}",
-                reason.replace(char::is_control, " ")
-            );
+            let problem = format!("cannot start: {:.400}", reason.replace(char::is_control, " "));
             build_finding(
                 FindingCode::ContainerFailed,
                 &problem,
@@ -313,12 +274,7 @@ fn crashed_or_unhealthy_finding(
 pub fn failed_health_check_hint(name: &str) -> String {
     format!(
         "see why its health check fails: {}",
-        command!(
-            "docker logs",
-            name,
-            "; docker inspect -f '{{json .State.Health}}'",
-            name
-        )
+        command!("docker logs", name, "; docker inspect -f '{{json .State.Health}}'", name)
     )
 }
 

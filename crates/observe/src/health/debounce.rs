@@ -59,10 +59,8 @@ impl ProblemDebouncer {
             }
         }
 
-        let is_worth_waiting = self
-            .first_seen
-            .values()
-            .any(|since| *since <= self.new_problem_cutoff);
+        let is_worth_waiting =
+            self.first_seen.values().any(|since| *since <= self.new_problem_cutoff);
         if is_worth_waiting {
             return Some(now.clamp(MIN_PAUSE, MAX_PAUSE));
         }
@@ -86,9 +84,7 @@ fn shows_check_could_not_run(finding: &Finding) -> bool {
 
 /// Returns how long `problem` must be seen before it counts. Every problem has a code.
 fn min_duration(problem: &Finding) -> Duration {
-    problem
-        .code
-        .map_or(Duration::ZERO, |code| code.definition().min_duration)
+    problem.code.map_or(Duration::ZERO, |code| code.definition().min_duration)
 }
 
 fn downgrade_problems_to_warnings(findings: &mut [Finding]) {
@@ -111,17 +107,10 @@ mod tests {
         for (second, round) in (0..).zip(rounds.split(' ')) {
             let subjects = round.chars().filter(|subject| *subject != '-');
             let mut findings = Vec::from_iter(subjects.map(|subject| {
-                let code = if subject == '?' {
-                    FindingCode::CheckFailed
-                } else {
-                    code
-                };
+                let code = if subject == '?' { FindingCode::CheckFailed } else { code };
                 code.finding(subject, format!("at {second}"))
             }));
-            if debouncer
-                .record_check_round(&mut findings, Duration::from_secs(second))
-                .is_none()
-            {
+            if debouncer.record_check_round(&mut findings, Duration::from_secs(second)).is_none() {
                 return (second + 1, findings.iter().any(Finding::is_problem));
             }
         }
@@ -132,28 +121,13 @@ mod tests {
     fn a_problem_counts_once_it_has_lasted() {
         // Problems without a minimum duration, and warnings, need only one round.
         assert_eq!(simulate_check_rounds(FindingCode::DiskFull, "a"), (1, true));
-        assert_eq!(
-            simulate_check_rounds(FindingCode::HostDrained, "a"),
-            (1, false)
-        );
+        assert_eq!(simulate_check_rounds(FindingCode::HostDrained, "a"), (1, false));
 
         // Lost packets count after three seconds. A failed check does not reset that time.
-        assert_eq!(
-            simulate_check_rounds(FindingCode::PacketsLost, "a a a -"),
-            (4, false)
-        );
-        assert_eq!(
-            simulate_check_rounds(FindingCode::PacketsLost, "a ? a ? a"),
-            (5, true)
-        );
-        assert_eq!(
-            simulate_check_rounds(FindingCode::PacketsLost, "a ab ac a"),
-            (4, true)
-        );
-        assert_eq!(
-            simulate_check_rounds(FindingCode::PacketsLost, "a b a a a a"),
-            (6, true)
-        );
+        assert_eq!(simulate_check_rounds(FindingCode::PacketsLost, "a a a -"), (4, false));
+        assert_eq!(simulate_check_rounds(FindingCode::PacketsLost, "a ? a ? a"), (5, true));
+        assert_eq!(simulate_check_rounds(FindingCode::PacketsLost, "a ab ac a"), (4, true));
+        assert_eq!(simulate_check_rounds(FindingCode::PacketsLost, "a b a a a a"), (6, true));
 
         // Ever-changing problems end the wait without counting.
         assert_eq!(

@@ -20,20 +20,14 @@ pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
         }
 
         for fault in report.faults {
-            findings.push(
-                FindingCode::ExitDown
-                    .finding(&tenant, fault.message)
-                    .with_fix(fault.hint),
-            );
+            findings
+                .push(FindingCode::ExitDown.finding(&tenant, fault.message).with_fix(fault.hint));
         }
 
         // A DNS issue is only informational, because the containers may have their own DNS servers.
         if let Some(issue) = report.dns {
-            findings.push(
-                Finding::info(CHECK_NAME, issue.message)
-                    .with_fix(issue.hint)
-                    .always_shown(),
-            );
+            findings
+                .push(Finding::info(CHECK_NAME, issue.message).with_fix(issue.hint).always_shown());
         }
     }
     Ok(findings)

@@ -35,10 +35,7 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
     if findings.is_empty() {
         let detail = match status.hosts.len() {
             1 => format!("only this host, over {}", status.transport),
-            count => format!(
-                "packets pass to all {count} hosts, over {}",
-                status.transport
-            ),
+            count => format!("packets pass to all {count} hosts, over {}", status.transport),
         };
         findings.push(Finding::ok(CHECK_NAME, detail).always_shown());
     }

@@ -48,9 +48,7 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
     let mut findings = Vec::new();
     for blocker in collector.blockers {
         let is_real = real_blockers.contains(&blocker);
-        let finding = FindingCode::FirewallBlocks
-            .finding("", blocker.detail)
-            .with_fix(blocker.fix);
+        let finding = FindingCode::FirewallBlocks.finding("", blocker.detail).with_fix(blocker.fix);
         findings.push(finding.hidden_unless_used(is_real));
     }
     if has_store {
@@ -87,10 +85,7 @@ fn check_host_ports_and_collect_bridges(
 
     for (_, network) in registry.networks()? {
         if let Some(bridge) = network.bridge {
-            bridges
-                .entry(bridge.to_string())
-                .or_default()
-                .extend(network.subnets);
+            bridges.entry(bridge.to_string()).or_default().extend(network.subnets);
         }
     }
     Ok(())

@@ -25,9 +25,7 @@ pub(super) fn add_docker_gateways(record: &mut AttachmentRecord, networks: &[Doc
             && !network.gateways_unconfirmed
             && network.vlan_segment().as_ref() == Some(&segment)
         {
-            record
-                .gateways
-                .extend(network.gateways.iter().filter(is_in_subnet));
+            record.gateways.extend(network.gateways.iter().filter(is_in_subnet));
         }
     }
 }
@@ -36,13 +34,7 @@ pub(super) fn list_gateways(record: &AttachmentRecord) -> BTreeSet<IpAddr> {
     let next_hops = record.routes.iter().filter_map(|route| route.via);
     let leases = record.leasing.leases.iter();
     let routers = leases.flat_map(|lease| lease.routers.iter().copied());
-    record
-        .gateways
-        .iter()
-        .copied()
-        .chain(next_hops)
-        .chain(routers)
-        .collect()
+    record.gateways.iter().copied().chain(next_hops).chain(routers).collect()
 }
 
 /// Returns false only if no guest behind `ports` has `gateway`. Records do not show what a guest configures by itself.
@@ -70,8 +62,6 @@ pub(super) fn may_guest_have_gateway(
             let probe = (bridge.probe_egress(port, vlan), gateway);
             scope.spawn(move || probe_for_arp_reply(&[probe], None, interrupt))
         }));
-        probes
-            .into_iter()
-            .any(|probe| !matches!(probe.join(), Ok(Some(false))))
+        probes.into_iter().any(|probe| !matches!(probe.join(), Ok(Some(false))))
     })
 }

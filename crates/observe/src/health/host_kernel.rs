@@ -15,10 +15,9 @@ fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static s
     match capability {
         Capability::NetAdmin => (FindingCode::HostUnusable, "links cannot be created"),
         Capability::SysAdmin => (FindingCode::HostUnusable, "namespaces cannot be entered"),
-        Capability::SysPtrace => (
-            FindingCode::HostSetup,
-            "other users' processes cannot be targets",
-        ),
+        Capability::SysPtrace => {
+            (FindingCode::HostSetup, "other users' processes cannot be targets")
+        }
         Capability::NetRaw => (FindingCode::HostSetup, "addresses cannot be announced"),
     }
 }
@@ -37,8 +36,7 @@ pub fn check_process_capabilities() -> Vec<Finding> {
             return Finding::ok(name, "in effect");
         }
         let (code, impact) = missing_capability_impact(capability);
-        code.finding(name, format!("missing: {impact}"))
-            .with_fix("run as root")
+        code.finding(name, format!("missing: {impact}")).with_fix("run as root")
     };
     Capability::ALL.into_iter().map(check).collect()
 }
@@ -94,34 +92,19 @@ pub fn forward_policy_info_findings() -> Vec<Finding> {
     };
 
     // A family whose firewall rules could not be read gets a warning in addition to its summary.
-    let warnings = state
-        .families
-        .iter()
-        .filter_map(|family| family.unread.clone())
-        .map(|warning| Finding {
+    let warnings =
+        state.families.iter().filter_map(|family| family.unread.clone()).map(|warning| Finding {
             fix: warning.fix,
             ..FindingCode::HostSetup.finding("firewall", warning.detail)
         });
-    state
-        .families
-        .iter()
-        .map(forward_policy_info_for_family)
-        .chain(warnings)
-        .collect()
+    state.families.iter().map(forward_policy_info_for_family).chain(warnings).collect()
 }
 
 fn forward_policy_info_for_family(state: &IpFamilyFilterState) -> Finding {
     let name = format!("firewall {}", state.family);
-    let policies: Vec<_> = state
-        .filters
-        .iter()
-        .filter_map(format_forward_policy)
-        .collect();
-    let policies = if policies.is_empty() {
-        "no FORWARD chain".to_owned()
-    } else {
-        policies.join(", ")
-    };
+    let policies: Vec<_> = state.filters.iter().filter_map(format_forward_policy).collect();
+    let policies =
+        if policies.is_empty() { "no FORWARD chain".to_owned() } else { policies.join(", ") };
 
     let bridges = state.bridges.join(", ");
     let bridged = match state.bridge_netfilter {
@@ -193,11 +176,7 @@ fn neighbour_overflow_finding(family: &str, statistics: &str) -> Option<Finding>
     let detail = format!("the table of {family} has been full {overflows} times since the boot");
     let setting = format!("net.{family}.neigh.default.gc_thresh3=16384");
     let fix = format!("{}, or more", command!("sysctl -w", setting));
-    Some(
-        FindingCode::HostSetup
-            .finding("neighbours", detail)
-            .with_fix(fix),
-    )
+    Some(FindingCode::HostSetup.finding("neighbours", detail).with_fix(fix))
 }
 
 #[cfg(test)]
@@ -210,10 +189,7 @@ mod tests {
             let [cpu0, cpu1] = fulls;
             format!("entries  allocs table_fulls\n00000400 00000abc {cpu0}\n00000400 1 {cpu1}\n")
         };
-        assert_eq!(
-            neighbour_overflow_finding("ipv4", &table(["00000000"; 2])),
-            None
-        );
+        assert_eq!(neighbour_overflow_finding("ipv4", &table(["00000000"; 2])), None);
         let finding = neighbour_overflow_finding("ipv6", &table(["00000010", "00000001"])).unwrap();
         assert!(finding.detail.contains("full 17 times"), "{finding:?}");
         let setting = "net.ipv6.neigh.default.gc_thresh3";

@@ -29,9 +29,7 @@ pub fn probe_and_describe_closed_tcp_port(
 
     let container_ip = record.static_and_leased_addresses().first()?.ip();
     let netns = Netns::open(&ctx.find_netns_path(record.netns_cookie)?).ok()?;
-    netns
-        .run_inside(|| probe_in_current_netns(container_ip, &record.publish, list))
-        .ok()?
+    netns.run_inside(|| probe_in_current_netns(container_ip, &record.publish, list)).ok()?
 }
 
 fn probe_in_current_netns(
@@ -61,9 +59,7 @@ fn probe_in_current_netns(
         let listed = listening.iter().take(MAX_LISTED_LISTENERS);
         format!(", only on {}", join_with_commas(listed))
     };
-    Some(format!(
-        "does not listen on {container_ip} port {port}, which {role}{other_ports}"
-    ))
+    Some(format!("does not listen on {container_ip} port {port}, which {role}{other_ports}"))
 }
 
 enum PortNeed {
@@ -105,17 +101,13 @@ fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> 
     };
     // Detect swapped ports, such as `443:8443` for a program that listens on 443.
     let is_mixed_up = |host_port| {
-        let is_forwarded_to = published
-            .iter()
-            .any(|mapping| forwards_to(mapping, host_port));
+        let is_forwarded_to = published.iter().any(|mapping| forwards_to(mapping, host_port));
         open_ports.contains(&host_port) && !is_forwarded_to
     };
 
     let closed = Vec::from_iter(published.iter().filter(is_closed));
     let all_closed = closed.len() == published.len();
-    let mapping = closed
-        .iter()
-        .find(|mapping| all_closed || is_mixed_up(mapping.host_port))?;
+    let mapping = closed.iter().find(|mapping| all_closed || is_mixed_up(mapping.host_port))?;
     Some(mapping.container_port)
 }
 
@@ -132,9 +124,7 @@ fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u1
 
     let allowed_ranges = Vec::from_iter(list.entries.iter().flat_map(|entry| &entry.ports));
     for range in &allowed_ranges {
-        let has_listener = open_ports
-            .iter()
-            .any(|port| range.contains(range.protocol, *port));
+        let has_listener = open_ports.iter().any(|port| range.contains(range.protocol, *port));
         // The list may well be right if it allows a port that is open, or one of another protocol,
         // whose listeners were not read.
         if range.protocol != PortProtocol::Tcp || has_listener {
@@ -168,16 +158,10 @@ mod tests {
             // The list allows no port.
             ("", "none", "0.0.0.0:80", None),
         ] {
-            let published = Vec::from_iter(
-                published
-                    .split_whitespace()
-                    .map(|text| text.parse().unwrap()),
-            );
-            let listening = Vec::from_iter(
-                listening
-                    .split_whitespace()
-                    .map(|text| text.parse().unwrap()),
-            );
+            let published =
+                Vec::from_iter(published.split_whitespace().map(|text| text.parse().unwrap()));
+            let listening =
+                Vec::from_iter(listening.split_whitespace().map(|text| text.parse().unwrap()));
             let closed = super::find_port_without_listener(
                 &published,
                 Some(&list.parse().unwrap()),

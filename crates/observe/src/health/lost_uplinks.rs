@@ -25,17 +25,11 @@ pub fn find_lost_uplinks(ctx: &Context) -> Result<Vec<Finding>> {
             add_docker_gateways(&mut record, &docker_networks);
         }
         if is_on_bridge(&record) || record.nic.is_some() {
-            records_by_link
-                .entry(record.link.clone())
-                .or_default()
-                .push(record);
+            records_by_link.entry(record.link.clone()).or_default().push(record);
         }
     }
-    records_by_link.retain(|_, records| {
-        records
-            .iter()
-            .any(|record| !list_gateways(record).is_empty())
-    });
+    records_by_link
+        .retain(|_, records| records.iter().any(|record| !list_gateways(record).is_empty()));
     if records_by_link.is_empty() {
         return Ok(Vec::new());
     }
@@ -45,25 +39,15 @@ pub fn find_lost_uplinks(ctx: &Context) -> Result<Vec<Finding>> {
     let routes = raw_ip_config::list_routes_of_all_links(netlink)
         .or_fail_with(|| "cannot read the host's routes".into())?;
     let host = HostView {
-        links: host_links
-            .iter()
-            .map(|link| (link.name.as_str(), link))
-            .collect(),
+        links: host_links.iter().map(|link| (link.name.as_str(), link)).collect(),
         addresses: links::list_addresses(netlink)?,
-        gateways: routes
-            .iter()
-            .filter_map(|(link, route)| Some((*link, route.gateway?)))
-            .collect(),
+        gateways: routes.iter().filter_map(|(link, route)| Some((*link, route.gateway?))).collect(),
         underlays: read_tunnel_underlays(netlink)?,
     };
-    let bridge_names = records_by_link
-        .iter()
-        .filter(|(_, records)| records.iter().any(is_on_bridge));
-    let bridges = LiveBridge::read_all(
-        ctx,
-        &host_links,
-        &bridge_names.map(|(name, _)| name).collect(),
-    );
+    let bridge_names =
+        records_by_link.iter().filter(|(_, records)| records.iter().any(is_on_bridge));
+    let bridges =
+        LiveBridge::read_all(ctx, &host_links, &bridge_names.map(|(name, _)| name).collect());
 
     // The comparison with the records reports a missing bridge or parent.
     let mut findings = Vec::new();
@@ -139,10 +123,7 @@ impl HostView<'_> {
         for (client, gateway) in self.list_unrecorded_gateways(records.iter(), records) {
             if let Some(port) = find_port(client) {
                 let vlan = port.vlans.as_ref().and_then(|vlans| vlans.pvid);
-                clients_by_gateway
-                    .entry((vlan, gateway))
-                    .or_default()
-                    .push(client);
+                clients_by_gateway.entry((vlan, gateway)).or_default().push(client);
             }
         }
 
@@ -157,10 +138,7 @@ impl HostView<'_> {
             };
 
             let client_ports = BTreeSet::from_iter(
-                clients
-                    .iter()
-                    .filter_map(|client| find_port(client))
-                    .map(|port| &port.name),
+                clients.iter().filter_map(|client| find_port(client)).map(|port| &port.name),
             );
             let mut candidates = guests.clone();
             candidates.retain(|port| port.carries_vlan(vlan) && !client_ports.contains(&port.name));
@@ -201,10 +179,7 @@ impl HostView<'_> {
 
     /// A tap leads to a virtual machine, or is an internal port of Open vSwitch.
     fn may_lead_outside(&self, port: &PortWithVlansAndIsolation) -> bool {
-        let kind = self
-            .links
-            .get(port.name.as_str())
-            .and_then(|link| link.kind.as_deref());
+        let kind = self.links.get(port.name.as_str()).and_then(|link| link.kind.as_deref());
         !port.is_container && !matches!(kind, Some("tun" | "openvswitch" | "dummy"))
     }
 
@@ -218,18 +193,10 @@ impl HostView<'_> {
     ) -> Option<(String, String)> {
         let mut dead_links = Vec::new();
         for port in uplinks.iter().filter(|port| port.carries_vlan(vlan)) {
-            dead_links.push(
-                *self
-                    .links
-                    .get(port.name.as_str())
-                    .filter(|link| self.is_dead(link))?,
-            );
+            dead_links.push(*self.links.get(port.name.as_str()).filter(|link| self.is_dead(link))?);
         }
         let (cause, fix) = self.describe_dead_link(dead_links.first()?);
-        Some((
-            format!("`{}` has no working uplink: {cause}", bridge.link.name),
-            fix,
-        ))
+        Some((format!("`{}` has no working uplink: {cause}", bridge.link.name), fix))
     }
 
     /// Returns the cause and the remedy, unless the bridge may be meant to stay on the host. It is not if the host itself
@@ -255,20 +222,15 @@ impl HostView<'_> {
             return is_used_by_host.then(|| (format!("`{name}` has no uplink"), fix));
         };
 
-        let nic_names = Vec::from_iter(
-            nics.iter()
-                .map(|nic| format!("`{}`", escape_and_truncate(&nic.name))),
-        );
+        let nic_names =
+            Vec::from_iter(nics.iter().map(|nic| format!("`{}`", escape_and_truncate(&nic.name))));
         let addition = if bridge.link.is_bridge() {
             command!("ip link set", nic.name, "master", name)
         } else {
             command!("ovs-vsctl add-port", name, nic.name)
         };
         Some((
-            format!(
-                "`{name}` has no uplink (in no bridge: {})",
-                nic_names.join(", ")
-            ),
+            format!("`{name}` has no uplink (in no bridge: {})", nic_names.join(", ")),
             format!("add the NIC that leads to {gateway}, as in: {addition}"),
         ))
     }
@@ -277,10 +239,7 @@ impl HostView<'_> {
     fn list_unused_nics(&self) -> Vec<&Link> {
         let mut used = BTreeSet::new();
         used.extend(
-            self.addresses
-                .iter()
-                .filter(|address| !address.link_scope)
-                .map(|address| address.link),
+            self.addresses.iter().filter(|address| !address.link_scope).map(|address| address.link),
         );
         used.extend(
             self.links
@@ -324,19 +283,11 @@ impl HostView<'_> {
                 && !lower.is_bridge()
                 && self.is_dead(lower)
         };
-        let link = self
-            .links
-            .values()
-            .find(is_dead_lower)
-            .copied()
-            .unwrap_or(link);
+        let link = self.links.values().find(is_dead_lower).copied().unwrap_or(link);
 
         let name = escape_and_truncate(&link.name);
         if !link.up {
-            return (
-                format!("`{name}` is down"),
-                command!("ip link set", link.name, "up").into(),
-            );
+            return (format!("`{name}` is down"), command!("ip link set", link.name, "up").into());
         }
         let fix = format!("check the cable of `{name}`, and its port on the switch");
         (format!("`{name}` has no carrier"), fix)
@@ -349,9 +300,7 @@ fn build_finding(
     client: &AttachmentRecord,
     gateway: IpAddr,
 ) -> Finding {
-    let detail = format!(
-        "{cause}, so `{}` does not reach its gateway {gateway}",
-        client.owner.target
-    );
+    let detail =
+        format!("{cause}, so `{}` does not reach its gateway {gateway}", client.owner.target);
     FindingCode::UplinkLost.finding(subject, detail)
 }

@@ -113,10 +113,7 @@ impl HealthReport {
         }
         examined_hosts.push(Some(ctx.host.clone()));
 
-        let fabric_findings = fabric_status
-            .iter()
-            .flat_map(fabric::status_to_findings)
-            .collect();
+        let fabric_findings = fabric_status.iter().flat_map(fabric::status_to_findings).collect();
         let probed_status = match &fabric_status {
             Some(Ok(status)) => Some(status),
             _ => None,
@@ -128,11 +125,7 @@ impl HealthReport {
         // Whether a silent tunnel is a problem can depend on what the host at its other end
         // reports, so this comes after the merge.
         tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
-        Self {
-            fabric: fabric_status,
-            findings,
-            services: local_results.services,
-        }
+        Self { fabric: fabric_status, findings, services: local_results.services }
     }
 
     /// Runs `collect`, and retries for a while if its problems may be due to a new store or to
@@ -198,24 +191,13 @@ impl HealthReport {
     /// Runs the health checks, and returns a message with a fix for each problem. Does not compare
     /// the records with the kernel, because the calling command has just done that.
     pub fn collect_problem_messages(ctx: &Context) -> Vec<String> {
-        let findings = Self::collect(
-            ctx,
-            &SetupPaths::for_this_host(),
-            HealthCheckScope::WithoutRecords,
-        )
-        .root_causes();
+        let findings =
+            Self::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::WithoutRecords)
+                .root_causes();
         let format_message = |finding: &Finding| {
-            format!(
-                "{}; {}",
-                finding.detail_with_remote_host(&ctx.host),
-                finding.fix_hint()
-            )
+            format!("{}; {}", finding.detail_with_remote_host(&ctx.host), finding.fix_hint())
         };
-        findings
-            .iter()
-            .filter(|finding| finding.is_problem())
-            .map(format_message)
-            .collect()
+        findings.iter().filter(|finding| finding.is_problem()).map(format_message).collect()
     }
 
     /// Returns the findings that no other finding explains, with each mistake in an access list
@@ -245,10 +227,7 @@ fn probe_fabric(
     unreachable_hosts: &OnceLock<BTreeSet<String>>,
 ) -> Result<FabricStatus> {
     let status = probe_all_hosts_once(ctx, membership)?;
-    let silent_hosts = status
-        .hosts
-        .iter()
-        .filter(|host| host.is_known_unreachable());
+    let silent_hosts = status.hosts.iter().filter(|host| host.is_known_unreachable());
     unreachable_hosts.get_or_init(|| silent_hosts.map(|host| host.name.clone()).collect());
     Ok(status)
 }
@@ -270,15 +249,10 @@ fn check_host_and_store_members(
             store_config.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
         let mut results = run_local_checks(ctx, paths, check_scope);
 
-        let store_members = members_thread
-            .and_then(|thread| thread.join().ok())
-            .unwrap_or_default();
-        results
-            .findings
-            .extend(store_capacity::check_quota_usage(ctx, &store_members));
-        results
-            .findings
-            .extend(certificates::check_store_server_expiry(ctx, &store_members));
+        let store_members =
+            members_thread.and_then(|thread| thread.join().ok()).unwrap_or_default();
+        results.findings.extend(store_capacity::check_quota_usage(ctx, &store_members));
+        results.findings.extend(certificates::check_store_server_expiry(ctx, &store_members));
         results
     })
 }
@@ -342,9 +316,7 @@ fn run_local_checks(
     };
 
     if let Some(error) = open_error {
-        results
-            .findings
-            .push(FindingCode::StoreFailed.finding_from_error("", &error));
+        results.findings.push(FindingCode::StoreFailed.finding_from_error("", &error));
     } else if let Some(error) = ctx.records.outage_error() {
         // In a fabric, the fabric's findings report the outage with a fix. If the store has
         // answered the fabric's probe, `group_remote_findings` reports the outage instead.
@@ -365,18 +337,14 @@ fn store_outage_finding(ctx: &Context, error: &Error) -> Finding {
     {
         return FindingCode::StoreFailed.finding("", detail).with_fix(fix);
     }
-    FindingCode::StoreFailed
-        .finding("", error.to_string())
-        .with_fix(START_MEMBERS_HINT)
+    FindingCode::StoreFailed.finding("", error.to_string()).with_fix(START_MEMBERS_HINT)
 }
 
 fn check_shared_state(ctx: &Context, results: &mut LocalResults) {
     let service_findings = match AllServicesStatus::read(ctx) {
         Ok(status) => {
             results.services = status;
-            Ok(services::check_backends_and_drained_hosts(
-                &results.services,
-            ))
+            Ok(services::check_backends_and_drained_hosts(&results.services))
         }
         Err(error) => Err(error),
     };
@@ -387,8 +355,5 @@ fn check_shared_state(ctx: &Context, results: &mut LocalResults) {
         "projects",
         compose_projects::check_service_name_clashes(ctx),
     ));
-    findings.extend(Finding::from_check_result(
-        "fabric",
-        fabric::find_ip_reuse_blocks(ctx),
-    ));
+    findings.extend(Finding::from_check_result("fabric", fabric::find_ip_reuse_blocks(ctx)));
 }

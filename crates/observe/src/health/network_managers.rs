@@ -19,10 +19,7 @@ pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
         ..FindingCode::HostSetup.finding(CHECK_NAME, advice.problem)
     };
-    Ok(collect_advice_to_unmanage_links(ctx)?
-        .into_iter()
-        .map(to_finding)
-        .collect())
+    Ok(collect_advice_to_unmanage_links(ctx)?.into_iter().map(to_finding).collect())
 }
 
 fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
@@ -46,33 +43,21 @@ fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerA
     });
     for bridge in &bridges {
         for nic in bridge.config.iter().flat_map(|created| &created.ports) {
-            advice.extend(port::build_unmanage_advice_by_nic_name(
-                ctx,
-                &bridge.name,
-                nic,
-            ));
+            advice.extend(port::build_unmanage_advice_by_nic_name(ctx, &bridge.name, nic));
         }
     }
 
     // Check whether a catch-all configuration file matches netpipe's own links.
     let tunnels = registry.tunnels()?;
-    let mut link_patterns = vec![
-        network_manager::VETH_LINK_PATTERN,
-        network_manager::SHIM_LINK_PATTERN,
-    ];
-    link_patterns.extend(
-        bridges
-            .iter()
-            .map(|bridge| (bridge.name.as_str(), "bridge")),
-    );
+    let mut link_patterns =
+        vec![network_manager::VETH_LINK_PATTERN, network_manager::SHIM_LINK_PATTERN];
+    link_patterns.extend(bridges.iter().map(|bridge| (bridge.name.as_str(), "bridge")));
     link_patterns.extend(
         tunnels
             .iter()
             .filter(|tunnel| !tunnel.ovs)
             .map(|tunnel| (tunnel.name.as_str(), tunnel.encap.link_kind())),
     );
-    advice.extend(network_manager::advice_for_catch_all_network_file(
-        &link_patterns,
-    ));
+    advice.extend(network_manager::advice_for_catch_all_network_file(&link_patterns));
     Ok(advice)
 }

@@ -52,9 +52,8 @@ fn find_ports_of_ipv4_only_containers(
     mut records: Vec<AttachmentRecord>,
 ) -> Option<Finding> {
     let global_unicast: ipnetwork::IpNetwork = "2000::/3".parse().ok()?;
-    let has_public_ipv6 = host_addresses
-        .iter()
-        .any(|address| global_unicast.contains(address.ip.ip()));
+    let has_public_ipv6 =
+        host_addresses.iter().any(|address| global_unicast.contains(address.ip.ip()));
     let is_ipv6_only = !has_ipv4_route && !host_addresses.is_empty();
     // IPv6 clients are to be expected only if the host has a public IPv6 address, or cannot be
     // reached by IPv4.
@@ -63,12 +62,7 @@ fn find_ports_of_ipv4_only_containers(
     }
 
     let ipv6 = true;
-    records.retain(|record| {
-        record
-            .publish
-            .iter()
-            .any(|port| port.covers_ip_family(ipv6))
-    });
+    records.retain(|record| record.publish.iter().any(|port| port.covers_ip_family(ipv6)));
     records.retain(|record| record.addresses.iter().all(|address| address.is_ipv4()));
     let networks = BTreeSet::from_iter(records.iter().flat_map(|record| &record.network));
     let name = *networks.first()?;
@@ -81,11 +75,7 @@ fn find_ports_of_ipv4_only_containers(
          0.0.0.0",
         command!("netpipe network add", name, "--ipv6")
     );
-    Some(
-        FindingCode::PortWithoutIpv6
-            .finding(name, detail)
-            .with_fix(fix),
-    )
+    Some(FindingCode::PortWithoutIpv6.finding(name, detail).with_fix(fix))
 }
 
 fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding>> {
@@ -105,11 +95,7 @@ fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding
 
         for record in &records {
             let target = &record.owner.target;
-            for mapping in record
-                .publish
-                .iter()
-                .filter(|mapping| mapping.protocol == protocol)
-            {
+            for mapping in record.publish.iter().filter(|mapping| mapping.protocol == protocol) {
                 if mapping.address.is_none() && has_dnat_rule(mapping.host_port) {
                     findings.push(other_nat_rule_finding(mapping, target));
                 }

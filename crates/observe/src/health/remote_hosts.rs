@@ -76,19 +76,14 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
                 checks.push(finding);
             }
         }
-        PublishedFindings {
-            version: RECORD_VERSION,
-            checks,
-            tunnels: tunnel_faults,
-        }
+        PublishedFindings { version: RECORD_VERSION, checks, tunnels: tunnel_faults }
     });
 
     // If the response must be truncated, keep the problems rather than the warnings.
     response.checks.retain(Finding::is_problem_or_warning);
     response.checks.sort_by_key(|finding| finding.is_risk);
     response.checks.truncate(MAX_FINDINGS_PER_RESPONSE);
-    ctx.records
-        .publish_query_response(HostQueryKind::Health, encode(&response)?)
+    ctx.records.publish_query_response(HostQueryKind::Health, encode(&response)?)
 }
 
 #[derive(Default)]
@@ -143,9 +138,7 @@ pub fn request_health_from_agents(
     let hosts_to_query = agents
         .iter()
         .filter(|(_, agent)| {
-            agent
-                .as_ref()
-                .is_some_and(|agent| !is_release_outdated(&agent.release))
+            agent.as_ref().is_some_and(|agent| !is_release_outdated(&agent.release))
         })
         .map(|(name, _)| name.clone())
         .collect();
@@ -154,9 +147,7 @@ pub fn request_health_from_agents(
     // on each call.
     let should_stop_waiting_for = |host: &str| {
         started.elapsed() > UNREACHABLE_HOST_TIMEOUT
-            && unreachable_hosts
-                .get()
-                .is_some_and(|hosts| hosts.contains(host))
+            && unreachable_hosts.get().is_some_and(|hosts| hosts.contains(host))
     };
     let encoded_responses = ctx.records.publish_query_and_wait_unless_lost(
         HostQueryKind::Health,
@@ -170,9 +161,7 @@ pub fn request_health_from_agents(
     let mut by_host = BTreeMap::new();
     for (name, agent) in agents {
         let key = HostQueryKind::Health.response_key(&name);
-        let response = encoded_responses
-            .get(&name)
-            .and_then(|value| decode(&key, value).ok());
+        let response = encoded_responses.get(&name).and_then(|value| decode(&key, value).ok());
         by_host.insert(name, HostReply::new(agent.as_ref(), response));
     }
     Ok(HealthResponses { by_host })
@@ -193,11 +182,8 @@ impl HealthResponses {
     /// and of tunnels from or to a host in `faults`. A host in `faults` is also not reported for
     /// failing to respond.
     pub fn into_findings_per_host(self, local_host: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
-        let has_known_fault = |host: &str| {
-            faults
-                .iter()
-                .any(|finding| finding.host.as_deref() == Some(host))
-        };
+        let has_known_fault =
+            |host: &str| faults.iter().any(|finding| finding.host.as_deref() == Some(host));
 
         let mut per_host = Vec::new();
         for (host, reply) in self.by_host {
@@ -253,11 +239,8 @@ impl PublishedFindings {
             if is_redundant(&peer) {
                 continue;
             }
-            finding.detail = format!(
-                "to host `{}`, {}",
-                escape_and_truncate(&peer),
-                finding.detail
-            );
+            finding.detail =
+                format!("to host `{}`, {}", escape_and_truncate(&peer), finding.detail);
             finding.subject = peer;
             findings.push(finding);
         }
@@ -301,23 +284,11 @@ mod tests {
         let response = from_value(json!({"checks": [old, later], "tunnels": [tunnel]})).unwrap();
 
         let by_host = [("h2".into(), HostReply::Findings(response))].into();
-        let findings = HealthResponses { by_host }
-            .into_findings_per_host("h1", &[])
-            .concat();
-        assert!(
-            findings
-                .iter()
-                .all(|finding| finding.code == Some(FindingCode::Other))
-        );
-        let summary = Vec::from_iter(
-            findings
-                .iter()
-                .map(|finding| (&*finding.check, finding.is_problem())),
-        );
-        assert_eq!(
-            summary,
-            [("engine", false), ("engine", true), ("fabric", true)]
-        );
+        let findings = HealthResponses { by_host }.into_findings_per_host("h1", &[]).concat();
+        assert!(findings.iter().all(|finding| finding.code == Some(FindingCode::Other)));
+        let summary =
+            Vec::from_iter(findings.iter().map(|finding| (&*finding.check, finding.is_problem())));
+        assert_eq!(summary, [("engine", false), ("engine", true), ("fabric", true)]);
         assert_eq!(
             (&*findings[2].detail, findings[2].fix_hint()),
             ("to host `h3`, lost", "on h2: ping")

@@ -43,21 +43,13 @@ pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Fin
 /// discovery client.
 pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
     let mut clients = ctx.registry()?.attachments_with_listing()?;
-    clients.retain(|client| {
-        client
-            .listing
-            .as_ref()
-            .is_some_and(|listing| listing.uses_discovery)
-    });
+    clients.retain(|client| client.listing.as_ref().is_some_and(|listing| listing.uses_discovery));
     if clients.is_empty() {
         return Ok(Vec::new());
     }
 
     let check_record = |record: &AttachmentRecord| {
-        if !clients
-            .iter()
-            .any(|client| client.network == record.network)
-        {
+        if !clients.iter().any(|client| client.network == record.network) {
             return None;
         }
 
@@ -70,11 +62,7 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
         };
         let target = &record.owner.target;
         let detail = format!("discovery does not list `{target}`");
-        Some(
-            FindingCode::DiscoveryIncomplete
-                .finding(target, detail)
-                .with_fix(fix),
-        )
+        Some(FindingCode::DiscoveryIncomplete.finding(target, detail).with_fix(fix))
     };
 
     let records = ctx.registry()?.attachments()?.records;
@@ -111,25 +99,17 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
         let target = &backend.target;
         let state = backend.state.as_str();
         let detail = format!("backend `{target}` of service `{name}` is {state}");
-        let code = FindingCode::ServiceIdle.replaced_if(
-            backend.state == BackendState::Unhealthy,
-            FindingCode::ContainerUnhealthy,
-        );
+        let code = FindingCode::ServiceIdle
+            .replaced_if(backend.state == BackendState::Unhealthy, FindingCode::ContainerUnhealthy);
         let finding = code.finding(target, detail).with_check_name(CHECK_NAME);
-        Some(
-            finding
-                .with_default_host(&backend.host)
-                .with_fix(fix_for(backend)?),
-        )
+        Some(finding.with_default_host(&backend.host).with_fix(fix_for(backend)?))
     };
 
     if service.healthy_backends().next().is_some() {
         return backends.iter().filter_map(to_finding).collect();
     }
 
-    let is_drained = backends
-        .iter()
-        .any(|backend| backend.state == BackendState::Drained);
+    let is_drained = backends.iter().any(|backend| backend.state == BackendState::Drained);
     // The service is down if a backend has failed or is drained. If its containers are just stopped
     // or starting, it is merely idle, which is a warning.
     let (code, fix) = match backends.iter().find_map(fix_for) {
@@ -140,8 +120,5 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     };
     let problem = no_healthy_backend_message(backends);
     let detail = format!("service `{name}` of tenant `{tenant}` has {problem}");
-    vec![
-        code.finding(format!("{name}.{tenant}"), detail)
-            .with_fix(fix),
-    ]
+    vec![code.finding(format!("{name}.{tenant}"), detail).with_fix(fix)]
 }

@@ -45,11 +45,9 @@ pub fn check_installed_hooks_and_units(
         Ok(engine_info) if engine_info.is_snap() => {
             let detail = "Docker's snap cannot run netpipe, so `--device netpipe/net=…` and the label \
                  `netpipe.attach` do not work";
-            findings.push(
-                FindingCode::HostSetup.finding(DEVICES_CHECK_NAME, detail).with_fix(
-                    "use `--network NAME` or `netpipe attach`, or install Docker's own packages",
-                ),
-            );
+            findings.push(FindingCode::HostSetup.finding(DEVICES_CHECK_NAME, detail).with_fix(
+                "use `--network NAME` or `netpipe attach`, or install Docker's own packages",
+            ));
         }
         Ok(engine_info) => {
             findings.push(check_engine_reads_cdi(&engine_info, paths));
@@ -89,38 +87,25 @@ fn check_installed_file(check_name: &str, path: &Path) -> Finding {
     } else {
         return Finding::ok(check_name, format!("{path_text}"));
     };
-    FindingCode::HostSetup
-        .finding(check_name, detail)
-        .with_fix(SETUP_HINT)
+    FindingCode::HostSetup.finding(check_name, detail).with_fix(SETUP_HINT)
 }
 
 /// Returns whether the file passes an option that belongs in the settings file.
 fn file_overrides_settings(path: &Path) -> bool {
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    ["--kv", "--host-name", "--ovs-db"]
-        .iter()
-        .any(|flag| text.contains(flag))
+    ["--kv", "--host-name", "--ovs-db"].iter().any(|flag| text.contains(flag))
 }
 
 fn check_systemd_units(paths: &SetupPaths, is_member_configured: bool) -> Vec<Finding> {
     // `is_host` is false if the files are under another root directory, which this host's systemd
     // knows nothing about.
     let can_query_systemd = paths.is_host && systemd::is_init_system();
-    let units = [
-        MEMBER_UNIT,
-        BOOT_UNIT,
-        AGENT_SOCKET_UNIT,
-        AGENT_UNIT,
-        DRAIN_UNIT,
-    ];
+    let units = [MEMBER_UNIT, BOOT_UNIT, AGENT_SOCKET_UNIT, AGENT_UNIT, DRAIN_UNIT];
 
     let mut findings = Vec::new();
     for name in units {
-        let query_result = if can_query_systemd {
-            UnitStatus::query(name).map(Some)
-        } else {
-            Ok(None)
-        };
+        let query_result =
+            if can_query_systemd { UnitStatus::query(name).map(Some) } else { Ok(None) };
         let unit = match query_result {
             Ok(unit) => unit,
             Err(error) => {
@@ -133,11 +118,7 @@ fn check_systemd_units(paths: &SetupPaths, is_member_configured: bool) -> Vec<Fi
             || is_member_configured
             || unit.as_ref().is_some_and(is_enabled_or_started);
         if is_needed {
-            findings.extend(check_unit(
-                name,
-                &paths.effective_unit_file(name),
-                unit.as_ref(),
-            ));
+            findings.extend(check_unit(name, &paths.effective_unit_file(name), unit.as_ref()));
         }
     }
     findings
@@ -174,9 +155,7 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     let name = unit.name;
     let state = format!("{}, {}", unit.unit_file_state, unit.active_state);
     let fault = |suffix: &str, fix: &str| {
-        FindingCode::HostSetup
-            .finding(name, format!("{name} is {state}{suffix}"))
-            .with_fix(fix)
+        FindingCode::HostSetup.finding(name, format!("{name} is {state}{suffix}")).with_fix(fix)
     };
 
     // Any state other than active or inactive counts as a failure, such as `failed`, or
@@ -226,21 +205,13 @@ fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
         return Finding::ok(DEVICES_CHECK_NAME, support);
     }
 
-    let search_dirs: Vec<_> = search_dirs
-        .iter()
-        .map(|path| path.display().to_string())
-        .collect();
-    let detail = format!(
-        "{} reads devices only in {}",
-        engine.name_with_version(),
-        search_dirs.join(", ")
-    );
-    FindingCode::HostSetup
-        .finding(DEVICES_CHECK_NAME, detail)
-        .with_fix(format!(
-            "add the directory of {} to `cdi-spec-dirs` in /etc/docker/daemon.json",
-            file.display()
-        ))
+    let search_dirs: Vec<_> = search_dirs.iter().map(|path| path.display().to_string()).collect();
+    let detail =
+        format!("{} reads devices only in {}", engine.name_with_version(), search_dirs.join(", "));
+    FindingCode::HostSetup.finding(DEVICES_CHECK_NAME, detail).with_fix(format!(
+        "add the directory of {} to `cdi-spec-dirs` in /etc/docker/daemon.json",
+        file.display()
+    ))
 }
 
 /// Checks that netpipe's runtime is configured in Docker and can be run. Returns `None` for Podman,

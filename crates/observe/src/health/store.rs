@@ -30,10 +30,7 @@ pub fn check_readable(ctx: &Context) -> Finding {
 /// embedded store, or the local copy of this host's records.
 pub fn check_state_dir_access_and_space(state_dir: &Path) -> Vec<Finding> {
     let existing_dir = nearest_existing_ancestor(state_dir);
-    vec![
-        check_state_dir_writable(state_dir, existing_dir),
-        check_free_disk_space(existing_dir),
-    ]
+    vec![check_state_dir_writable(state_dir, existing_dir), check_free_disk_space(existing_dir)]
 }
 
 fn check_shared_store(ctx: &Context) -> Option<Finding> {
@@ -41,14 +38,9 @@ fn check_shared_store(ctx: &Context) -> Option<Finding> {
     let urls = join_with_commas(&remote.access.endpoints);
     // A host of a fabric may read only netpipe's keys, so count only those. Any other host counts
     // all keys under `/`.
-    let prefix = ctx
-        .membership
-        .as_ref()
-        .map_or("/".into(), |_| netpipe_registry::keys::root_prefix());
-    let request = RangeRequest {
-        count_only: true,
-        ..RangeRequest::for_prefix(prefix)
-    };
+    let prefix =
+        ctx.membership.as_ref().map_or("/".into(), |_| netpipe_registry::keys::root_prefix());
+    let request = RangeRequest { count_only: true, ..RangeRequest::for_prefix(prefix) };
 
     let result = ctx
         .records
@@ -57,20 +49,14 @@ fn check_shared_store(ctx: &Context) -> Option<Finding> {
     Some(match result {
         Ok(response) => Finding::ok(
             "store",
-            format!(
-                "{urls}, revision {}, {} keys",
-                response.revision, response.count
-            ),
+            format!("{urls}, revision {}, {} keys", response.revision, response.count),
         ),
         Err(error) => FindingCode::StoreFailed.finding_from_error("", &error),
     })
 }
 
 fn nearest_existing_ancestor(state_dir: &Path) -> &Path {
-    state_dir
-        .ancestors()
-        .find(|path| path.exists())
-        .unwrap_or(Path::new("."))
+    state_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
 fn check_embedded_store(state_dir: &Path) -> Finding {
@@ -98,18 +84,12 @@ fn check_state_dir_writable(state_dir: &Path, existing_dir: &Path) -> Finding {
     let name = "store writable";
     let file = state_dir.join(STORE_FILE_NAME);
     let directory = access(existing_dir, AccessFlags::W_OK | AccessFlags::X_OK);
-    let file = if file.exists() {
-        access(&file, AccessFlags::R_OK | AccessFlags::W_OK)
-    } else {
-        Ok(())
-    };
+    let file =
+        if file.exists() { access(&file, AccessFlags::R_OK | AccessFlags::W_OK) } else { Ok(()) };
     match directory.and(file) {
         Ok(()) => Finding::ok(name, format!("{}", state_dir.display())),
         Err(errno) => FindingCode::HostUnusable
-            .finding(
-                name,
-                format!("cannot write {}: {}", existing_dir.display(), errno.desc()),
-            )
+            .finding(name, format!("cannot write {}: {}", existing_dir.display(), errno.desc()))
             .with_fix("run as root, or specify another directory with --state-dir"),
     }
 }
@@ -152,10 +132,7 @@ mod tests {
         let state = dir.path().join("a/b");
         assert_eq!(nearest_existing_ancestor(&state), dir.path());
         assert_eq!(check_embedded_store(&state).status, FindingStatus::Info);
-        assert_eq!(
-            check_state_dir_access_and_space(&state)[0].status,
-            FindingStatus::Ok
-        );
+        assert_eq!(check_state_dir_access_and_space(&state)[0].status, FindingStatus::Ok);
         assert!(!state.exists());
     }
 

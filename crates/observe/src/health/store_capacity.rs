@@ -21,11 +21,8 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         .fold(0.0, f64::max);
     // The agent's cache notices that the store does not respond, but not why. The cause may be a
     // full store, so an unresponsive store is asked directly too.
-    let is_unresponsive = ctx
-        .settings
-        .cache
-        .as_ref()
-        .is_some_and(|cache| cache.is_store_unresponsive());
+    let is_unresponsive =
+        ctx.settings.cache.as_ref().is_some_and(|cache| cache.is_store_unresponsive());
     let may_be_full = is_unresponsive && used_percent > 0.0;
     if used_percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !may_be_full {
         return None;
@@ -33,10 +30,8 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
 
     // Ask the store whether it is full, and for the revision that the fix would compact to.
     let kv = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT)).ok()?;
-    let revision = kv
-        .range(&RangeRequest::for_key(keys::host_last_write_key(&ctx.host)))
-        .ok()?
-        .revision;
+    let revision =
+        kv.range(&RangeRequest::for_key(keys::host_last_write_key(&ctx.host))).ok()?.revision;
     let (code, state) = if kv.is_full() {
         (
             FindingCode::StoreFull,
@@ -51,10 +46,8 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         return None;
     };
 
-    let has_built_in_store = ctx
-        .membership
-        .as_ref()
-        .is_some_and(|membership| membership.etcd.is_none());
+    let has_built_in_store =
+        ctx.membership.as_ref().is_some_and(|membership| membership.etcd.is_none());
     let rights = if has_built_in_store {
         "run the fix on a manager"
     } else {

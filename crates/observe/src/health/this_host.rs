@@ -64,17 +64,10 @@ pub fn run_all_checks(
 
     let mut findings = store::check_state_dir_access_and_space(&ctx.state_dir);
     findings.extend(certificates::check_file_expiry(ctx));
-    let EngineCheck {
-        finding: engine_finding,
-        reconcile_scope,
-    } = check_engine_responds(ctx);
+    let EngineCheck { finding: engine_finding, reconcile_scope } = check_engine_responds(ctx);
     let engine_responds = engine_finding.status == FindingStatus::Ok;
     findings.push(engine_finding.always_shown());
-    findings.extend(setup::check_installed_hooks_and_units(
-        ctx,
-        paths,
-        engine_responds,
-    ));
+    findings.extend(setup::check_installed_hooks_and_units(ctx, paths, engine_responds));
     findings.extend(agent::check_agent_and_dns(ctx, paths, has_store));
 
     let prerequisites = Prerequisites {
@@ -105,24 +98,14 @@ pub fn run_all_checks(
     findings.extend(host_kernel::check_rp_filter_and_forwarding());
     findings.extend(host_kernel::check_neighbour_tables());
 
-    findings
-        .into_iter()
-        .map(|finding| finding.with_default_host(&ctx.host))
-        .collect()
+    findings.into_iter().map(|finding| finding.with_default_host(&ctx.host)).collect()
 }
 
 fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mut Vec<Finding>) {
-    let Prerequisites {
-        has_store,
-        is_online,
-        compares_records,
-        has_containers,
-    } = prerequisites;
+    let Prerequisites { has_store, is_online, compares_records, has_containers } = prerequisites;
     // The check for denied traffic asks netpipe's DNS server too, so it is skipped if that server
     // is known to be down.
-    let has_dns = findings
-        .iter()
-        .all(|finding| finding.code != Some(FindingCode::DnsDown));
+    let has_dns = findings.iter().all(|finding| finding.code != Some(FindingCode::DnsDown));
     let mut run = |name: &str, check: CheckFn| {
         findings.extend(Finding::from_check_result(name, check(ctx)));
     };
@@ -147,10 +130,7 @@ fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mu
         run("containers", containers::find_disconnected_by_netpipe);
     }
     if is_online && has_dns {
-        run(
-            "denied traffic",
-            access_lists::find_recent_intra_tenant_denials,
-        );
+        run("denied traffic", access_lists::find_recent_intra_tenant_denials);
     }
     if has_store {
         run("network manager", network_managers::check_for_interference);
@@ -186,10 +166,7 @@ fn check_records_against_kernel(
         } else {
             FindingCode::LinkDiffers
         };
-        drift_by_kind
-            .entry((outcome.kind, code))
-            .or_default()
-            .push(outcome);
+        drift_by_kind.entry((outcome.kind, code)).or_default().push(outcome);
     }
 
     let mut findings = Vec::new();
@@ -225,9 +202,7 @@ fn is_explained_by(findings: &[Finding], outcome: &ObjectReconcileOutcome) -> bo
     {
         subjects.push(target.to_string());
     }
-    findings
-        .iter()
-        .any(|finding| finding.is_problem() && subjects.contains(&finding.subject))
+    findings.iter().any(|finding| finding.is_problem() && subjects.contains(&finding.subject))
 }
 
 fn summarise_drift(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Finding {
@@ -236,11 +211,7 @@ fn summarise_drift(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Fi
     let other_count = drifted.len() - 1;
     let more_text =
         (other_count > 0).then(|| format!(" (and {other_count} more: see `netpipe check`)"));
-    let detail = format!(
-        "{label}: {}{}",
-        first_drift.diff.lines[0],
-        more_text.unwrap_or_default()
-    );
+    let detail = format!("{label}: {}{}", first_drift.diff.lines[0], more_text.unwrap_or_default());
 
     let fix = suggest_drift_fix(first_drift).unwrap_or_else(|| "netpipe check".to_owned());
     code.finding(label, detail).with_fix(fix)
@@ -253,10 +224,7 @@ fn suggest_drift_fix(outcome: &ObjectReconcileOutcome) -> Option<String> {
     if *remedy == DriftRemedy::Repair
         && let Some(target) = attached_target(outcome)
     {
-        return Some(format!(
-            "`{}` restores it",
-            command!("netpipe check", target, "--repair")
-        ));
+        return Some(format!("`{}` restores it", command!("netpipe check", target, "--repair")));
     }
     remedy.hint()
 }
@@ -270,24 +238,16 @@ struct EngineCheck {
 /// Checks whether the container engine responds, and decides from that how much of the records can
 /// be compared.
 fn check_engine_responds(ctx: &Context) -> EngineCheck {
-    let with_all_records = |finding| EngineCheck {
-        finding,
-        reconcile_scope: ReconcileScope::All,
-    };
-    let with_host_records_only = |finding| EngineCheck {
-        finding,
-        reconcile_scope: ReconcileScope::Host,
-    };
+    let with_all_records = |finding| EngineCheck { finding, reconcile_scope: ReconcileScope::All };
+    let with_host_records_only =
+        |finding| EngineCheck { finding, reconcile_scope: ReconcileScope::Host };
 
     // A missing engine socket counts as an outage only if Docker's systemd unit is enabled. Podman
     // needs no socket, and targets such as netns:NAME need no engine.
     let is_docker_expected =
         systemd::is_init_system() && Path::new(DOCKER_ENABLED_SYMLINK).exists();
-    let absent_code = if is_docker_expected {
-        FindingCode::EngineDown
-    } else {
-        FindingCode::EngineAbsent
-    };
+    let absent_code =
+        if is_docker_expected { FindingCode::EngineDown } else { FindingCode::EngineAbsent };
     let engine = match ctx.connect_engine() {
         Ok(engine) => engine,
         // Without a socket, a request to the engine fails at once, so comparing all records cannot
@@ -334,9 +294,7 @@ fn check_ovsdb_and_datapaths(ctx: &Context) -> Finding {
     match facts.map(|facts| facts.datapath_types) {
         Ok(types) if types.is_empty() => {
             let detail = "its database answers, but ovs-vswitchd has never run with it";
-            FindingCode::SwitchDown
-                .finding("", detail)
-                .with_fix("start ovs-vswitchd")
+            FindingCode::SwitchDown.finding("", detail).with_fix("start ovs-vswitchd")
         }
         Ok(types) => Finding::ok(OVS_CHECK_NAME, format!("datapaths: {}", types.join(", "))),
         Err(error) => FindingCode::SwitchDown.finding_from_error("", &error),

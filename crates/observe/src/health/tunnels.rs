@@ -78,19 +78,12 @@ fn find_tunnels_lowering_bridges(ctx: &Context) -> Result<Vec<Finding>> {
 
 fn fault_to_finding(fault: TunnelFault) -> Finding {
     let finding = if let Some(silent_host) = fault.lost_host {
-        let code = if fault.is_risk {
-            FindingCode::TunnelSilent
-        } else {
-            FindingCode::HostUnreachable
-        };
-        code.finding("", fault.detail)
-            .with_default_host(&silent_host)
+        let code =
+            if fault.is_risk { FindingCode::TunnelSilent } else { FindingCode::HostUnreachable };
+        code.finding("", fault.detail).with_default_host(&silent_host)
     } else {
-        let code = if fault.is_risk {
-            FindingCode::TunnelAtRisk
-        } else {
-            FindingCode::TunnelBroken
-        };
+        let code =
+            if fault.is_risk { FindingCode::TunnelAtRisk } else { FindingCode::TunnelBroken };
         code.finding(fault.subject, fault.detail)
     };
     finding.with_check_name("tunnels").with_fix(fault.hint)
@@ -102,10 +95,9 @@ fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
         // Tagged and untagged VLANs need different commands, so each kind gets its own finding.
-        for (vlan_ids, option) in [
-            (unrecorded.tagged, None),
-            (unrecorded.untagged, Some("--untagged")),
-        ] {
+        for (vlan_ids, option) in
+            [(unrecorded.tagged, None), (unrecorded.untagged, Some("--untagged"))]
+        {
             if vlan_ids.is_empty() {
                 continue;
             }
@@ -212,9 +204,7 @@ fn find_vlan_fault(
     let mut vlans = snapshot.topology.used_vlans(tunnel);
     vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
 
-    let fault = vlans
-        .into_iter()
-        .find_map(|vlan| find_vlan_cut_off_by_stp(bridge, vlan))?;
+    let fault = vlans.into_iter().find_map(|vlan| find_vlan_cut_off_by_stp(bridge, vlan))?;
     Some(fault.with_subject(&bridge.link.name))
 }
 
@@ -230,10 +220,7 @@ fn run_fault_probes_in_threads<T: Sync>(
             Vec::from_iter(threads.into_iter().filter_map(|thread| thread.join().ok()?))
         })
     };
-    items
-        .chunks(MAX_PARALLEL_PROBES)
-        .flat_map(run_batch)
-        .collect()
+    items.chunks(MAX_PARALLEL_PROBES).flat_map(run_batch).collect()
 }
 
 /// Describes a loop that only the records have, because a host is off or the fabric has stepped back.

@@ -37,11 +37,8 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let mut netlink = ctx.open_host_netlink()?;
     let rules = policy_routing::list_rules_except_tenant_exits(&mut netlink)
         .or_fail_with(|| "cannot read the routing rules".into())?;
-    let host_addresses = Vec::from_iter(
-        links::list_addresses(&mut netlink)?
-            .iter()
-            .map(|address| address.ip.ip()),
-    );
+    let host_addresses =
+        Vec::from_iter(links::list_addresses(&mut netlink)?.iter().map(|address| address.ip.ip()));
     let mut findings = find_ip_rules_on_pre_nat_subnets(managed_networks, &rules, &host_addresses);
     findings.push(check_snat_range(ctx, managed_networks)?);
     Ok(findings)
@@ -71,9 +68,8 @@ fn check_snat_range(ctx: &Context, managed_networks: &ManagedNetworks) -> Result
 
     for (tenant, number) in &managed_networks.tenants {
         let address = range.tenant_address(*number, IpFamily::V4);
-        if let Some(destination) = destinations
-            .iter()
-            .find(|destination| destination.contains(address))
+        if let Some(destination) =
+            destinations.iter().find(|destination| destination.contains(address))
         {
             let detail = format!(
                 "{summary}, so tenant `{tenant}` hides {address} of the route to {destination}"
@@ -82,9 +78,7 @@ fn check_snat_range(ctx: &Context, managed_networks: &ManagedNetworks) -> Result
                 "choose another range, which closes the tenants' connections to external networks: \
                  {reset_command}"
             );
-            return Ok(FindingCode::RouteWrong
-                .finding(tenant, detail)
-                .with_fix(fix));
+            return Ok(FindingCode::RouteWrong.finding(tenant, detail).with_fix(fix));
         }
     }
     Ok(Finding::ok(CHECK_NAME, summary))
@@ -118,9 +112,8 @@ fn find_ip_rules_on_pre_nat_subnets(
                     TranslatedTraffic::of_tenant(managed_networks, number, from.is_ipv6());
                 // `rule` is harmless if some rule for the same routing table matches the packets
                 // after NAT.
-                let is_covered = rules
-                    .iter()
-                    .any(|other| other.table == rule.table && traffic.matches(other));
+                let is_covered =
+                    rules.iter().any(|other| other.table == rule.table && traffic.matches(other));
                 if !is_covered {
                     findings.push(ineffective_rule_finding(rule, from, name, &traffic));
                 }
@@ -135,10 +128,7 @@ fn is_source_meant_for_network(
     spec: &NetworkSpec,
     host_addresses: &[IpAddr],
 ) -> bool {
-    let overlaps_network = spec
-        .subnets
-        .iter()
-        .any(|subnet| subnets_overlap(*subnet, source));
+    let overlaps_network = spec.subnets.iter().any(|subnet| subnets_overlap(*subnet, source));
     overlaps_network && !host_addresses.iter().any(|ip| source.contains(*ip))
 }
 

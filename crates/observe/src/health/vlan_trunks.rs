@@ -45,10 +45,7 @@ pub fn find_vlans_without_trunk(ctx: &Context) -> Result<Vec<Finding>> {
             Vec::from_iter(bridge.uplinks().filter(|port| {
                 port.name != router_port.as_str() && port.carries_vlan(Some(*vlan))
             }));
-        if trunks
-            .iter()
-            .any(|port| is_alive(by_name.get(port.name.as_str())))
-        {
+        if trunks.iter().any(|port| is_alive(by_name.get(port.name.as_str()))) {
             continue;
         }
         let Some(other_host) = find_other_host_in_network(ctx, name)? else {
@@ -57,10 +54,7 @@ pub fn find_vlans_without_trunk(ctx: &Context) -> Result<Vec<Finding>> {
 
         let (cause, fix) = if let Some(port) = trunks.first() {
             let cause = format!("its trunk `{}` is down", escape_and_truncate(&port.name));
-            (
-                cause,
-                format!("see `{}`", command!("ip link show", port.name)),
-            )
+            (cause, format!("see `{}`", command!("ip link show", port.name)))
         } else {
             let to_trunk = command!("netpipe vlan add", bridge_name, "PORT", vlan);
             let to_fabric = command!("netpipe network add", name, "--carried-by fabric");
@@ -74,11 +68,7 @@ pub fn find_vlans_without_trunk(ctx: &Context) -> Result<Vec<Finding>> {
             escape_and_truncate(&other_host)
         );
         let subject = format!("{bridge_name} VLAN {vlan}");
-        findings.push(
-            FindingCode::VlanBlocked
-                .finding(subject, detail)
-                .with_fix(fix),
-        );
+        findings.push(FindingCode::VlanBlocked.finding(subject, detail).with_fix(fix));
     }
     Ok(findings)
 }
@@ -86,13 +76,8 @@ pub fn find_vlans_without_trunk(ctx: &Context) -> Result<Vec<Finding>> {
 /// Returns another host with containers in the network, if this host has some too.
 fn find_other_host_in_network(ctx: &Context, name: &NetworkName) -> Result<Option<String>> {
     let addresses = ctx.registry()?.used_addresses(Some(name))?;
-    let owners = addresses
-        .iter()
-        .filter_map(|(.., record)| record.owner_host());
+    let owners = addresses.iter().filter_map(|(.., record)| record.owner_host());
     let mut hosts = BTreeSet::from_iter(owners);
     let is_used_here = hosts.remove(ctx.host.as_str());
-    Ok(hosts
-        .first()
-        .filter(|_| is_used_here)
-        .map(|host| (*host).to_owned()))
+    Ok(hosts.first().filter(|_| is_used_here).map(|host| (*host).to_owned()))
 }

@@ -25,23 +25,13 @@ pub(super) fn append_access_list_metrics(
 ) {
     let mut containers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
-        let network = record
-            .network
-            .as_ref()
-            .and_then(|name| managed_networks.find_by_name(name));
+        let network = record.network.as_ref().and_then(|name| managed_networks.find_by_name(name));
         let Some((tenant, network)) = record.tenant.as_ref().zip(network) else {
             continue;
         };
-        let inbound = record
-            .effective_inbound_list(&network.spec)
-            .map(|list| list.watch);
-        let outbound = record
-            .effective_outbound_list(&network.spec)
-            .map(|list| list.watch);
-        for (list, watch) in [
-            (AccessDirection::In, inbound),
-            (AccessDirection::Out, outbound),
-        ] {
+        let inbound = record.effective_inbound_list(&network.spec).map(|list| list.watch);
+        let outbound = record.effective_outbound_list(&network.spec).map(|list| list.watch);
+        for (list, watch) in [(AccessDirection::In, inbound), (AccessDirection::Out, outbound)] {
             if let Some(watch) = watch {
                 let targets = containers.entry((tenant, list, watch)).or_default();
                 targets.insert(&record.owner.target);
@@ -84,21 +74,15 @@ fn append_deny_counters(
         if let Ok(Some(denied)) = access::read_deny_counters(ctx, tenant) {
             packets.push((list_labels(tenant, AccessDirection::In), denied.inbound));
             packets.push((list_labels(tenant, AccessDirection::Out), denied.outbound));
-            watched.push((
-                MetricLabels::from_pairs(&[("tenant", tenant.as_str())]),
-                denied.watched,
-            ));
+            watched
+                .push((MetricLabels::from_pairs(&[("tenant", tenant.as_str())]), denied.watched));
         }
     }
 
     let help = "Packets that access lists have denied on this host.";
     let name = "netpipe_access_denied_packets_total";
-    text.write_metric_family(MetricKind::Counter, name, help, &packets, |count| {
-        Some(*count)
-    });
+    text.write_metric_family(MetricKind::Counter, name, help, &packets, |count| Some(*count));
     let help = "Packets that no entry allows, and that have passed because of `watch`.";
     let name = "netpipe_access_watched_packets_total";
-    text.write_metric_family(MetricKind::Counter, name, help, &watched, |count| {
-        Some(*count)
-    });
+    text.write_metric_family(MetricKind::Counter, name, help, &watched, |count| Some(*count));
 }

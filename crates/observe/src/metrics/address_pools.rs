@@ -26,9 +26,7 @@ pub(super) fn count_free_addresses(
     );
 
     // Start at 0.0: the sum of no floats is -0.0, which would be printed as "-0".
-    let total = allocatable
-        .iter()
-        .fold(0.0, |sum, range| sum + range.size());
+    let total = allocatable.iter().fold(0.0, |sum, range| sum + range.size());
     let mut excluded_count = 0.0;
     for range in &allocatable {
         for exclusion in &excluded {
@@ -38,9 +36,7 @@ pub(super) fn count_free_addresses(
 
     // Count each used address once, and only if it could be allocated.
     let contains = |ranges: &[NumericIpRange], ip: u128| {
-        ranges
-            .iter()
-            .any(|range| (range.first..=range.last).contains(&ip))
+        ranges.iter().any(|range| (range.first..=range.last).contains(&ip))
     };
     let mut used: Vec<u128> = used_ips
         .iter()
@@ -65,37 +61,24 @@ struct NumericIpRange {
 
 impl NumericIpRange {
     fn size(&self) -> f64 {
-        if self.first <= self.last {
-            (self.last - self.first) as f64 + 1.0
-        } else {
-            0.0
-        }
+        if self.first <= self.last { (self.last - self.first) as f64 + 1.0 } else { 0.0 }
     }
 
     fn intersect(&self, other: &Self) -> Self {
-        Self {
-            first: self.first.max(other.first),
-            last: self.last.min(other.last),
-        }
+        Self { first: self.first.max(other.first), last: self.last.min(other.last) }
     }
 }
 
 /// Returns the disjoint ranges from which a network allocates addresses: each subnet's configured
 /// ranges, or the whole subnet if it has none.
 fn allocatable_ranges(spec: &NetworkSpec, family: IpFamily) -> Vec<NumericIpRange> {
-    let subnets = spec
-        .subnets
-        .iter()
-        .filter(|subnet| IpFamily::from_ip(subnet.ip()) == family);
+    let subnets = spec.subnets.iter().filter(|subnet| IpFamily::from_ip(subnet.ip()) == family);
     merge_overlapping_ranges(subnets.flat_map(|subnet| {
         let first = ip_to_u128(subnet.network());
         let last = ip_to_u128(subnet.broadcast());
         // Exclude IPv4's network and broadcast addresses, which a /31 or /32 does not have.
         let usable = if subnet.is_ipv4() && subnet.prefix() < 31 {
-            NumericIpRange {
-                first: first + 1,
-                last: last - 1,
-            }
+            NumericIpRange { first: first + 1, last: last - 1 }
         } else {
             NumericIpRange { first, last }
         };
@@ -107,11 +90,7 @@ fn allocatable_ranges(spec: &NetworkSpec, family: IpFamily) -> Vec<NumericIpRang
             .map(address_range_to_numeric)
             .map(|range| range.intersect(&usable))
             .collect();
-        if ranges.is_empty() {
-            vec![usable]
-        } else {
-            ranges
-        }
+        if ranges.is_empty() { vec![usable] } else { ranges }
     }))
 }
 
@@ -139,10 +118,7 @@ fn ip_to_u128(ip: IpAddr) -> u128 {
 }
 
 fn address_range_to_numeric(range: &AddressRange) -> NumericIpRange {
-    NumericIpRange {
-        first: ip_to_u128(range.first),
-        last: ip_to_u128(range.last),
-    }
+    NumericIpRange { first: ip_to_u128(range.first), last: ip_to_u128(range.last) }
 }
 
 #[cfg(test)]
@@ -162,10 +138,7 @@ mod tests {
         let taken = ["10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap()];
 
         assert_eq!(count_free_addresses(&spec, &[], V4).to_string(), "253");
-        assert_eq!(
-            count_free_addresses(&spec, &taken[..1], V4).to_string(),
-            "252"
-        );
+        assert_eq!(count_free_addresses(&spec, &taken[..1], V4).to_string(), "252");
 
         spec.ranges = vec![range("10.0.0.10-10.0.0.19")];
         spec.exclude = vec![range("10.0.0.12")];
@@ -177,10 +150,8 @@ mod tests {
         spec.subnets.push("10.0.1.0/24".parse().unwrap());
         assert_eq!(count_free_addresses(&spec, &taken, V4).to_string(), "268");
 
-        spec = NetworkSpec {
-            subnets: vec!["fd00::/64".parse().unwrap()],
-            ..NetworkSpec::default()
-        };
+        spec =
+            NetworkSpec { subnets: vec!["fd00::/64".parse().unwrap()], ..NetworkSpec::default() };
         assert!(count_free_addresses(&spec, &[], V6) > 1e19);
         assert_eq!(count_free_addresses(&spec, &[], V4).to_string(), "0");
     }

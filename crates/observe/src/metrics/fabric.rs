@@ -32,11 +32,8 @@ pub(super) fn probe_hosts_and_append_metrics(
     let help = "Whether a probe through the tunnel to a host gets a reply.";
     text.write_header(MetricKind::Gauge, name, help);
     for (host, result) in hosts.iter().filter_map(|host| Some((host, host.probe?))) {
-        for (probe, passes) in [
-            ("small", result.small),
-            ("full", result.full),
-            ("tcp", result.tcp),
-        ] {
+        for (probe, passes) in [("small", result.small), ("full", result.full), ("tcp", result.tcp)]
+        {
             text.write_sample(
                 name,
                 &peer_labels(host).with_label("probe", probe),
@@ -52,16 +49,10 @@ pub(super) fn probe_hosts_and_append_metrics(
         });
     };
     let help = "Whether a host's agent is running.";
-    gauge("netpipe_fabric_agent_up", help, |host| {
-        host.agent.map(f64::from)
-    });
+    gauge("netpipe_fabric_agent_up", help, |host| host.agent.map(f64::from));
     let help = "Round-trip time through the tunnel to a host.";
-    gauge("netpipe_fabric_round_trip_seconds", help, |host| {
-        Some(host.probe?.round_trip_ms? / 1e3)
-    });
+    gauge("netpipe_fabric_round_trip_seconds", help, |host| Some(host.probe?.round_trip_ms? / 1e3));
     let help = "The MTU of containers' packets to a host.";
-    gauge("netpipe_fabric_mtu_bytes", help, |host| {
-        Some(host.mtu.into())
-    });
+    gauge("netpipe_fabric_mtu_bytes", help, |host| Some(host.mtu.into()));
     Ok(())
 }

@@ -8,17 +8,11 @@ use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 pub fn render_finding_metrics(findings: &[Finding]) -> String {
     let mut text = MetricsTextBuilder::default();
     let mut counts = BTreeMap::<_, u32>::new();
-    let problems = findings
-        .iter()
-        .filter(|finding| finding.is_problem())
-        .count();
+    let problems = findings.iter().filter(|finding| finding.is_problem()).count();
     let help = "Number of problems that this host detects.";
     text.write_gauge("netpipe_problems", help, problems);
 
-    for finding in findings
-        .iter()
-        .filter(|finding| finding.is_problem_or_warning())
-    {
+    for finding in findings.iter().filter(|finding| finding.is_problem_or_warning()) {
         *counts.entry((finding.id(), finding.is_risk)).or_default() += 1;
     }
 

@@ -30,12 +30,7 @@ pub(super) fn append_all_netpipe_metrics(
     text: &mut MetricsTextBuilder,
 ) {
     let version_labels = MetricLabels::from_pairs(&[("version", env!("CARGO_PKG_VERSION"))]);
-    text.write_labelled_gauge(
-        "netpipe_build_info",
-        "The version of netpipe.",
-        &version_labels,
-        1,
-    );
+    text.write_labelled_gauge("netpipe_build_info", "The version of netpipe.", &version_labels, 1);
 
     // These groups can fail. All of them run, and their errors become warnings afterwards.
     let results = [
@@ -65,9 +60,7 @@ fn append_attachment_and_tenant_metrics(
     // The count of `active` attachments is reported even if it is zero.
     let mut counts_by_state: BTreeMap<&str, u32> = [("active", 0)].into();
     for attachment in &attachments {
-        *counts_by_state
-            .entry(attachment.record.state_label())
-            .or_default() += 1;
+        *counts_by_state.entry(attachment.record.state_label()).or_default() += 1;
     }
 
     let name = "netpipe_attachments";
@@ -83,13 +76,9 @@ fn append_attachment_and_tenant_metrics(
         .collect();
     let name = "netpipe_attachment_up";
     let help = "Whether the link of an attachment is in the kernel, up and has carrier.";
-    text.write_metric_family(
-        MetricKind::Gauge,
-        name,
-        help,
-        &labelled_attachments,
-        |attachment| Some(u8::from(attachment.kernel == list::KernelLinkState::Up)),
-    );
+    text.write_metric_family(MetricKind::Gauge, name, help, &labelled_attachments, |attachment| {
+        Some(u8::from(attachment.kernel == list::KernelLinkState::Up))
+    });
 
     append_dhcp_lease_metrics(&labelled_attachments, text);
     tenants::append_metrics(ctx, stats, &labelled_attachments, text)
@@ -162,14 +151,10 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
 
     let name = "netpipe_network_addresses";
     let help = "Number of addresses that a network has for containers.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |pool| {
-        Some(pool.size)
-    });
+    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |pool| Some(pool.size));
     let name = "netpipe_network_addresses_free";
     let help = "Number of a network's addresses that are still free.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |pool| {
-        Some(pool.free)
-    });
+    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |pool| Some(pool.free));
     Ok(())
 }
 
@@ -190,11 +175,7 @@ fn measure_address_pools(
 
     let mut pools = Vec::new();
     for (family_label, family) in [("ipv4", IpFamily::V4), ("ipv6", IpFamily::V6)] {
-        if spec
-            .subnets
-            .iter()
-            .any(|subnet| IpFamily::from_ip(subnet.ip()) == family)
-        {
+        if spec.subnets.iter().any(|subnet| IpFamily::from_ip(subnet.ip()) == family) {
             let labels = MetricLabels::from_pairs(&[
                 ("network", name.as_str()),
                 ("family", family_label),
@@ -216,12 +197,7 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
     let help = "Whether a recorded tunnel is in the kernel and up.";
     text.write_header(MetricKind::Gauge, name, help);
 
-    for record in ctx
-        .registry()?
-        .tunnels()?
-        .iter()
-        .filter(|record| !record.ovs)
-    {
+    for record in ctx.registry()?.tunnels()?.iter().filter(|record| !record.ovs) {
         // A tunnel can consist of several links, and is up only if all of them are.
         let mut down_count = 0;
         for link_record in record.per_link_records() {
@@ -250,9 +226,7 @@ type TrafficMetricDef = (&'static str, &'static str, fn(&OneWayTrafficStats) -> 
 const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
     ("bytes", "Bytes", |traffic| traffic.bytes),
     ("packets", "Packets", |traffic| traffic.packets),
-    ("dropped", "Dropped packets among those", |traffic| {
-        traffic.dropped
-    }),
+    ("dropped", "Dropped packets among those", |traffic| traffic.dropped),
     ("errors", "Errors in the packets", |traffic| traffic.errors),
 ];
 
@@ -276,22 +250,14 @@ fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextB
     for (unit, subject, read_counter) in TRAFFIC_METRICS {
         let name = format!("netpipe_interface_received_{unit}_total");
         let help = format!("{subject} that a container's interface received.");
-        text.write_metric_family(
-            MetricKind::Counter,
-            &name,
-            &help,
-            &interfaces,
-            |interface| Some(read_counter(&interface.received)),
-        );
+        text.write_metric_family(MetricKind::Counter, &name, &help, &interfaces, |interface| {
+            Some(read_counter(&interface.received))
+        });
         let name = format!("netpipe_interface_sent_{unit}_total");
         let help = format!("{subject} that a container's interface sent.");
-        text.write_metric_family(
-            MetricKind::Counter,
-            &name,
-            &help,
-            &interfaces,
-            |interface| Some(read_counter(&interface.sent)),
-        );
+        text.write_metric_family(MetricKind::Counter, &name, &help, &interfaces, |interface| {
+            Some(read_counter(&interface.sent))
+        });
     }
 }
 
@@ -318,11 +284,7 @@ fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBu
 fn append_agent_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let status = agent::query_status(&ctx.state_dir).ok();
     let name = "netpipe_agent_up";
-    text.write_gauge(
-        name,
-        "Whether the agent is running.",
-        u8::from(status.is_some()),
-    );
+    text.write_gauge(name, "Whether the agent is running.", u8::from(status.is_some()));
 
     let Some(status) = status else { return };
     let help = "Number of objects that differ from their records and that the agent cannot repair.";

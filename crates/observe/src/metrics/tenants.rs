@@ -59,9 +59,7 @@ pub(super) fn append_metrics(
     let help = "Networks of a tenant.";
     gauge("netpipe_tenant_networks", help, |tenant| tenant.networks);
     let help = "Containers of this host in a tenant's networks.";
-    gauge("netpipe_tenant_containers", help, |tenant| {
-        tenant.containers
-    });
+    gauge("netpipe_tenant_containers", help, |tenant| tenant.containers);
 
     let help = "Whether a tenant's router is on this host.";
     let name = "netpipe_tenant_router_up";
@@ -85,21 +83,15 @@ fn append_external_traffic_metrics(
     type TrafficDirectionGetter = fn(&InterfaceStats) -> OneWayTrafficStats;
 
     // The uplink's host end receives what the tenant sends, so swap the directions.
-    let directions: [(_, _, TrafficDirectionGetter); 2] = [
-        ("received", "from", |end| end.sent),
-        ("sent", "to", |end| end.received),
-    ];
+    let directions: [(_, _, TrafficDirectionGetter); 2] =
+        [("received", "from", |end| end.sent), ("sent", "to", |end| end.received)];
     for (verb, direction, traffic) in directions {
         for (unit, is_bytes) in [("bytes", true), ("packets", false)] {
             let name = format!("netpipe_tenant_{verb}_{unit}_total");
             let help = format!("The {unit} that a tenant {verb} {direction} external networks.");
             text.write_metric_family(MetricKind::Counter, &name, &help, tenants, |tenant| {
                 let totals = traffic(tenant.uplink?);
-                Some(if is_bytes {
-                    totals.bytes
-                } else {
-                    totals.packets
-                })
+                Some(if is_bytes { totals.bytes } else { totals.packets })
             });
         }
     }
@@ -152,10 +144,7 @@ fn collect_tenant_metrics<'a>(
     let mut targets_by_tenant: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {
-            targets_by_tenant
-                .entry(tenant)
-                .or_default()
-                .insert(&record.owner.target);
+            targets_by_tenant.entry(tenant).or_default().insert(&record.owner.target);
         }
     }
 
@@ -182,10 +171,7 @@ fn collect_tenant_metrics<'a>(
             max_connections: limits.max_connections(name),
             max_bytes_per_second: limits.rates.get(name).map(|rate| rate.0),
         };
-        (
-            MetricLabels::from_pairs(&[("tenant", name.as_str())]),
-            metrics,
-        )
+        (MetricLabels::from_pairs(&[("tenant", name.as_str())]), metrics)
     });
     Ok(tenants.collect())
 }

@@ -89,16 +89,11 @@ impl AllServicesStatus {
             .services
             .into_iter()
             .map(|(name, entry)| ServiceView::new(name, entry, &states));
-        let mut services = Self {
-            all: views.collect(),
-            drained: catalog.drained.into_keys().collect(),
-            states,
-        };
+        let mut services =
+            Self { all: views.collect(), drained: catalog.drained.into_keys().collect(), states };
 
         if ctx.records.is_offline() {
-            let saved = mesh::read_saved_mesh(&ctx.state_dir)
-                .unwrap_or_default()
-                .services;
+            let saved = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default().services;
             services.drained.extend(saved.drained);
             services.add_cached_remote_backends(&saved.backends, &unreachable_host_names);
         }
@@ -130,9 +125,7 @@ impl AllServicesStatus {
             for service in &mut self.all {
                 // `backend.services` has the addresses of the backend's services.
                 let is_backed = service.tenant == backend.tenant
-                    && service
-                        .address
-                        .is_some_and(|ip| backend.services.contains(&ip));
+                    && service.address.is_some_and(|ip| backend.services.contains(&ip));
                 if !is_backed {
                     continue;
                 }
@@ -229,17 +222,11 @@ impl AllServicesStatus {
 
     fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
         // A host can only know the connections of its own backends.
-        report
-            .connections
-            .retain(|counts| counts.owner.host == host);
+        report.connections.retain(|counts| counts.owner.host == host);
         self.set_connection_counts(&report.connections);
         // Skip the conflicts with `is_open`. The service had such a port first and keeps it, so the
         // service is not affected.
-        for conflict in report
-            .conflicts
-            .into_iter()
-            .filter(|conflict| !conflict.is_open)
-        {
+        for conflict in report.conflicts.into_iter().filter(|conflict| !conflict.is_open) {
             let service = self.all.iter_mut().find(|service| {
                 service.tenant == conflict.tenant && service.name == conflict.service
             });
@@ -258,11 +245,7 @@ impl AllServicesStatus {
     /// keep their values.
     fn set_connection_counts(&mut self, reported: &[BackendConnectionCounts]) {
         let counts = BTreeMap::from_iter(reported.iter().map(|entry| (&entry.owner, entry.open)));
-        for backend in self
-            .all
-            .iter_mut()
-            .flat_map(|service| &mut service.backends)
-        {
+        for backend in self.all.iter_mut().flat_map(|service| &mut service.backends) {
             if let Some(&count) = counts.get(&backend.owner) {
                 backend.connections = Some(count);
             }
@@ -277,11 +260,7 @@ fn read_backend_states(
 ) -> Result<BTreeMap<AttachmentId, BackendState>> {
     let mut states = BTreeMap::new();
     let mut local_backends = Vec::new();
-    for record in catalog
-        .services
-        .values()
-        .flat_map(|service| &service.backends)
-    {
+    for record in catalog.services.values().flat_map(|service| &service.backends) {
         let state = catalog.backend_state(record, unreachable_hosts);
         // An attachment can be a backend of several services.
         let is_first_occurrence = states.insert(record.owner.clone(), state).is_none();
@@ -386,26 +365,16 @@ impl BackendView {
         service: &ServiceName,
         states: &BTreeMap<AttachmentId, BackendState>,
     ) -> Self {
-        let addresses = record
-            .static_and_leased_addresses()
-            .iter()
-            .map(|address| address.ip())
-            .collect();
+        let addresses =
+            record.static_and_leased_addresses().iter().map(|address| address.ip()).collect();
         let lists_ports_here = record.published_ports_service() == Some(service);
         Self {
             target: record.owner.target.to_string(),
             host: record.owner.host.clone(),
             addresses,
-            state: states
-                .get(&record.owner)
-                .copied()
-                .unwrap_or(BackendState::Stopped),
+            state: states.get(&record.owner).copied().unwrap_or(BackendState::Stopped),
             connections: None,
-            ports: if lists_ports_here {
-                record.publish.clone()
-            } else {
-                Vec::new()
-            },
+            ports: if lists_ports_here { record.publish.clone() } else { Vec::new() },
             owner: record.owner,
         }
     }

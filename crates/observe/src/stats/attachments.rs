@@ -42,13 +42,9 @@ impl AttachmentsByTarget {
             self.targets.push(record.owner.target.clone());
         }
         if let Some(id) = &record.container {
-            self.containers
-                .insert(id.clone(), record.owner.target.clone());
+            self.containers.insert(id.clone(), record.owner.target.clone());
         }
-        self.records
-            .entry(target)
-            .or_default()
-            .insert(record.owner.ifname.to_string(), record);
+        self.records.entry(target).or_default().insert(record.owner.ifname.to_string(), record);
     }
 
     pub fn is_attached_to_engine_network(&self, target: &str, network: &str) -> bool {
@@ -72,10 +68,8 @@ impl AttachmentsByTarget {
             .collect();
         // Skip the ports that the engine already lists, such as `0.0.0.0:8080->80/tcp`.
         published.retain(|mapping| {
-            let suffix = format!(
-                ":{}->{}/{}",
-                mapping.host_port, mapping.container_port, mapping.protocol
-            );
+            let suffix =
+                format!(":{}->{}/{}", mapping.host_port, mapping.container_port, mapping.protocol);
             !listed.iter().any(|text| text.ends_with(&suffix))
         });
         published.sort_by_key(|mapping| mapping.host_port);

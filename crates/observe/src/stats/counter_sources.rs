@@ -190,13 +190,9 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
         let name = child.file_name().and_then(|name| name.to_str());
         name.is_some_and(|name| name.starts_with("libpod-"))
     };
-    group
-        .file_name()
-        .is_some_and(|name| name.len() == CONTAINER_ID_LEN)
+    group.file_name().is_some_and(|name| name.len() == CONTAINER_ID_LEN)
         && !group.starts_with("docker")
-        && cgroup::list_children(&root.join(group))
-            .iter()
-            .any(is_member)
+        && cgroup::list_children(&root.join(group)).iter().any(is_member)
 }
 
 struct ContainerProcess {
@@ -242,10 +238,7 @@ mod tests {
         for (path, key) in [
             (format!("/docker/{id}"), Some(id.clone())),
             (format!("/system.slice/docker-{id}.scope"), Some(id.clone())),
-            (
-                format!("/machine.slice/libpod-{id}.scope"),
-                Some(id.clone()),
-            ),
+            (format!("/machine.slice/libpod-{id}.scope"), Some(id.clone())),
             (format!("/machine.slice/libpod-conmon-{id}.scope"), None),
             ("/lxc.payload.web".into(), Some("cgroup:web".into())),
             ("/system.slice/ssh.service".into(), None),

@@ -58,19 +58,11 @@ impl EngineContainersAndImages {
 
         let queried_at = SystemTime::now();
         let containers = client.list_containers(&[], interrupt)?;
-        let images = if with_images {
-            client.list_images(interrupt)
-        } else {
-            Ok(Vec::new())
-        };
+        let images = if with_images { client.list_images(interrupt) } else { Ok(Vec::new()) };
         let should_cache = images.is_ok() && containers.len() >= MIN_CONTAINERS_TO_CACHE;
         // The containers are still reported if listing images fails.
         let images = images.unwrap_or_default();
-        let listing = Self {
-            engine,
-            containers,
-            images,
-        };
+        let listing = Self { engine, containers, images };
 
         if should_cache && let Some(bookmark) = client.find_event_bookmark(queried_at, interrupt) {
             cache_file::write_json(&path, &(queried_at, bookmark, &listing));

@@ -76,10 +76,7 @@ impl HostCounterSample {
             let idle = total.idle + total.iowait.unwrap_or(0);
             let other_ticks = [total.irq, total.softirq, total.steal];
             let other_ticks: u64 = other_ticks.into_iter().flatten().sum();
-            (
-                total.user + total.nice + total.system + other_ticks + idle,
-                idle,
-            )
+            (total.user + total.nice + total.system + other_ticks + idle, idle)
         });
 
         Self {
@@ -166,10 +163,7 @@ const ANONYMOUS_DEVICE_FS_TYPES: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let mounted = mounts::list().unwrap_or_default();
     // Keep only the last mount at each path, because it hides the earlier mounts.
-    let visible_ids: HashMap<_, _> = mounted
-        .iter()
-        .map(|mount| (&mount.point, mount.id))
-        .collect();
+    let visible_ids: HashMap<_, _> = mounted.iter().map(|mount| (&mount.point, mount.id)).collect();
     let is_visible = |mount: &mounts::MountInfo| visible_ids.get(&mount.point) == Some(&mount.id);
     let is_local = |mount: &mounts::MountInfo| {
         let kind = mount.kind.as_str();
@@ -181,10 +175,7 @@ fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
 
     let mut seen_devices = Vec::new();
     let mut filesystems = Vec::new();
-    for mount in mounted
-        .iter()
-        .filter(|mount| is_local(mount) && is_visible(mount))
-    {
+    for mount in mounted.iter().filter(|mount| is_local(mount) && is_visible(mount)) {
         if seen_devices.contains(&mount.device) {
             continue;
         }
@@ -253,15 +244,12 @@ fn read_interface_stats(
 
     // A veth pair into another namespace normally leads to a container. One that leads to a
     // tenant's router is kept, because it carries that tenant's traffic.
-    let host_links = links
-        .iter()
-        .filter(|link| !is_host_end(link) || tenant_of(link).is_some());
+    let host_links = links.iter().filter(|link| !is_host_end(link) || tenant_of(link).is_some());
     let interfaces = host_links.filter_map(|link| {
         let is_this_link = |counters: &&InterfaceCounters| counters.name == link.name;
         let now = now.counters.iter().find(is_this_link)?;
-        let master = link
-            .master
-            .and_then(|index| links.iter().find(|candidate| candidate.index == index));
+        let master =
+            link.master.and_then(|index| links.iter().find(|candidate| candidate.index == index));
         Some(InterfaceStats {
             link: master.map(|master| master.name.clone()),
             vlan: link.vlan.map(|(id, _)| id.to_string()),

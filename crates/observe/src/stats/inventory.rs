@@ -33,12 +33,7 @@ impl ContainerInventory {
             .flat_map(|listing| &listing.containers)
             .map(|container| (container.id.clone(), container.name.clone()))
             .collect();
-        Self {
-            listings,
-            names,
-            attachments,
-            sources,
-        }
+        Self { listings, names, attachments, sources }
     }
 
     /// Returns the name of the container or namespace whose `ContainerCounterSource::key` is `key`.
@@ -77,10 +72,7 @@ impl ContainerInventory {
             }
         }
 
-        let unlisted = self
-            .sources
-            .values()
-            .filter(|source| !listed_ids.contains(&source.key));
+        let unlisted = self.sources.values().filter(|source| !listed_ids.contains(&source.key));
         containers.extend(unlisted.filter_map(|source| {
             ContainerStats::from_unlisted_target(
                 source,
@@ -118,11 +110,7 @@ impl UsageSamplePair<'_> {
             // The earlier disk counters are too old for a rate, so let the rate be zero.
             before.disk = now.disk;
         }
-        Some(ContainerResourceUsage::new(
-            &now,
-            before.as_ref(),
-            self.seconds,
-        ))
+        Some(ContainerResourceUsage::new(&now, before.as_ref(), self.seconds))
     }
 
     fn interface_stats(
@@ -168,12 +156,8 @@ impl ContainerStats {
     ) -> Self {
         let mut labels = BTreeMap::clone(&listed.labels);
         labels.retain(|name, _| !listed.labels.is_annotation(name));
-        let engine_networks = Vec::from_iter(
-            listed
-                .endpoints
-                .into_iter()
-                .map(|endpoint| endpoint.network),
-        );
+        let engine_networks =
+            Vec::from_iter(listed.endpoints.into_iter().map(|endpoint| endpoint.network));
         let mut other_networks = engine_networks.clone();
         other_networks
             .retain(|network| !attachments.is_attached_to_engine_network(&listed.name, network));
@@ -201,11 +185,8 @@ impl ContainerStats {
     /// Infers the network of an interface that netpipe did not create. This is possible if the
     /// container has exactly one such interface, and exactly one entry in `other_networks`.
     fn with_inferred_network(mut self) -> Self {
-        let mut foreign: Vec<_> = self
-            .interfaces
-            .iter_mut()
-            .filter(|interface| interface.link.is_none())
-            .collect();
+        let mut foreign: Vec<_> =
+            self.interfaces.iter_mut().filter(|interface| interface.link.is_none()).collect();
         if let [interface] = &mut foreign[..]
             && let [network] = &self.other_networks[..]
         {

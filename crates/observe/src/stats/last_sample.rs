@@ -58,10 +58,7 @@ fn counters_to_saved(interfaces: &[InterfaceCounters]) -> Vec<SavedInterfaceCoun
         let sent = interface.sent;
         [received.bytes, received.packets, sent.bytes, sent.packets]
     };
-    interfaces
-        .iter()
-        .map(|interface| (interface.name.clone(), numbers(interface)))
-        .collect()
+    interfaces.iter().map(|interface| (interface.name.clone(), numbers(interface))).collect()
 }
 
 fn saved_to_counters(saved: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters> {
@@ -72,13 +69,11 @@ fn saved_to_counters(saved: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounter
     };
     saved
         .into_iter()
-        .map(
-            |(name, [rx_bytes, rx_packets, tx_bytes, tx_packets])| InterfaceCounters {
-                name,
-                received: flow(rx_bytes, rx_packets),
-                sent: flow(tx_bytes, tx_packets),
-            },
-        )
+        .map(|(name, [rx_bytes, rx_packets, tx_bytes, tx_packets])| InterfaceCounters {
+            name,
+            received: flow(rx_bytes, rx_packets),
+            sent: flow(tx_bytes, tx_packets),
+        })
         .collect()
 }
 
@@ -118,10 +113,8 @@ pub(super) fn read_if_recent(ctx: &Context) -> Option<CounterSnapshot> {
 /// itself.
 pub(super) fn write_to_cache_file(ctx: &Context, snapshot: &CounterSnapshot) {
     let containers = snapshot.containers.iter().map(|(key, sample)| {
-        let usage = sample
-            .usage
-            .as_ref()
-            .map(|usage| (usage.cpu, usage.disk.read, usage.disk.written));
+        let usage =
+            sample.usage.as_ref().map(|usage| (usage.cpu, usage.disk.read, usage.disk.written));
         let interfaces = counters_to_saved(&sample.counters);
         (key.clone(), SavedContainerUsage { usage, interfaces })
     });

@@ -226,10 +226,7 @@ mod tests {
 
     #[test]
     fn rate_is_the_growth_since_the_previous_sample_or_zero() {
-        let flow = |bytes| OneWayTrafficCounters {
-            bytes,
-            ..OneWayTrafficCounters::default()
-        };
+        let flow = |bytes| OneWayTrafficCounters { bytes, ..OneWayTrafficCounters::default() };
         let rate =
             |now, before| OneWayTrafficStats::from_samples(flow(now), before, 0.5).bytes_per_second;
         assert_eq!(rate(1500, Some(flow(1000))).to_string(), "1000");

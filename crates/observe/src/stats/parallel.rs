@@ -30,9 +30,7 @@ pub(super) fn parallel_map<T: Sync, U: Send, V>(
     let extra_threads = choose_thread_count(items.len()).saturating_sub(1);
 
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..extra_threads)
-            .map(|_| scope.spawn(run_worker))
-            .collect();
+        let threads: Vec<_> = (0..extra_threads).map(|_| scope.spawn(run_worker)).collect();
         let side_result = side_task();
         let mut results = run_worker();
         for thread in threads {

@@ -79,10 +79,7 @@ impl<'a> StatsSampler<'a> {
     pub fn with_inventory_cache(ctx: &'a Context) -> Result<Self> {
         let events =
             LinkMonitor::subscribe().or_fail_with(|| "cannot subscribe to link events".into())?;
-        let cache = Some(InventoryCache {
-            events,
-            inventory: None,
-        });
+        let cache = Some(InventoryCache { events, inventory: None });
         Ok(Self {
             inventory_cache: cache,
             mode: SamplingMode::Screen,
@@ -164,21 +161,14 @@ impl<'a> StatsSampler<'a> {
             let Some(names) = detailed else {
                 return true;
             };
-            let is_selected = inventory
-                .container_name(key)
-                .is_some_and(|name| names.contains(name));
+            let is_selected =
+                inventory.container_name(key).is_some_and(|name| names.contains(name));
             is_selected || is_new(key)
         };
 
         let controllers = &self.controllers;
         let mode = self.mode;
-        Ok(CounterSnapshot::read(
-            &inventory.sources,
-            controllers,
-            mode,
-            &self.files,
-            &is_detailed,
-        ))
+        Ok(CounterSnapshot::read(&inventory.sources, controllers, mode, &self.files, &is_detailed))
     }
 
     fn take_cached_inventory(&mut self) -> Result<Option<TimedInventory>> {
@@ -229,27 +219,17 @@ impl<'a> StatsSampler<'a> {
 
             let listings = engines::join_container_list_queries(self.ctx, engine_queries);
             let inventory = ContainerInventory::new(listings, attachments, sources);
-            Ok((
-                TimedInventory {
-                    collected_at,
-                    inventory,
-                },
-                early_snapshot,
-            ))
+            Ok((TimedInventory { collected_at, inventory }, early_snapshot))
         })
     }
 
     /// Closes the cached file descriptors of cgroups that no longer belong to a container, so that
     /// a long-running sampler does not accumulate them.
     fn close_files_of_removed_cgroups(&self, sources: &CounterSourcesByContainer) {
-        let live_cgroup_names: HashSet<_> = sources
-            .values()
-            .filter_map(|source| source.cgroup.as_ref()?.file_name())
-            .collect();
-        let is_live = |path: &Path| {
-            path.file_name()
-                .is_some_and(|name| live_cgroup_names.contains(name))
-        };
+        let live_cgroup_names: HashSet<_> =
+            sources.values().filter_map(|source| source.cgroup.as_ref()?.file_name()).collect();
+        let is_live =
+            |path: &Path| path.file_name().is_some_and(|name| live_cgroup_names.contains(name));
         self.files.retain_directories(is_live);
     }
 
@@ -277,22 +257,15 @@ impl<'a> StatsSampler<'a> {
         &self,
         sources: &CounterSourcesByContainer,
     ) -> Option<CounterSnapshot> {
-        let is_due = self
-            .time_since_previous_sample()
-            .is_none_or(|elapsed| elapsed >= MIN_SAMPLE_INTERVAL);
+        let is_due =
+            self.time_since_previous_sample().is_none_or(|elapsed| elapsed >= MIN_SAMPLE_INTERVAL);
         (is_due && self.detailed_containers.is_none()).then(|| self.read_all_counters(sources))
     }
 
     /// Reads every counter at once. Unlike `read_counters`, does not wait, and needs no inventory.
     fn read_all_counters(&self, sources: &CounterSourcesByContainer) -> CounterSnapshot {
         let is_detailed = |_key: &str| true;
-        CounterSnapshot::read(
-            sources,
-            &self.controllers,
-            self.mode,
-            &self.files,
-            &is_detailed,
-        )
+        CounterSnapshot::read(sources, &self.controllers, self.mode, &self.files, &is_detailed)
     }
 
     /// Keeps only the requested containers, and fails if a name or ID matches none. A name may
@@ -305,15 +278,9 @@ impl<'a> StatsSampler<'a> {
         let mut names = Vec::new();
         let mut id_prefixes = Vec::new();
         for requested in self.targets.iter().map(ToString::to_string) {
-            if containers
-                .iter()
-                .any(|container| container.target == requested)
-            {
+            if containers.iter().any(|container| container.target == requested) {
                 names.push(requested);
-            } else if containers
-                .iter()
-                .any(|container| container.has_id_prefix(&requested))
-            {
+            } else if containers.iter().any(|container| container.has_id_prefix(&requested)) {
                 id_prefixes.push(requested);
             } else {
                 let error = Error::not_found(format!("no such running container: {requested}"));
@@ -341,13 +308,7 @@ impl<'a> StatsSampler<'a> {
         }
 
         let host = if self.targets.is_empty() {
-            Some(HostStats::new(
-                self.ctx,
-                &before.host,
-                &snapshot.host,
-                seconds,
-                self.mode,
-            )?)
+            Some(HostStats::new(self.ctx, &before.host, &snapshot.host, seconds, self.mode)?)
         } else {
             None
         };

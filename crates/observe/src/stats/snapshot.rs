@@ -58,16 +58,9 @@ impl CounterSnapshot {
 
         let sources: Vec<_> = sources.values().collect();
         let read_host = || HostCounterSample::read(mode);
-        let (samples, host) = parallel_map(
-            &sources,
-            |source| (source.key.clone(), read_sample(source)),
-            read_host,
-        );
-        Self {
-            containers: samples.into_iter().collect(),
-            host,
-            taken_at,
-        }
+        let (samples, host) =
+            parallel_map(&sources, |source| (source.key.clone(), read_sample(source)), read_host);
+        Self { containers: samples.into_iter().collect(), host, taken_at }
     }
 
     pub fn contains_source(&self, key: &str) -> bool {
@@ -79,28 +72,18 @@ impl CounterSnapshot {
     pub fn can_compute_rates_from(&self, before: &Self) -> bool {
         self.taken_at - before.taken_at >= MIN_SAMPLE_INTERVAL
             && self.containers.iter().all(|(key, now)| {
-                before
-                    .containers
-                    .get(key)
-                    .is_some_and(|earlier| now.has_no_reset_since(earlier))
+                before.containers.get(key).is_some_and(|earlier| now.has_no_reset_since(earlier))
             })
     }
 
     pub fn carry_over_unread_counters(&mut self, before: &Self) {
-        for (key, sample) in self
-            .containers
-            .iter_mut()
-            .filter(|(_, sample)| !sample.is_detailed)
-        {
+        for (key, sample) in self.containers.iter_mut().filter(|(_, sample)| !sample.is_detailed) {
             let Some(before) = before.containers.get(key) else {
                 continue;
             };
             sample.counters.clone_from(&before.counters);
             if let (Some(now), Some(before)) = (&mut sample.usage, before.usage) {
-                *now = CgroupUsage {
-                    cpu: now.cpu,
-                    ..before
-                };
+                *now = CgroupUsage { cpu: now.cpu, ..before };
             }
         }
     }
@@ -120,14 +103,9 @@ impl ContainerCounterSample {
     fn has_no_reset_since(&self, before: &Self) -> bool {
         let cpu_time = |sample: &Self| sample.usage.map(|usage| usage.cpu);
         let has_not_decreased = |now: &InterfaceCounters| {
-            before
-                .counters
-                .iter()
-                .find(|earlier| earlier.name == now.name)
-                .is_some_and(|earlier| {
-                    now.received.bytes >= earlier.received.bytes
-                        && now.sent.bytes >= earlier.sent.bytes
-                })
+            before.counters.iter().find(|earlier| earlier.name == now.name).is_some_and(|earlier| {
+                now.received.bytes >= earlier.received.bytes && now.sent.bytes >= earlier.sent.bytes
+            })
         };
         // `None` is less than any time, so a sample that has lost its cgroup counts as reset.
         cpu_time(self) >= cpu_time(before) && self.counters.iter().all(has_not_decreased)

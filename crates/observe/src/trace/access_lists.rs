@@ -94,11 +94,7 @@ impl<'a> PathWalker<'a> {
             let tenant = source_attachment.tenant;
 
             // Within a tenant, only the destination's inbound list applies.
-            if topology
-                .managed_networks
-                .find_by_address(tenant, destination_ip)
-                .is_some()
-            {
+            if topology.managed_networks.find_by_address(tenant, destination_ip).is_some() {
                 // A container's traffic to its own address passes no list, and neither does traffic
                 // to an address that no container has.
                 if source_ip != destination_ip
@@ -119,10 +115,7 @@ impl<'a> PathWalker<'a> {
                 is_nearby: lan_addresses.is_nearby(destination_ip),
             };
             if let Some(attachment) = attachments.find_by_address(tenant, source_ip) {
-                checks.push(new_check(
-                    attachment,
-                    FlowClientOrDestination::Destination(peer),
-                ));
+                checks.push(new_check(attachment, FlowClientOrDestination::Destination(peer)));
             }
         }
 
@@ -184,9 +177,8 @@ impl<'a> PathWalker<'a> {
             source
         };
 
-        let attachment = topology
-            .tenant_attachments
-            .find_by_address(record.tenant.as_ref()?, inner.ip())?;
+        let attachment =
+            topology.tenant_attachments.find_by_address(record.tenant.as_ref()?, inner.ip())?;
         Some(build_published_port_check(attachment, client, inner, lan))
     }
 
@@ -197,11 +189,7 @@ impl<'a> PathWalker<'a> {
         let destination_ip = self.address;
         let (host, tunnel_endpoint) = self.find_other_fabric_host_at_destination()?;
         // The client is the source address of this host's own route to the other host.
-        let client = topology
-            .host
-            .look_up_route(destination_ip, None, topology)
-            .ok()?
-            .source?;
+        let client = topology.host.look_up_route(destination_ip, None, topology).ok()?.source?;
 
         let outer = SocketAddr::new(destination_ip, port);
         // What counts as `host` is judged by the other host's addresses.
@@ -283,12 +271,7 @@ impl AccessListCheck<'_> {
             AccessDirection::Out => attachment.record.outbound.is_some(),
         };
         let is_narrowed_in_vlan = attachment.record.router_port.is_none()
-            && attachment
-                .record
-                .own_access_lists()
-                .without_image_lists()
-                .outbound
-                .is_some();
+            && attachment.record.own_access_lists().without_image_lists().outbound.is_some();
         Some(if is_narrowed_in_vlan {
             format!(" (in a VLAN, it only narrows the list of network `{name}`)")
         } else if has_own_list {
@@ -333,12 +316,7 @@ impl AccessListCheck<'_> {
                 }
             }
             FlowClientOrDestination::Destination(to) => {
-                for entry in self
-                    .attachment
-                    .outbound
-                    .as_ref()?
-                    .entries_for_destination(to)
-                {
+                for entry in self.attachment.outbound.as_ref()?.entries_for_destination(to) {
                     // An entry without a port allows all ports, and `?` then returns `None`.
                     ports.push(entry.ports?);
                 }
@@ -350,11 +328,7 @@ impl AccessListCheck<'_> {
     /// Returns whether this is an outbound list with DNS names. For such a list, the kernel also
     /// allows the addresses that the names have resolved to, which the records do not show.
     fn has_dns_names(&self) -> bool {
-        let mut domains = self
-            .attachment
-            .outbound
-            .iter()
-            .flat_map(|list| list.domains());
+        let mut domains = self.attachment.outbound.iter().flat_map(|list| list.domains());
         self.peer.direction() == AccessDirection::Out && domains.next().is_some()
     }
 
@@ -386,15 +360,11 @@ impl AccessListCheck<'_> {
 
     /// Returns a note that the peer may use only some ports, which pings do not show.
     fn note_on_restricted_ports(&self) -> Option<String> {
-        let ports = self
-            .ports_allowed_for_peer()
-            .filter(|ports| !ports.is_empty())?;
+        let ports = self.ports_allowed_for_peer().filter(|ports| !ports.is_empty())?;
         let ports = join_with_commas(ports);
         let list = self.describe_list();
         let peer = self.describe_peer();
-        Some(format!(
-            "only pings were sent; {list} has only these ports {peer}: {ports}"
-        ))
+        Some(format!("only pings were sent; {list} has only these ports {peer}: {ports}"))
     }
 
     fn note_on_refused_name(&self) -> Option<String> {
@@ -402,9 +372,7 @@ impl AccessListCheck<'_> {
         // destination's name.
         let is_named =
             matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
-        let lookup_verdict = self
-            .attachment
-            .verdict_for(&self.peer, TrafficProtocolPort::Lookup);
+        let lookup_verdict = self.attachment.verdict_for(&self.peer, TrafficProtocolPort::Lookup);
         if !is_named || lookup_verdict != AccessVerdict::Denied {
             return None;
         }
@@ -486,9 +454,7 @@ impl<'a> AccessListsOnPath<'a> {
     /// that names a port does not allow pings.
     pub fn allow_pings(&self) -> bool {
         let denies = |check: &AccessListCheck<'_>| {
-            check
-                .attachment
-                .verdict_for(&check.peer, TrafficProtocolPort::Ping)
+            check.attachment.verdict_for(&check.peer, TrafficProtocolPort::Ping)
                 == AccessVerdict::Denied
         };
         !self.checks.iter().any(denies)
@@ -499,11 +465,8 @@ impl<'a> AccessListsOnPath<'a> {
     /// of `watch`. If the probes got through (`has_passed`), only lists with `watch` are
     /// considered.
     pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
-        let denying = if has_passed {
-            None
-        } else {
-            self.first_with_verdict(AccessVerdict::Denied)
-        };
+        let denying =
+            if has_passed { None } else { self.first_with_verdict(AccessVerdict::Denied) };
         let check = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
         Some(MissingAccessEntry {
             list: check.peer.direction(),
@@ -516,9 +479,7 @@ impl<'a> AccessListsOnPath<'a> {
 
     pub fn explanatory_notes(&self, ctx: &Context, has_passed: bool) -> Vec<String> {
         let mut notes = Vec::from_iter(
-            self.checks
-                .iter()
-                .filter_map(|check| check.explanatory_note(has_passed)),
+            self.checks.iter().filter_map(|check| check.explanatory_note(has_passed)),
         );
         if !has_passed
             && self.checks.iter().any(AccessListCheck::has_dns_names)

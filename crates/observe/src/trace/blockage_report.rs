@@ -42,9 +42,7 @@ impl PathWalker<'_> {
             return;
         };
         let ends_at_destination = last.at == destination_name
-            || self
-                .remote_attachment
-                .is_some_and(|remote| last.at == remote.owner.host);
+            || self.remote_attachment.is_some_and(|remote| last.at == remote.owner.host);
         // The destination's hop stays if the packets stop in the destination itself.
         if ends_at_destination && blockage.at != last.at {
             self.hops.pop();

@@ -74,11 +74,7 @@ impl PathWalker<'_> {
         if let Some(blockage) = check_bridge_forward_rule(self, bridge)? {
             return Ok(Some(blockage));
         }
-        self.check_host_firewall(SimulatedFlow::new_bridged(
-            &bridge.name,
-            source,
-            destination,
-        ))
+        self.check_host_firewall(SimulatedFlow::new_bridged(&bridge.name, source, destination))
     }
 
     /// Follows the path from the container's interface into its bridge. Returns the bridge port,
@@ -94,16 +90,9 @@ impl PathWalker<'_> {
             return Err(blockage);
         }
 
-        let vlan_text = source_port
-            .segment
-            .vlans
-            .as_ref()
-            .map(|vlans| format!(", VLAN {vlans}"));
-        let port_text = format!(
-            "port {}{}",
-            source_port.host_end.name,
-            vlan_text.unwrap_or_default()
-        );
+        let vlan_text = source_port.segment.vlans.as_ref().map(|vlans| format!(", VLAN {vlans}"));
+        let port_text =
+            format!("port {}{}", source_port.host_end.name, vlan_text.unwrap_or_default());
         self.add_hop(&self.ctx.host, &source_port.bridge.name, port_text);
         Ok(Some(source_port))
     }
@@ -153,16 +142,10 @@ impl PathWalker<'_> {
         }
         if let Some(link) = required_links.iter().find(|link| !link.up) {
             let hint = command!("ip link set", link.name, "up").to_string();
-            return Some(Blockage::new(
-                host,
-                format!("`{}` is down", link.name),
-                hint,
-            ));
+            return Some(Blockage::new(host, format!("`{}` is down", link.name), hint));
         }
 
-        let state = host_end
-            .port_state
-            .filter(|state| *state != BR_STATE_FORWARDING)?;
+        let state = host_end.port_state.filter(|state| *state != BR_STATE_FORWARDING)?;
         let reason = format!(
             "port `{}` of `{}` is {}, not forwarding",
             host_end.name,
@@ -175,13 +158,7 @@ impl PathWalker<'_> {
         let hint = if bridge.stp {
             "wait for the spanning tree: up to 30 seconds".to_owned()
         } else {
-            command!(
-                "bridge link set dev",
-                host_end.name,
-                "state",
-                BR_STATE_FORWARDING
-            )
-            .to_string()
+            command!("bridge link set dev", host_end.name, "state", BR_STATE_FORWARDING).to_string()
         };
         Some(Blockage::new(host, reason, hint))
     }
@@ -260,14 +237,9 @@ impl PathWalker<'_> {
             .filter(|address| address.link == destination_link.index)
             .map(|address| address.ip.to_string())
             .collect();
-        let attach = command!(
-            "netpipe attach",
-            destination_name,
-            source_bridge,
-            ..addresses
-        )
-        .option("--vlan", source_segment.pvid())
-        .words(command!("--ifname", destination_link.name, "--exact"));
+        let attach = command!("netpipe attach", destination_name, source_bridge, ..addresses)
+            .option("--vlan", source_segment.pvid())
+            .words(command!("--ifname", destination_link.name, "--exact"));
         let hint =
             format!("if they should communicate, move one, adding its other options: {attach}");
         Some(Blockage::new(&self.ctx.host, reason, hint))
@@ -320,13 +292,7 @@ pub(super) fn build_ping_flow_to_host(
     destination: IpAddr,
 ) -> SimulatedFlow {
     let description = format!("traffic from `{}` to this host", link.name);
-    SimulatedFlow::new_to_host(
-        description,
-        &link.name,
-        source,
-        destination,
-        FlowProtocol::Ping,
-    )
+    SimulatedFlow::new_to_host(description, &link.name, source, destination, FlowProtocol::Ping)
 }
 
 // The port states in linux/if_bridge.h that `netpipe_sys` does not name.
@@ -348,9 +314,8 @@ fn stp_state_name(state: u8) -> &'static str {
 fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
     let missing_rules = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walker.address.is_ipv4();
-    let is_missing = missing_rules
-        .iter()
-        .any(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
+    let is_missing =
+        missing_rules.iter().any(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
     if !is_missing {
         return Ok(None);
     }

@@ -29,9 +29,7 @@ pub(super) fn find_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
     let parse_line = |line: &str| {
         let mut fields = line.split('#').next()?.split_whitespace();
         let address = fields.next()?.parse().ok()?;
-        fields
-            .any(|alias| alias.eq_ignore_ascii_case(name))
-            .then_some(address)
+        fields.any(|alias| alias.eq_ignore_ascii_case(name)).then_some(address)
     };
     text.lines().filter_map(parse_line).collect()
 }
@@ -42,18 +40,12 @@ pub(super) fn first_three_resolv_conf_servers(conf: &ResolvConf) -> Vec<IpAddr> 
         let netpipe_server = conf.netpipe_server.map(|listed| vec![listed.server]);
         return netpipe_server.unwrap_or_else(|| conf.network_servers.clone());
     }
-    let netpipe_server = conf
-        .netpipe_server
-        .map(|nameserver| nameserver.server)
-        .into_iter();
+    let netpipe_server = conf.netpipe_server.map(|nameserver| nameserver.server).into_iter();
     // netpipe's own server comes first. The servers that the container engine had configured
     // follow, unless netpipe has hidden them.
     let engine_servers = (!conf.is_only_server && !conf.hides_fallback)
         .then(|| resolv_conf::parse_nameservers(&conf.engine_lines));
-    netpipe_server
-        .chain(engine_servers.unwrap_or_default())
-        .take(3)
-        .collect()
+    netpipe_server.chain(engine_servers.unwrap_or_default()).take(3).collect()
 }
 
 /// Returns a name's addresses from the first server that responds, or `None` if no server responds.
@@ -67,9 +59,7 @@ pub(super) fn resolve_name_in_source_netns(
         addresses.extend(resolve_name_at_server(server, name, TYPE::AAAA).unwrap_or_default());
         Some(addresses)
     };
-    from.netns
-        .run_inside(|| servers.iter().copied().find_map(resolve_at))
-        .ok()?
+    from.netns.run_inside(|| servers.iter().copied().find_map(resolve_at)).ok()?
 }
 
 /// Sends one query over UDP, and returns the addresses in the reply. Returns `None` if the server
@@ -94,14 +84,11 @@ fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<
         return None;
     }
 
-    let addresses = reply
-        .answers
-        .into_iter()
-        .filter_map(|record| match record.rdata {
-            RData::A(data) => Some(IpAddr::V4(data.address.into())),
-            RData::AAAA(data) => Some(IpAddr::V6(data.address.into())),
-            _ => None,
-        });
+    let addresses = reply.answers.into_iter().filter_map(|record| match record.rdata {
+        RData::A(data) => Some(IpAddr::V4(data.address.into())),
+        RData::AAAA(data) => Some(IpAddr::V6(data.address.into())),
+        _ => None,
+    });
     Some(addresses.collect())
 }
 
@@ -133,9 +120,6 @@ mod tests {
     #[test]
     fn a_comment_in_a_hosts_file_names_nothing() {
         let text = "# 10.0.0.1 db\n10.0.0.2 web # db\n10.0.0.3\tcache DB\n10.0.0.4 db2\n";
-        assert_eq!(
-            find_in_hosts_file(text, "db"),
-            [std::net::IpAddr::from([10, 0, 0, 3])]
-        );
+        assert_eq!(find_in_hosts_file(text, "db"), [std::net::IpAddr::from([10, 0, 0, 3])]);
     }
 }

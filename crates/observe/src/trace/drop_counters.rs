@@ -35,10 +35,7 @@ impl DropCounters {
     /// Samples the host first, and then each other namespace on the path, in the same order on
     /// every call.
     pub fn read_along_path(walker: &PathWalker<'_>) -> Result<Self> {
-        let mut samples = vec![Self::read_netns(
-            walker.ctx.host.clone(),
-            &Netns::current()?,
-        )?];
+        let mut samples = vec![Self::read_netns(walker.ctx.host.clone(), &Netns::current()?)?];
         for end in walker.namespaces_on_path() {
             if !end.is_host {
                 samples.push(Self::read_netns(end.name.clone(), &end.netns)?);
@@ -58,11 +55,7 @@ impl DropCounters {
             Ok((firewall::list_counted_drop_rules()?, rp_filter_drops))
         };
         let (rules, rp_filter_drops) = netns.run_inside(read)??;
-        Ok(NetnsDropCounters {
-            name,
-            rules,
-            rp_filter_drops,
-        })
+        Ok(NetnsDropCounters { name, rules, rp_filter_drops })
     }
 
     /// Returns the rules and reverse path filters that have dropped at least `min_drops` packets
@@ -105,9 +98,7 @@ impl DropCounters {
                 name == other_name && cause.is_same_as(other_cause)
             })
         });
-        Ok(suspects
-            .first()
-            .map(|(name, cause)| cause.to_blockage(name, walker)))
+        Ok(suspects.first().map(|(name, cause)| cause.to_blockage(name, walker)))
     }
 }
 
@@ -194,10 +185,7 @@ pub(super) fn is_named_like_docker_bridge(link: &str) -> bool {
 fn is_docker_isolation_rule(rule: &DropRule, walker: &PathWalker<'_>) -> bool {
     // Other programs use the `raw` table too, so a drop there is blamed on Docker only if the path
     // crosses a bridge with a name like Docker's.
-    let passes_docker_bridge = walker
-        .hops
-        .iter()
-        .any(|hop| is_named_like_docker_bridge(&hop.link));
+    let passes_docker_bridge = walker.hops.iter().any(|hop| is_named_like_docker_bridge(&hop.link));
     let is_raw_drop = rule.table == "raw" && rule.chain == "PREROUTING" && passes_docker_bridge;
     // `DOCKER-USER` is the chain that Docker reserves for the administrator's own rules.
     let is_in_docker_chain = rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
@@ -206,9 +194,7 @@ fn is_docker_isolation_rule(rule: &DropRule, walker: &PathWalker<'_>) -> bool {
 
 fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Blockage {
     let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
-    let tenant = walker
-        .topology
-        .tenant_on_route_to(walker.from, walker.address);
+    let tenant = walker.topology.tenant_on_route_to(walker.from, walker.address);
     let tenant = tenant.map_or("TENANT", |name| name.as_str());
 
     let blockage = match RulePurpose::of(rule, walker) {
@@ -285,10 +271,7 @@ fn docker_network_connect_hint(walker: &PathWalker<'_>) -> String {
 fn foreign_rule_hint(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> String {
     let mut commands = rule.list_and_delete_commands();
     // For a rule inside a container or router, the commands have to be run in that namespace.
-    if let Some(endpoint) = walker
-        .namespaces_on_path()
-        .find(|endpoint| endpoint.name == at)
-    {
+    if let Some(endpoint) = walker.namespaces_on_path().find(|endpoint| endpoint.name == at) {
         commands = commands.map(|command| endpoint.format_command_in_netns(&command));
     }
     let [list_command, delete_command] = commands;
@@ -297,14 +280,8 @@ fn foreign_rule_hint(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Stri
 
 fn first_engine_network_of_destination(walker: &PathWalker<'_>) -> Option<String> {
     let name = &walker.to?.name;
-    let containers = walker
-        .ctx
-        .connect_engine()
-        .ok()?
-        .list_containers(&[], &walker.ctx.interrupt)
-        .ok()?;
-    let container = containers
-        .into_iter()
-        .find(|container| container.name == *name)?;
+    let containers =
+        walker.ctx.connect_engine().ok()?.list_containers(&[], &walker.ctx.interrupt).ok()?;
+    let container = containers.into_iter().find(|container| container.name == *name)?;
     Some(container.endpoints.into_iter().next()?.network)
 }

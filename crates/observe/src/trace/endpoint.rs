@@ -41,10 +41,7 @@ impl TraceEndpointNetns {
         let resolved_target = ctx.resolve_target(target, None)?;
         let is_host = resolved_target.netns.is_current()?;
         Ok(Self {
-            container_pid: resolved_target
-                .container
-                .as_ref()
-                .and(resolved_target.pid()),
+            container_pid: resolved_target.container.as_ref().and(resolved_target.pid()),
             ..Self::from_netns(target.to_string(), resolved_target.netns, is_host)?
         })
     }
@@ -77,11 +74,7 @@ impl TraceEndpointNetns {
     }
 
     pub fn format_command_in_netns(&self, command: &str) -> String {
-        if self.is_host {
-            command.to_owned()
-        } else {
-            format!("{} {command}", self.exec_prefix)
-        }
+        if self.is_host { command.to_owned() } else { format!("{} {command}", self.exec_prefix) }
     }
 
     /// Returns the namespace's addresses, without loopback and link-scope addresses.
@@ -94,23 +87,15 @@ impl TraceEndpointNetns {
     }
 
     pub fn find_address(&self, ip: IpAddr) -> Option<&InterfaceAddress> {
-        self.global_addresses()
-            .find(|address| address.ip.ip() == ip)
+        self.global_addresses().find(|address| address.ip.ip() == ip)
     }
 
     pub fn link_by_index(&self, index: u32) -> Option<&Link> {
-        self.netns_state
-            .links
-            .iter()
-            .find(|link| link.index == index)
+        self.netns_state.links.iter().find(|link| link.index == index)
     }
 
     pub fn link_by_address(&self, ip: IpAddr) -> Option<&Link> {
-        let address = self
-            .netns_state
-            .addresses
-            .iter()
-            .find(|address| address.ip.ip() == ip)?;
+        let address = self.netns_state.addresses.iter().find(|address| address.ip.ip() == ip)?;
         self.link_by_index(address.link)
     }
 

@@ -54,10 +54,8 @@ pub(super) fn resolve_and_open_source_netns(
     match &targets[..] {
         [target] => TraceEndpointNetns::open_target(ctx, target),
         [] if topology.host.link_by_address(ip).is_some() => TraceEndpointNetns::open_host(ctx),
-        [] => Err(Error::usage(format!(
-            "{ip} is not an address of this host or its containers"
-        ))
-        .with_hint("trace from a container, or from `host`")),
+        [] => Err(Error::usage(format!("{ip} is not an address of this host or its containers"))
+            .with_hint("trace from a container, or from `host`")),
         several => Err(Error::usage(format!(
             "{ip} is the address of several targets: {}",
             join_with_commas(several)
@@ -119,10 +117,7 @@ pub(super) fn destination_for_address(
     let owner_record = pick_attachment_nearest_source(topology, from, candidates);
     let source_tenant = topology.tenant_on_route_to(from, ip);
     let is_tenant_address = source_tenant.is_some_and(|source_tenant| {
-        topology
-            .managed_networks
-            .find_by_address(source_tenant, ip)
-            .is_some()
+        topology.managed_networks.find_by_address(source_tenant, ip).is_some()
     });
     let is_remote = |record: &AttachmentRecord| record.owner.host != ctx.host;
 
@@ -139,10 +134,9 @@ pub(super) fn destination_for_address(
     };
 
     Ok(TraceDestination {
-        name: local_endpoint.as_ref().map_or_else(
-            || ip.to_string(),
-            |local_endpoint| local_endpoint.name.clone(),
-        ),
+        name: local_endpoint
+            .as_ref()
+            .map_or_else(|| ip.to_string(), |local_endpoint| local_endpoint.name.clone()),
         address: ip,
         remote_attachment: owner_record
             .filter(|record| is_remote(record) && local_endpoint.is_none()),
@@ -172,9 +166,7 @@ fn resolve_name_to_destinations(
     // A failed local lookup is kept, as the error to report if nothing else has the name.
     let not_found_error = match TraceEndpointNetns::open_target(ctx, target) {
         Ok(endpoint) => {
-            return Ok(vec![pick_nearest_endpoint_address(
-                topology, endpoint, from,
-            )?]);
+            return Ok(vec![pick_nearest_endpoint_address(topology, endpoint, from)?]);
         }
         Err(error) if may_not_be_local_target(ctx, &error) => error,
         Err(error) => return Err(error),
@@ -233,9 +225,7 @@ fn resolve_in_tenant_dns(
         return addresses_to_destinations(topology.ctx, answers).map(Some);
     }
 
-    let is_in_tenant = topology
-        .attachments_of(from)
-        .any(|record| record.tenant.is_some());
+    let is_in_tenant = topology.attachments_of(from).any(|record| record.tenant.is_some());
     // The source's own `db` may be stopped. Saying so is better than going on to find a running
     // `db` of another tenant.
     if is_in_tenant
@@ -281,10 +271,7 @@ fn resolve_alias(
 ) -> Result<Vec<AddressWithAttachment>> {
     let mut answers = Vec::new();
     for record in topology.ctx.find_attachments_by_alias(alias)? {
-        let first_ip = record
-            .static_and_leased_addresses()
-            .first()
-            .map(|address| address.ip());
+        let first_ip = record.static_and_leased_addresses().first().map(|address| address.ip());
         if let Some(ip) = first_ip
             && topology.is_in_same_address_space(from, &record, ip)
         {
@@ -329,11 +316,7 @@ fn addresses_to_destinations(
 }
 
 fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
-    let records = ctx
-        .registry()?
-        .read_all_hosts_records()?
-        .attachments
-        .records;
+    let records = ctx.registry()?.read_all_hosts_records()?.attachments.records;
     let mut attachments = Vec::new();
     for record in records {
         // The other end of a veth pair has no record of its own.
@@ -350,9 +333,7 @@ fn pick_attachment_nearest_source(
     from: &TraceEndpointNetns,
     candidates: Vec<AttachmentRecord>,
 ) -> Option<AttachmentRecord> {
-    candidates
-        .into_iter()
-        .min_by_key(|record| measure_attachment_distance(topology, from, record))
+    candidates.into_iter().min_by_key(|record| measure_attachment_distance(topology, from, record))
 }
 
 /// Ranks attachments as destinations of a trace. The smallest value is the best: each `true` counts
@@ -406,13 +387,8 @@ fn pick_nearest_endpoint_address(
     let mut candidates: Vec<IpAddr> = Vec::new();
     if !endpoint.is_host {
         // Take the addresses from the records too, because the kernel may have lost an address.
-        let records = topology
-            .ctx
-            .registry()?
-            .attachments_of_target(&endpoint.name.parse()?)?;
-        let recorded = records
-            .iter()
-            .flat_map(AttachmentRecord::static_and_leased_addresses);
+        let records = topology.ctx.registry()?.attachments_of_target(&endpoint.name.parse()?)?;
+        let recorded = records.iter().flat_map(AttachmentRecord::static_and_leased_addresses);
         candidates.extend(recorded.map(|address| address.ip()));
     }
     candidates.extend(endpoint.global_addresses().map(|address| address.ip.ip()));
@@ -455,23 +431,19 @@ fn measure_address_distance(
 ) -> AddressDistance {
     // If `ip` is in one of the source's subnets, the source sends to it directly. That works only
     // if both links are on the same segment, that is, the same bridge and VLAN.
-    let source_address_in_subnet = from
-        .global_addresses()
-        .find(|address| address.ip.contains(ip));
+    let source_address_in_subnet = from.global_addresses().find(|address| address.ip.contains(ip));
     let source_link =
         source_address_in_subnet.and_then(|address| from.link_by_address(address.ip.ip()));
     let source_segment = source_link.and_then(|link| topology.find_segment(link));
-    let destination_segment = endpoint
-        .link_by_address(ip)
-        .and_then(|link| topology.find_segment(link));
+    let destination_segment =
+        endpoint.link_by_address(ip).and_then(|link| topology.find_segment(link));
     let is_other_segment = match (source_segment, destination_segment) {
         (Some(source), Some(destination)) => !source.can_reach(&destination),
         _ => false,
     };
 
-    let attachment = topology
-        .attachments_of(endpoint)
-        .find(|record| attachment_has_address(record, ip));
+    let attachment =
+        topology.attachments_of(endpoint).find(|record| attachment_has_address(record, ip));
     AddressDistance {
         is_isolated: attachment
             .is_some_and(|record| !topology.is_in_same_address_space(from, record, ip)),
@@ -487,12 +459,7 @@ fn find_remote_destination(
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Option<TraceDestination>> {
-    let mut records = topology
-        .ctx
-        .registry()?
-        .read_all_hosts_records()?
-        .attachments
-        .records;
+    let mut records = topology.ctx.registry()?.read_all_hosts_records()?.attachments.records;
     records
         .retain(|record| record.owner.target == *target && record.owner.host != topology.ctx.host);
     records.retain(|record| !record.static_and_leased_addresses().is_empty());
@@ -500,10 +467,7 @@ fn find_remote_destination(
     let Some(record) = pick_attachment_nearest_source(topology, from, records) else {
         return Ok(None);
     };
-    let address = record
-        .static_and_leased_addresses()
-        .first()
-        .map(|address| address.ip());
+    let address = record.static_and_leased_addresses().first().map(|address| address.ip());
     Ok(address.map(|address| TraceDestination {
         name: target.to_string(),
         address,

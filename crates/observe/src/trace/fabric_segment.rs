@@ -51,10 +51,8 @@ impl<'a> PathWalker<'a> {
         self.check_router_link_up(attachment, names::layer2_bridge_ifname(name).as_str())?;
         self.check_router_link_up(attachment, tunnel.as_str())?;
 
-        let detail = format!(
-            "bridged within {name}, over {} to {}",
-            overlay.transport, remote.owner.host
-        );
+        let detail =
+            format!("bridged within {name}, over {} to {}", overlay.transport, remote.owner.host);
         self.add_hop(&attachment.router_label(), tunnel.as_str(), detail);
         Ok(())
     }

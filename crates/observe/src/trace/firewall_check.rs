@@ -24,10 +24,7 @@ impl PathWalker<'_> {
         let reply = if flow.is_bridged {
             None
         } else {
-            collector
-                .find_blocking_rules(&flow.reply_flow())?
-                .into_iter()
-                .next()
+            collector.find_blocking_rules(&flow.reply_flow())?.into_iter().next()
         };
         self.flow = Some(flow);
 
@@ -89,9 +86,7 @@ impl PathWalker<'_> {
 }
 
 fn strip_shell_comment(command: &str) -> &str {
-    command
-        .split_once(" # ")
-        .map_or(command, |(command, _)| command)
+    command.split_once(" # ").map_or(command, |(command, _)| command)
 }
 
 /// Converts a blocking rule in the namespace called `at` into the trace's result. If the firewall

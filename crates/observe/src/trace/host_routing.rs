@@ -135,10 +135,7 @@ impl PathWalker<'_> {
         self.host_egress = self.to.is_none().then_some(host_route);
         let blockage = self.check_host_firewall(flow)?;
         // NAT opens a firewall that denies by default, but overrides no rule for this traffic.
-        Ok(blockage.map(|blockage| Blockage {
-            may_need_nat: blockage.is_certain,
-            ..blockage
-        }))
+        Ok(blockage.map(|blockage| Blockage { may_need_nat: blockage.is_certain, ..blockage }))
     }
 
     /// Describes the packets that the host forwards, for the simulation of its firewall.
@@ -152,9 +149,7 @@ impl PathWalker<'_> {
         outgoing_name: &str,
     ) -> SimulatedFlow {
         let mut flow = SimulatedFlow::new_routed(ingress_name, source, outgoing_name, self.address);
-        let mut routes = direct_route::list_readable_records(self.ctx)
-            .into_iter()
-            .flatten();
+        let mut routes = direct_route::list_readable_records(self.ctx).into_iter().flatten();
         if let Some(route) = routes.find(|route| route.subnet.contains(self.address)) {
             flow.scope = AllowRuleLinksAndSubnets {
                 destination: Some(route.subnet),
@@ -183,10 +178,7 @@ impl PathWalker<'_> {
             .global_addresses()
             .find(|address| address.link == source_link.index && is_same_family(address.ip.ip()))?;
 
-        Some(
-            self.from
-                .subnet_mismatch_blockage(source_address, destination_address, self.topology),
-        )
+        Some(self.from.subnet_mismatch_blockage(source_address, destination_address, self.topology))
     }
 
     /// Detects strict `rp_filter`, which drops a packet if the reply would leave by another
@@ -258,9 +250,7 @@ impl PathWalker<'_> {
         // explanation, to report it if no reply arrives.
         let host_link = &egress.link;
         if egress.gateway.is_none()
-            && topology
-                .find_parent_nic(inner)
-                .is_some_and(|parent| parent.index == host_link.index)
+            && topology.find_parent_nic(inner).is_some_and(|parent| parent.index == host_link.index)
         {
             self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, host_link));
         }
@@ -284,11 +274,9 @@ impl PathWalker<'_> {
             "packets to {} leave by `{}`, and `{}` is on `{}`",
             self.address, host_link.name, to.name, port.bridge.name
         );
-        let hint = to
-            .missing_bridge_address_hint(self.address, topology)
-            .unwrap_or_else(|| {
-                "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
-            });
+        let hint = to.missing_bridge_address_hint(self.address, topology).unwrap_or_else(|| {
+            "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
+        });
         Some(Blockage::new(&self.ctx.host, reason, hint))
     }
 
@@ -311,9 +299,8 @@ impl PathWalker<'_> {
         // fault is on the local link or further away.
         let next_hop = host_route.gateway.unwrap_or(destination_ip);
         // A link without a MAC address, such as a WireGuard tunnel, cannot be probed in this way.
-        let probe_interface = link
-            .mac
-            .map(|mac| arp_probe::ProbeSourceInterface::new(link.index, mac));
+        let probe_interface =
+            link.mac.map(|mac| arp_probe::ProbeSourceInterface::new(link.index, mac));
         let probe =
             |source| arp_probe::probe_addresses_in_use(source, &[next_hop], &self.ctx.interrupt);
         let probe_result = probe_interface.map(probe).transpose()?;
@@ -327,12 +314,8 @@ impl PathWalker<'_> {
             )
         };
         Ok(Some(
-            Blockage::new(
-                host,
-                reason,
-                command!("netpipe trace host", destination_ip).to_string(),
-            )
-            .with_final_hint(),
+            Blockage::new(host, reason, command!("netpipe trace host", destination_ip).to_string())
+                .with_final_hint(),
         ))
     }
 
@@ -369,11 +352,7 @@ impl PathWalker<'_> {
         );
 
         let host_source_ip = host_route.source?;
-        let program = if destination_ip.is_ipv4() {
-            "iptables"
-        } else {
-            "ip6tables"
-        };
+        let program = if destination_ip.is_ipv4() { "iptables" } else { "ip6tables" };
         // For a container on another host, a route back there is the fix. For any other
         // destination, offer masquerading here or a route on the next hop.
         let hint = match self.remote_attachment {
@@ -384,14 +363,7 @@ impl PathWalker<'_> {
             ),
             None => format!(
                 "{} # or on {}: {}",
-                command!(
-                    program,
-                    "-t nat -A POSTROUTING -s",
-                    subnet,
-                    "-o",
-                    link,
-                    "-j MASQUERADE"
-                ),
+                command!(program, "-t nat -A POSTROUTING -s", subnet, "-o", link, "-j MASQUERADE"),
                 host_route.gateway.unwrap_or(destination_ip),
                 command!("ip route add", subnet, "via", host_source_ip)
             ),

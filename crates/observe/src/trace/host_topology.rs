@@ -73,9 +73,9 @@ impl TracedL2Segment {
     /// that is this port's PVID, and that VLAN must be untagged on the other port.
     pub fn can_reach(&self, other: &Self) -> bool {
         let is_same_vlan = match (&self.vlans, &other.vlans) {
-            (Some(source), Some(destination)) => source
-                .pvid
-                .is_some_and(|id| destination.untagged.contains(id)),
+            (Some(source), Some(destination)) => {
+                source.pvid.is_some_and(|id| destination.untagged.contains(id))
+            }
             // Two ports without VLANs reach each other, but a port with VLANs and one without do
             // not.
             (source, destination) => source.is_none() && destination.is_none(),
@@ -100,9 +100,8 @@ impl<'a> HostTopology<'a> {
     /// Reads this host's links and records, after waiting briefly for containers that are still
     /// starting. Records that cannot be read are left empty.
     pub fn read(ctx: &'a Context) -> Result<Self> {
-        let retry_timer = ctx
-            .interrupt
-            .retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_POLL_INTERVAL);
+        let retry_timer =
+            ctx.interrupt.retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_POLL_INTERVAL);
         let records = loop {
             let listing = ctx.registry().and_then(|registry| registry.attachments());
             // Continue without records if the store is unreachable: the kernel alone still allows a
@@ -186,9 +185,7 @@ impl<'a> HostTopology<'a> {
         let is_shaped = |record: &AttachmentRecord| {
             record.link.as_str() == bridge_name && record.shape.is_some()
         };
-        let mut ports = self
-            .host_links()
-            .filter(|port| port.master == Some(bridge.index));
+        let mut ports = self.host_links().filter(|port| port.master == Some(bridge.index));
         ports.all(is_direct) && !self.records.iter().any(is_shaped)
     }
 
@@ -199,10 +196,7 @@ impl<'a> HostTopology<'a> {
         // Exclude links to routers, including the host's own links into tenants' networks. Their
         // peer index refers to the router's namespace, and could match by accident.
         let is_router_link = |link: &Link| {
-            link.alias
-                .as_deref()
-                .and_then(parse_router_owner_mark)
-                .is_some()
+            link.alias.as_deref().and_then(parse_router_owner_mark).is_some()
                 || is_host_member_ifname(&link.name)
         };
 
@@ -227,8 +221,7 @@ impl<'a> HostTopology<'a> {
         if !is_stacked {
             return None;
         }
-        self.host_links()
-            .find(|link| Some(link.index) == inner.peer)
+        self.host_links().find(|link| Some(link.index) == inner.peer)
     }
 
     /// Returns the bridge port of a container's interface, or a blockage if the interface's host
@@ -269,11 +262,7 @@ impl<'a> HostTopology<'a> {
         Ok(TracedBridgePort {
             host_end: host_end.clone(),
             bridge: bridge.clone(),
-            segment: TracedL2Segment {
-                link,
-                vlans,
-                is_ovs_trunk: false,
-            },
+            segment: TracedL2Segment { link, vlans, is_ovs_trunk: false },
             is_ovs: false,
         })
     }
@@ -295,10 +284,8 @@ impl<'a> HostTopology<'a> {
             }
         }
 
-        let reason = format!(
-            "`{name}`, the host's end of `{}`, is not a port of a bridge",
-            inner.name
-        );
+        let reason =
+            format!("`{name}`, the host's end of `{}`, is not a port of a bridge", inner.name);
         let hint = match record {
             Some(record) => command!("netpipe check", record.owner.target, "--repair").to_string(),
             None => "netpipe did not create it; connect the container again".to_owned(),
@@ -307,12 +294,9 @@ impl<'a> HostTopology<'a> {
     }
 
     pub fn find_record_by_host_ifname(&self, name: &str) -> Option<&AttachmentRecord> {
-        self.records.iter().find(|record| {
-            record
-                .host_ifname
-                .iter()
-                .any(|ifname| ifname.as_str() == name)
-        })
+        self.records
+            .iter()
+            .find(|record| record.host_ifname.iter().any(|ifname| ifname.as_str() == name))
     }
 
     /// Describes an Open vSwitch port like that of a Linux bridge, unless the port has an error.
@@ -326,10 +310,8 @@ impl<'a> HostTopology<'a> {
             && let Some(error) = &interface.error
         {
             let name = &host_end.name;
-            let reason = format!(
-                "Open vSwitch cannot use `{name}`: {}",
-                escape_and_truncate(error)
-            );
+            let reason =
+                format!("Open vSwitch cannot use `{name}`: {}", escape_and_truncate(error));
             return Err(Blockage::new(&self.ctx.host, reason, "ovs-vsctl show"));
         }
 
@@ -337,10 +319,7 @@ impl<'a> HostTopology<'a> {
         // it.
         let bridge_link = match self.host_links().find(|link| link.name == bridge.name) {
             Some(link) => link.clone(),
-            None => Link {
-                name: bridge.name.clone(),
-                ..Link::default()
-            },
+            None => Link { name: bridge.name.clone(), ..Link::default() },
         };
         let vlans = port.to_linux_bridge_vlans();
         Ok(TracedBridgePort {
@@ -372,11 +351,7 @@ impl<'a> HostTopology<'a> {
         });
         bridges.as_ref().map_err(|error| {
             let reason = format!("cannot find `{port_name}` in Open vSwitch: {error}");
-            Blockage::new(
-                &ctx.host,
-                reason,
-                "start it, or pass its database with --ovs-db",
-            )
+            Blockage::new(&ctx.host, reason, "start it, or pass its database with --ovs-db")
         })
     }
 
@@ -404,16 +379,10 @@ impl<'a> HostTopology<'a> {
     ) -> Option<IpAddr> {
         let inner = endpoint.link_by_address(address.ip.ip())?;
         let segment_link_name = self.find_segment(inner)?.link;
-        let link_index = self
-            .host_links()
-            .find(|link| link.name == segment_link_name)?
-            .index;
+        let link_index = self.host_links().find(|link| link.name == segment_link_name)?.index;
 
         let host_state = &self.host.netns_state;
-        let routes = host_state
-            .routes
-            .iter()
-            .filter(|route| route.link == link_index);
+        let routes = host_state.routes.iter().filter(|route| route.link == link_index);
         // The host's own addresses are no candidates for a macvlan, which cannot reach its parent
         // NIC.
         let host_addresses = host_state
@@ -459,9 +428,5 @@ impl<'a> HostTopology<'a> {
 pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> ShellCommand {
     let network = subnet.network();
     let length = subnet.prefix();
-    command!(
-        format!("ADDRESS/{length}"),
-        "# a free one of",
-        format!("{network}/{length}")
-    )
+    command!(format!("ADDRESS/{length}"), "# a free one of", format!("{network}/{length}"))
 }

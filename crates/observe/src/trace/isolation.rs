@@ -20,10 +20,7 @@ use netpipe_tenants::lookup::open_router_netns;
 use netpipe_tenants::{ConvergeComponentId, mesh};
 
 pub(super) fn attachment_has_address(record: &AttachmentRecord, ip: IpAddr) -> bool {
-    record
-        .static_and_leased_addresses()
-        .iter()
-        .any(|address| address.ip() == ip)
+    record.static_and_leased_addresses().iter().any(|address| address.ip() == ip)
 }
 
 impl HostTopology<'_> {
@@ -32,8 +29,7 @@ impl HostTopology<'_> {
         endpoint: &'s TraceEndpointNetns,
         link: &Link,
     ) -> Option<&'s AttachmentRecord> {
-        self.attachments_of(endpoint)
-            .find(|record| record.owner.ifname.as_str() == link.name)
+        self.attachments_of(endpoint).find(|record| record.owner.ifname.as_str() == link.name)
     }
 
     pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&TenantOrNatNetwork> {
@@ -47,10 +43,8 @@ impl HostTopology<'_> {
         endpoint: &'s TraceEndpointNetns,
         ip: IpAddr,
     ) -> Option<&'s TenantName> {
-        let tenants: Vec<_> = self
-            .attachments_of(endpoint)
-            .filter_map(|record| record.tenant.as_ref())
-            .collect();
+        let tenants: Vec<_> =
+            self.attachments_of(endpoint).filter_map(|record| record.tenant.as_ref()).collect();
         let first_tenant = *tenants.first()?;
 
         // The link that has `ip`, or else the link that the route uses, decides. If that link is in
@@ -59,10 +53,7 @@ impl HostTopology<'_> {
             return self.attachment_of_link(endpoint, link)?.tenant.as_ref();
         }
         if let Ok(egress) = endpoint.look_up_route(ip, None, self) {
-            return self
-                .attachment_of_link(endpoint, &egress.link)?
-                .tenant
-                .as_ref();
+            return self.attachment_of_link(endpoint, &egress.link)?.tenant.as_ref();
         }
 
         // There is no route, so guess: prefer a tenant that has a network with `ip`. A container
@@ -71,11 +62,7 @@ impl HostTopology<'_> {
         let tenant_with_ip = tenants
             .into_iter()
             .find(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
-        if endpoint.is_host {
-            tenant_with_ip
-        } else {
-            tenant_with_ip.or(Some(first_tenant))
-        }
+        if endpoint.is_host { tenant_with_ip } else { tenant_with_ip.or(Some(first_tenant)) }
     }
 
     /// Returns whether an endpoint outside all tenants may be in the same VLAN as a tenant's
@@ -89,9 +76,7 @@ impl HostTopology<'_> {
     ) -> bool {
         record.kind != LinkKind::Routed
             && endpoint.link_by_address(ip).is_none()
-            && endpoint
-                .look_up_route(ip, None, self)
-                .is_ok_and(|egress| egress.gateway.is_none())
+            && endpoint.look_up_route(ip, None, self).is_ok_and(|egress| egress.gateway.is_none())
     }
 
     /// Returns whether `ip`, as seen from `endpoint`, refers to the attachment `record` rather than
@@ -105,10 +90,9 @@ impl HostTopology<'_> {
         match (self.tenant_on_route_to(endpoint, ip), &record.tenant) {
             (Some(source_tenant), Some(destination_tenant)) => source_tenant == destination_tenant,
             // A tenant's own networks hide the same addresses outside the tenant.
-            (Some(source_tenant), None) => self
-                .managed_networks
-                .find_by_address(source_tenant, ip)
-                .is_none(),
+            (Some(source_tenant), None) => {
+                self.managed_networks.find_by_address(source_tenant, ip).is_none()
+            }
             // From outside, a tenant's container is reachable only within its VLAN.
             (None, Some(_)) => self.may_share_vlan(endpoint, record, ip),
             (None, None) => true,
@@ -133,10 +117,7 @@ impl HostTopology<'_> {
             plan.into_descriptions().into_iter().next()
         };
 
-        for tenant in managed_attachments
-            .iter()
-            .filter_map(|record| record.tenant.as_ref())
-        {
+        for tenant in managed_attachments.iter().filter_map(|record| record.tenant.as_ref()) {
             if let Some(difference) = first_difference(ConvergeComponentId::Router(tenant.clone()))
             {
                 let reason = format!(
@@ -177,9 +158,9 @@ impl PathWalker<'_> {
         let ip = self.address;
         let destination_record = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
-            Some(to) => topology
-                .attachments_of(to)
-                .find(|record| attachment_has_address(record, ip)),
+            Some(to) => {
+                topology.attachments_of(to).find(|record| attachment_has_address(record, ip))
+            }
             // Only the destination's address is known, so there is no record that could show
             // another tenant.
             None if self.remote_attachment.is_none() => return None,
@@ -298,33 +279,21 @@ impl PathWalker<'_> {
         let ip = self.address;
         let ifname = &source.owner.ifname;
         let link = from.link_by_name(ifname.as_str());
-        link.and_then(|link| from.check_link_usable(link))
-            .unwrap_or_else(|| {
-                let reason = format!(
-                    "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
-                );
-                // The link works, so a route is missing. Suggest one through the network's gateway
-                // of the destination's IP family.
-                let gateways = self
-                    .topology
-                    .managed_network_of(source)
-                    .map(|network| &network.spec.gateways);
-                let mut gateways = gateways.into_iter().flatten();
-                let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
-                let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
-                let hint = command!(
-                    "netpipe route",
-                    from.name,
-                    "add",
-                    ip,
-                    "via",
-                    via,
-                    "dev",
-                    ifname
-                )
+        link.and_then(|link| from.check_link_usable(link)).unwrap_or_else(|| {
+            let reason = format!(
+                "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
+            );
+            // The link works, so a route is missing. Suggest one through the network's gateway
+            // of the destination's IP family.
+            let gateways =
+                self.topology.managed_network_of(source).map(|network| &network.spec.gateways);
+            let mut gateways = gateways.into_iter().flatten();
+            let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
+            let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
+            let hint = command!("netpipe route", from.name, "add", ip, "via", via, "dev", ifname)
                 .to_string();
-                Blockage::new(&from.name, reason, hint)
-            })
+            Blockage::new(&from.name, reason, hint)
+        })
     }
 
     /// Returns a clause that names the container on this host that has the destination address. The
@@ -336,10 +305,7 @@ impl PathWalker<'_> {
     ) -> Option<String> {
         let ip = self.address;
         self.topology.records.iter().find_map(|record| {
-            let tenant = record
-                .tenant
-                .as_ref()
-                .filter(|tenant| is_searched_tenant(tenant))?;
+            let tenant = record.tenant.as_ref().filter(|tenant| is_searched_tenant(tenant))?;
             let target = &record.owner.target;
             attachment_has_address(record, ip)
                 .then(|| format!("; in tenant `{tenant}`, {ip} is the address of `{target}`"))

@@ -142,10 +142,7 @@ impl Blockage {
     }
 
     fn with_nat_as_remedy(self) -> Self {
-        Self {
-            may_need_nat: true,
-            ..self
-        }
+        Self { may_need_nat: true, ..self }
     }
 
     /// Creates a blockage for a router or NAT setup that differs from the records. Its hint, a
@@ -155,17 +152,11 @@ impl Blockage {
     }
 
     fn with_final_hint(self) -> Self {
-        Self {
-            keeps_own_hint: true,
-            ..self
-        }
+        Self { keeps_own_hint: true, ..self }
     }
 
     fn with_proof(self, proof: impl Into<String>) -> Self {
-        Self {
-            proof: Some(proof.into()),
-            ..self
-        }
+        Self { proof: Some(proof.into()), ..self }
     }
 }
 
@@ -266,9 +257,7 @@ impl<'a> PathWalker<'a> {
     /// Returns the network namespaces on the path: those of the source, the local destination and
     /// the tenant's router. A host that only forwards the packets is not included.
     fn namespaces_on_path(&self) -> impl Iterator<Item = &TraceEndpointNetns> {
-        [Some(self.from), self.to, self.router.as_ref()]
-            .into_iter()
-            .flatten()
+        [Some(self.from), self.to, self.router.as_ref()].into_iter().flatten()
     }
 
     /// Returns the name in `to` if the destination is not on this host. Such a name may be a DNS
@@ -307,11 +296,7 @@ pub fn trace_and_probe_path(
 ) -> Result<TraceResult> {
     let topology = HostTopology::read(ctx)?;
     let from = endpoint_lookup::resolve_and_open_source_netns(&topology, from)?;
-    let tracer = Tracer {
-        topology: &topology,
-        from: &from,
-        port,
-    };
+    let tracer = Tracer { topology: &topology, from: &from, port };
 
     // `trace_service` returns no traces if the destination is not a service.
     let mut traces = tracer.trace_service(to)?;
@@ -328,9 +313,8 @@ pub fn trace_and_probe_path(
     // The failed traces come first, so that the top-level result shows a failure if there is one.
     traces.sort_by_key(|trace| trace.reached);
     let mut traces = traces.into_iter();
-    let mut main_trace = traces
-        .next()
-        .ok_or_else(|| Error::not_found("the destination has no address"))?;
+    let mut main_trace =
+        traces.next().ok_or_else(|| Error::not_found("the destination has no address"))?;
 
     // Packets reach every address, but the user's program connects by name, so the source must also
     // be able to resolve that name.
@@ -340,11 +324,7 @@ pub fn trace_and_probe_path(
         main_trace.blockage = name_lookup::check_source_can_resolve(&topology, target, &from)?;
         main_trace.reached = main_trace.blockage.is_none();
     }
-    Ok(TraceResult {
-        service,
-        others: traces.collect(),
-        ..main_trace
-    })
+    Ok(TraceResult { service, others: traces.collect(), ..main_trace })
 }
 
 /// The parameters that all traces of one command share.
@@ -356,11 +336,7 @@ struct Tracer<'a> {
 
 impl Tracer<'_> {
     fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
-        let Self {
-            topology,
-            from,
-            port,
-        } = *self;
+        let Self { topology, from, port } = *self;
         let destinations = endpoint_lookup::resolve_destinations(topology, to, from)
             .map_err(|error| service::add_other_tenant_hint(topology, from, to, error))?;
 
@@ -415,17 +391,10 @@ impl Tracer<'_> {
         to: &TraceEndpointArg,
         mut destination: endpoint_lookup::TraceDestination,
     ) -> Result<TraceResult> {
-        let Self {
-            topology,
-            from,
-            port,
-        } = *self;
+        let Self { topology, from, port } = *self;
 
         // A port of this host may be published by a container, which is then the real destination.
-        let is_host = destination
-            .netns
-            .as_ref()
-            .is_some_and(|netns| netns.is_host);
+        let is_host = destination.netns.as_ref().is_some_and(|netns| netns.is_host);
         let published_port = match port {
             Some(port) if is_host => {
                 topology.find_published_port(from, SocketAddr::new(destination.address, port))
@@ -448,9 +417,7 @@ impl Tracer<'_> {
         let access_lists = if isolation.is_some() {
             AccessListsOnPath::default()
         } else {
-            let container_port = published_port
-                .as_ref()
-                .map(|port| (port.record, port.inner));
+            let container_port = published_port.as_ref().map(|port| (port.record, port.inner));
             let dns_name = walker.destination_dns_name(to);
             walker.find_access_lists_on_path(container_port, dns_name, port)
         };

@@ -38,10 +38,7 @@ pub(super) fn resolve_tenant_addresses(
 ) -> Result<Vec<IpAddr>> {
     let dns_records = find_tenant_dns_entries(topology, name, from)?;
     Ok(filter_by_source_family(
-        dns_records
-            .iter()
-            .map(|dns_record| dns_record.address)
-            .collect(),
+        dns_records.iter().map(|dns_record| dns_record.address).collect(),
         from,
     ))
 }
@@ -51,10 +48,8 @@ fn find_tenant_dns_entries(
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<NameRecord>> {
-    let attachments: Vec<_> = topology
-        .attachments_of(from)
-        .filter(|record| record.tenant.is_some())
-        .collect();
+    let attachments: Vec<_> =
+        topology.attachments_of(from).filter(|record| record.tenant.is_some()).collect();
     if attachments.is_empty() {
         return Ok(Vec::new());
     }
@@ -63,10 +58,8 @@ fn find_tenant_dns_entries(
     let mut dns_records = Vec::new();
     for record in attachments {
         // The tables take the asking container's address or subnet into account.
-        let source_subnet = record
-            .static_and_leased_addresses()
-            .first()
-            .map(|address| address.ip().into());
+        let source_subnet =
+            record.static_and_leased_addresses().first().map(|address| address.ip().into());
         let names = tables.names_for_tenant(record.tenant.as_ref());
         let matches = names.and_then(|names| names.find(name, source_subnet));
         dns_records.extend(matches.into_iter().flatten().cloned());
@@ -84,9 +77,8 @@ pub(super) fn resolve_in_tenantless_networks(
         .attachments_of(from)
         .filter(|record| record.tenant.is_none())
         .find_map(|record| record.static_and_leased_addresses().first().copied());
-    let dns_records = tables
-        .names_for_tenant(None)
-        .and_then(|names| names.find(name, source_subnet));
+    let dns_records =
+        tables.names_for_tenant(None).and_then(|names| names.find(name, source_subnet));
     match_dns_records_to_attachments(topology, dns_records.unwrap_or_default(), from)
 }
 
@@ -122,19 +114,12 @@ fn keep_distinct_records_of_source_family(
     dns_records: &mut Vec<&NameRecord>,
     from: &TraceEndpointNetns,
 ) {
-    let addresses = dns_records
-        .iter()
-        .map(|dns_record| dns_record.address)
-        .collect();
+    let addresses = dns_records.iter().map(|dns_record| dns_record.address).collect();
     let addresses = filter_by_source_family(addresses, from);
     dns_records.retain(|dns_record| addresses.contains(&dns_record.address));
 
     let identity = |dns_record: &NameRecord| {
-        (
-            dns_record.address,
-            dns_record.tenant.clone(),
-            dns_record.host.clone(),
-        )
+        (dns_record.address, dns_record.tenant.clone(), dns_record.host.clone())
     };
     dns_records.sort_by_key(|dns_record| identity(dns_record));
     dns_records.dedup_by_key(|dns_record| identity(dns_record));
@@ -208,10 +193,8 @@ pub(super) fn check_source_can_resolve(
         if !contradicts(&hosts_file_addresses, &expected_addresses) {
             return Ok(None);
         }
-        let reason = format!(
-            "its /etc/hosts has the address {}",
-            join_with_commas(&hosts_file_addresses)
-        );
+        let reason =
+            format!("its /etc/hosts has the address {}", join_with_commas(&hosts_file_addresses));
         let hint = "remove the name from its `extra_hosts` or `--add-host`";
         return Ok(Some(lookup_blockage(from, name, &reason, hint)));
     }
@@ -229,12 +212,7 @@ pub(super) fn check_source_can_resolve(
     else {
         return Ok(None);
     };
-    Ok(Some(lookup_blockage(
-        from,
-        name,
-        &reason,
-        &dns_failure_hint(topology, from),
-    )))
+    Ok(Some(lookup_blockage(from, name, &reason, &dns_failure_hint(topology, from))))
 }
 
 fn look_up_in_hosts_file(from: &TraceEndpointNetns, name: &str) -> Vec<IpAddr> {
@@ -270,20 +248,13 @@ fn describe_bad_dns_answer(
 ) -> Option<String> {
     let server_list = join_with_commas(servers);
     let Some(addresses) = answer else {
-        return Some(format!(
-            "its DNS server {server_list} fails, or does not respond"
-        ));
+        return Some(format!("its DNS server {server_list} fails, or does not respond"));
     };
     if addresses.is_empty() {
-        return Some(format!(
-            "its DNS server {server_list} has no address for that name"
-        ));
+        return Some(format!("its DNS server {server_list} has no address for that name"));
     }
     contradicts(addresses, expected).then(|| {
-        format!(
-            "its DNS server {server_list} answers with {}",
-            join_with_commas(addresses)
-        )
+        format!("its DNS server {server_list} answers with {}", join_with_commas(addresses))
     })
 }
 
@@ -302,10 +273,7 @@ fn dns_failure_hint(topology: &HostTopology<'_>, from: &TraceEndpointNetns) -> S
 
 /// Returns the blockage for a source that reaches the destination's address, but cannot resolve `name`.
 fn lookup_blockage(from: &TraceEndpointNetns, name: &str, reason: &str, hint: &str) -> Blockage {
-    let why = format!(
-        "it cannot resolve `{}`: {reason}",
-        escape_and_truncate(name)
-    );
+    let why = format!("it cannot resolve `{}`: {reason}", escape_and_truncate(name));
     Blockage::new(&from.name, why, hint).with_proof("packets to the address itself pass")
 }
 
@@ -336,8 +304,7 @@ fn filter_by_source_family(mut addresses: Vec<IpAddr>, from: &TraceEndpointNetns
 
     let first = addresses.first().copied();
     addresses.retain(|ip| {
-        from.global_addresses()
-            .any(|source_address| source_address.ip.is_ipv4() == ip.is_ipv4())
+        from.global_addresses().any(|source_address| source_address.ip.is_ipv4() == ip.is_ipv4())
     });
     if addresses.is_empty() {
         addresses.extend(first);
@@ -355,21 +322,16 @@ pub(super) fn stopped_container_error(
 ) -> Option<Error> {
     let registry = topology.ctx.registry().ok()?;
     let requested = target.to_string();
-    let tenants = topology
-        .attachments_of(from)
-        .filter_map(|record| record.tenant.as_ref());
+    let tenants = topology.attachments_of(from).filter_map(|record| record.tenant.as_ref());
     let tenant_networks =
         tenants.flat_map(|tenant| topology.managed_networks.networks_of_tenant(tenant));
-    let source_networks = topology
-        .attachments_of(from)
-        .filter_map(|record| record.network.as_ref());
+    let source_networks =
+        topology.attachments_of(from).filter_map(|record| record.network.as_ref());
     let networks = source_networks.chain(tenant_networks.map(|network| &network.name));
 
     for network in networks {
         // The user may have written the name as `<NAME>.<NETWORK>`.
-        let bare_name = requested
-            .strip_suffix(&format!(".{network}"))
-            .unwrap_or(&requested);
+        let bare_name = requested.strip_suffix(&format!(".{network}")).unwrap_or(&requested);
         for (_, _, address_record) in registry.used_addresses(Some(network)).unwrap_or_default() {
             if let Some(note) = address_record.note.as_deref()
                 && let Some(error) = error_if_reserved_for_stopped(note, bare_name)
@@ -394,10 +356,10 @@ fn error_if_reserved_for_stopped(note: &str, requested: &str) -> Option<Error> {
     let name = escape_and_truncate(&container.name);
     let host = escape_and_truncate(host);
     let error = Error::not_found(format!("container `{name}` is stopped, on host `{host}`"));
-    Some(error.with_hint(format!(
-        "start it on {host}: {}",
-        command!("docker start", container.name)
-    )))
+    Some(
+        error
+            .with_hint(format!("start it on {host}: {}", command!("docker start", container.name))),
+    )
 }
 
 /// Returns whether a container has this name, or is named `PROJECT-NAME-NUMBER` like a Compose
@@ -422,16 +384,10 @@ mod tests {
     #[test]
     fn a_stopped_container_is_known_by_its_name_or_its_service() {
         for container in ["db", "DB", "shop-db-1", "my-shop-db-12"] {
-            assert!(
-                container_has_name_or_service(container, "db"),
-                "{container}"
-            );
+            assert!(container_has_name_or_service(container, "db"), "{container}");
         }
         for container in ["", "db-1", "shop-mariadb-1", "shop-db-old", "shop-db"] {
-            assert!(
-                !container_has_name_or_service(container, "db"),
-                "{container}"
-            );
+            assert!(!container_has_name_or_service(container, "db"), "{container}");
         }
     }
 }

@@ -36,9 +36,7 @@ impl PathWalker<'_> {
         let egress = from.look_up_route(self.address, None, topology).ok();
         let source = from.global_addresses().find(|address| {
             address.ip.is_ipv4() == self.address.is_ipv4()
-                && egress
-                    .as_ref()
-                    .is_none_or(|egress| egress.link.index == address.link)
+                && egress.as_ref().is_none_or(|egress| egress.link.index == address.link)
         })?;
         let link = from.link_by_index(source.link)?;
         let record = topology.attachment_of_link(from, link)?;
@@ -71,20 +69,15 @@ impl PathWalker<'_> {
         for subnet in spec.subnets.clone() {
             let registered_gateway = spec.gateways.iter().find(|ip| subnet.contains(**ip));
             let is_registered = registered_gateway.is_some();
-            let preferred = registered_gateway
-                .copied()
-                .or(used_gateway.filter(|ip| subnet.contains(*ip)));
+            let preferred =
+                registered_gateway.copied().or(used_gateway.filter(|ip| subnet.contains(*ip)));
             let gateway = self.choose_gateway(record, &port.bridge, subnet, preferred)?;
             if !is_registered {
                 spec.gateways.push(gateway);
             }
         }
         let gateway = *spec.gateways.iter().find(|ip| source.ip.contains(**ip))?;
-        let command = spec
-            .validated()
-            .ok()?
-            .format_add_command(name)
-            .words(exact_option);
+        let command = spec.validated().ok()?.format_add_command(name).words(exact_option);
 
         match used_gateway {
             Some(used) => (used == gateway).then(|| command.into()),
@@ -198,10 +191,7 @@ impl PathWalker<'_> {
     fn has_foreign_port(&self, bridge: &Link) -> bool {
         self.topology.host_links().any(|link| {
             link.master == Some(bridge.index)
-                && self
-                    .topology
-                    .find_record_by_host_ifname(&link.name)
-                    .is_none()
+                && self.topology.find_record_by_host_ifname(&link.name).is_none()
         })
     }
 }

@@ -17,9 +17,7 @@ impl PathWalker<'_> {
 
     pub(super) fn check_reply_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
-        let return_route = to
-            .look_up_route(egress.source?, Some(self.from), self.topology)
-            .ok()?;
+        let return_route = to.look_up_route(egress.source?, Some(self.from), self.topology).ok()?;
         self.check_port_security(to, &return_route.link, self.address)
     }
 
@@ -32,17 +30,11 @@ impl PathWalker<'_> {
         }
 
         let source_segment = self.topology.find_segment(&egress.link)?;
-        let mut secured = self
-            .topology
-            .records
-            .iter()
-            .filter(|record| record.is_port_secured());
+        let mut secured = self.topology.records.iter().filter(|record| record.is_port_secured());
         secured.find_map(|record| {
             let end = TraceEndpointNetns::open_target(self.ctx, &record.owner.target).ok()?;
             let link = end.link_by_address(self.address)?;
-            self.topology
-                .find_segment(link)
-                .filter(|segment| source_segment.can_reach(segment))?;
+            self.topology.find_segment(link).filter(|segment| source_segment.can_reach(segment))?;
             self.check_port_security(&end, link, self.address)
         })
     }
@@ -75,9 +67,6 @@ impl PathWalker<'_> {
             link.name
         );
         let hint = format!("if `{name}` may use it, repeat its `attach` command with {remedy}");
-        Some(Blockage {
-            is_certain: true,
-            ..Blockage::new(&self.ctx.host, reason, hint)
-        })
+        Some(Blockage { is_certain: true, ..Blockage::new(&self.ctx.host, reason, hint) })
     }
 }

@@ -39,9 +39,8 @@ pub(super) fn probe_path_and_explain_loss(
     // the connection. A predicted blockage rules that attempt out, unless a firewall may be its
     // cause. That is assumed if it has `keeps_own_hint` set, or if the path passes the host's
     // firewall (`walker.flow`).
-    let tcp_may_pass = predicted
-        .as_ref()
-        .is_none_or(|blockage| blockage.keeps_own_hint || walker.flow.is_some());
+    let tcp_may_pass =
+        predicted.as_ref().is_none_or(|blockage| blockage.keeps_own_hint || walker.flow.is_some());
     let connection = match port {
         Some(port) if tcp_may_pass => Some(connect_to_destination(walker, port)?),
         _ => None,
@@ -51,9 +50,7 @@ pub(super) fn probe_path_and_explain_loss(
     }
 
     // Look for a rule whose counter shows the drops, unless the predicted cause is already certain.
-    let is_certain = predicted
-        .as_ref()
-        .is_some_and(|blockage| blockage.is_certain);
+    let is_certain = predicted.as_ref().is_some_and(|blockage| blockage.is_certain);
     let ping_again = || ping_destination(walker, SMALL_PING_BYTES).map(drop);
     if !is_certain
         && let Some(blockage) =
@@ -121,9 +118,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
     let source_attachment = walker.topology.attachment_of_link(from, &egress.link);
     let is_routed = walker.router.is_some() || egress.gateway.is_some();
     if let Some(blockage) =
-        walker
-            .topology
-            .check_router_and_nat_drift(if is_routed { source_attachment } else { None })
+        walker.topology.check_router_and_nat_drift(if is_routed { source_attachment } else { None })
     {
         return Ok(blockage);
     }
@@ -154,10 +149,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
 
 fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
     let router_usage = match &walker.router {
-        Some(router) => router
-            .netns
-            .run_inside(conntrack::read_table_usage)
-            .unwrap_or_default(),
+        Some(router) => router.netns.run_inside(conntrack::read_table_usage).unwrap_or_default(),
         None => None,
     };
     let host_usage = conntrack::read_table_usage();
@@ -199,18 +191,12 @@ const SMALL_PING_BYTES: usize = 8;
 
 fn ping_destination(walker: &PathWalker<'_>, size: usize) -> Result<bool> {
     let to = walker.address;
-    walker
-        .from
-        .netns
-        .run_inside(|| reachability::answers_ping(to, size))
+    walker.from.netns.run_inside(|| reachability::answers_ping(to, size))
 }
 
 fn connect_to_destination(walker: &PathWalker<'_>, port: u16) -> Result<TcpProbeResult> {
     let to = SocketAddr::new(walker.address, port);
-    walker
-        .from
-        .netns
-        .run_inside(|| reachability::probe_tcp_port(to))
+    walker.from.netns.run_inside(|| reachability::probe_tcp_port(to))
 }
 
 fn probe_mtu_and_port(
@@ -220,10 +206,8 @@ fn probe_mtu_and_port(
 ) -> Result<Option<Blockage>> {
     // The largest ping that the source's link can send has the MTU minus the headers as its
     // payload.
-    let size = egress
-        .link
-        .mtu
-        .saturating_sub(reachability::ip_and_icmp_header_bytes(walker.address));
+    let size =
+        egress.link.mtu.saturating_sub(reachability::ip_and_icmp_header_bytes(walker.address));
     if ping_destination(walker, size as usize)? {
         return match port {
             Some(port) => probe_tcp_port_for_blockage(walker, Some(egress), port),
@@ -233,10 +217,7 @@ fn probe_mtu_and_port(
 
     // Small pings pass and large ones do not. A tunnel is checked first, because its headers reduce
     // the MTU.
-    match walker
-        .probe_fabric_tunnel()?
-        .or_else(|| walker.find_tunnel_mtu_fault())
-    {
+    match walker.probe_fabric_tunnel()?.or_else(|| walker.find_tunnel_mtu_fault()) {
         Some(blockage) => Ok(Some(blockage)),
         None => diagnose_mtu_loss(walker, egress).map(Some),
     }
@@ -286,10 +267,8 @@ fn check_two_machines_answer(walker: &PathWalker<'_>, macs: &[Mac]) -> Option<Bl
     let first_mac = machines.next()?;
     let second_mac = machines.next()?;
 
-    let reason = format!(
-        "two machines have the address {}: {first_mac} and {second_mac}",
-        walker.address
-    );
+    let reason =
+        format!("two machines have the address {}: {first_mac} and {second_mac}", walker.address);
     let hint = "give one of them another address; see netpipe ip list";
     Some(Blockage::new(&walker.from.name, reason, hint).with_proof("both answered"))
 }
@@ -306,9 +285,7 @@ fn has_wrong_machine_answered(walker: &PathWalker<'_>, macs: &[Mac]) -> bool {
 
     // The destination's MAC is known from its link on this host, or from its record on another. If
     // it is unknown, or nobody answered, nothing is proven.
-    let local_mac = walker
-        .to
-        .and_then(|to| to.link_by_address(walker.address)?.mac);
+    let local_mac = walker.to.and_then(|to| to.link_by_address(walker.address)?.mac);
     let remote_mac = remote_attachment_with_own_mac(walker).map(|record| record.mac);
     let Some(destination_mac) = local_mac.or(remote_mac) else {
         return false;
@@ -319,10 +296,7 @@ fn has_wrong_machine_answered(walker: &PathWalker<'_>, macs: &[Mac]) -> bool {
 /// Returns the destination's attachment on another host, if it answers ARP with its own MAC.
 fn remote_attachment_with_own_mac<'a>(walker: &PathWalker<'a>) -> Option<&'a AttachmentRecord> {
     walker.remote_attachment.filter(|record| {
-        matches!(
-            record.kind,
-            LinkKind::Bridge | LinkKind::Ovs | LinkKind::Macvlan
-        )
+        matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs | LinkKind::Macvlan)
     })
 }
 
@@ -387,15 +361,9 @@ fn probe_for_silent_next_hop(
 
     // The walk may have prepared a more specific explanation for this case.
     if walker.if_unanswered.is_some() {
-        return Ok(walker
-            .find_dead_tunnel()
-            .or_else(|| walker.if_unanswered.clone()));
+        return Ok(walker.find_dead_tunnel().or_else(|| walker.if_unanswered.clone()));
     }
-    let reason = format!(
-        "{} on `{}`",
-        describe_missing_reply(next_hop),
-        egress.link.name
-    );
+    let reason = format!("{} on `{}`", describe_missing_reply(next_hop), egress.link.name);
     let hint = match egress.gateway {
         Some(_) => "check that the router is running and on this segment".to_owned(),
         None => format!("check that the machine with {next_hop} is running and on this segment"),
@@ -414,13 +382,7 @@ fn check_stale_neighbour_entry(
 ) -> Result<Option<Blockage>> {
     let next_hop = egress.gateway.unwrap_or(walker.address);
     let link = &egress.link;
-    let read = || {
-        Ok(neigh::find_mac(
-            &mut NetlinkSocket::open()?,
-            link.index,
-            next_hop,
-        ))
-    };
+    let read = || Ok(neigh::find_mac(&mut NetlinkSocket::open()?, link.index, next_hop));
 
     let cached_mac: KernelResult<_> = walker.from.netns.run_inside(read)?;
     let answering_macs = probe_next_hop_macs(walker, egress, next_hop)?;
@@ -437,12 +399,8 @@ fn check_stale_neighbour_entry(
             "it sends packets for {next_hop} to {cached_mac}, and {current_mac} has that address"
         );
         let command = command!("ip neighbour delete", next_hop, "dev", link.name).to_string();
-        Blockage::new(
-            &walker.from.name,
-            reason,
-            walker.from.format_command_in_netns(&command),
-        )
-        .with_final_hint()
+        Blockage::new(&walker.from.name, reason, walker.from.format_command_in_netns(&command))
+            .with_final_hint()
     }))
 }
 
@@ -450,41 +408,27 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
     // Look for the link with the smallest MTU among those that this host can see. If none is below
     // the source's, the limit is further away, and has to be measured.
     let local_hops = walker.hops.iter().filter(|hop| hop.at == walker.ctx.host);
-    let host_links_on_path = local_hops.filter_map(|hop| {
-        walker
-            .topology
-            .host_links()
-            .find(|link| link.name == hop.link)
-    });
-    let destination_link = walker
-        .to
-        .and_then(|to: &TraceEndpointNetns| to.link_by_address(walker.address));
-    let narrowest_link = host_links_on_path
-        .chain(destination_link)
-        .min_by_key(|link| link.mtu);
+    let host_links_on_path = local_hops
+        .filter_map(|hop| walker.topology.host_links().find(|link| link.name == hop.link));
+    let destination_link =
+        walker.to.and_then(|to: &TraceEndpointNetns| to.link_by_address(walker.address));
+    let narrowest_link = host_links_on_path.chain(destination_link).min_by_key(|link| link.mtu);
 
     let mtu = egress.link.mtu;
     let name = &egress.link.name;
     let (reason, path_mtu) = match narrowest_link.filter(|link| link.mtu < mtu) {
         Some(link) => (
-            format!(
-                "packets of {mtu} bytes are lost: `{}` has the MTU {}",
-                link.name, link.mtu
-            ),
+            format!("packets of {mtu} bytes are lost: `{}` has the MTU {}", link.name, link.mtu),
             link.mtu,
         ),
-        None => (
-            format!("packets of {mtu} bytes are lost on the path"),
-            probe_path_mtu(walker, mtu)?,
-        ),
+        None => {
+            (format!("packets of {mtu} bytes are lost on the path"), probe_path_mtu(walker, mtu)?)
+        }
     };
 
     // For an attachment, suggest changing the record: the agent would restore the recorded MTU
     // after `ip link set`.
-    let hint = match walker
-        .topology
-        .attachment_of_link(walker.from, &egress.link)
-    {
+    let hint = match walker.topology.attachment_of_link(walker.from, &egress.link) {
         // An engine's network fixes the MTU of its containers when it is created.
         Some(record) if record.engine_network.is_some() => {
             format!("create its network again, with the MTU {path_mtu}")
@@ -498,10 +442,7 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
             .from
             .format_command_in_netns(&command!("ip link set", name, "mtu", path_mtu).to_string()),
     };
-    Ok(
-        Blockage::new(last_hop_name(walker), reason, hint)
-            .with_proof("smaller packets got replies"),
-    )
+    Ok(Blockage::new(last_hop_name(walker), reason, hint).with_proof("smaller packets got replies"))
 }
 
 /// Estimates the path MTU by pinging with commonly used MTU sizes smaller than `below`. Returns the
@@ -547,11 +488,7 @@ pub(super) fn probe_tcp_port_for_blockage(
     }
     if outcome == TcpProbeResult::Refused {
         let reason = format!("nothing listens on port {port} of {}", walker.address);
-        return Ok(Some(closed_port_blockage(
-            walker,
-            reason,
-            "the connection was refused",
-        )));
+        return Ok(Some(closed_port_blockage(walker, reason, "the connection was refused")));
     }
     diagnose_unanswered_connection(walker, counters_before, port).map(Some)
 }
@@ -578,11 +515,7 @@ fn diagnose_unanswered_connection(
     // Otherwise nothing is known about the rest of the path.
     Ok(if walker.may_ping {
         let reason = format!("a firewall there drops connections to port {port}");
-        closed_port_blockage(
-            walker,
-            reason,
-            "other packets were answered, the connection was not",
-        )
+        closed_port_blockage(walker, reason, "other packets were answered, the connection was not")
     } else {
         let reason = format!("port {port} of {} does not respond", walker.address);
         closed_port_blockage(
@@ -594,9 +527,7 @@ fn diagnose_unanswered_connection(
 }
 
 fn closed_port_blockage(walker: &PathWalker<'_>, reason: String, proof: &str) -> Blockage {
-    let name = walker
-        .to
-        .map_or_else(|| walker.address.to_string(), |to| to.name.clone());
+    let name = walker.to.map_or_else(|| walker.address.to_string(), |to| to.name.clone());
     let command = "ss -ltn";
     let command = if let Some(to) = walker.to {
         to.format_command_in_netns(command)
@@ -611,7 +542,5 @@ fn closed_port_blockage(walker: &PathWalker<'_>, reason: String, proof: &str) ->
     };
 
     let hint = format!("see what listens there: {command}");
-    Blockage::new(name, reason, hint)
-        .with_proof(proof)
-        .with_final_hint()
+    Blockage::new(name, reason, hint).with_proof(proof).with_final_hint()
 }

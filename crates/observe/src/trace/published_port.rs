@@ -37,12 +37,8 @@ pub(super) fn attachment_dnat_address(
     record: &AttachmentRecord,
     outer: SocketAddr,
 ) -> Option<SocketAddr> {
-    let addresses = Vec::from_iter(
-        record
-            .static_and_leased_addresses()
-            .iter()
-            .map(|address| address.ip()),
-    );
+    let addresses =
+        Vec::from_iter(record.static_and_leased_addresses().iter().map(|address| address.ip()));
     find_dnat_address(&record.publish, &addresses, outer)
 }
 
@@ -58,16 +54,14 @@ pub(super) fn find_dnat_address(
     let mapping = ports.iter().find(|mapping| {
         // A port that is published without an address, or on the unspecified one, is reachable at
         // any address of the host.
-        let matches_address = mapping
-            .address
-            .is_none_or(|bound| bound == ip || bound.is_unspecified());
+        let matches_address =
+            mapping.address.is_none_or(|bound| bound == ip || bound.is_unspecified());
         publishes_tcp_port(mapping, port)
             && matches_address
             && mapping.covers_ip_family(ip.is_ipv6())
     })?;
-    let container_ip = addresses
-        .iter()
-        .find(|container_ip| container_ip.is_ipv4() == ip.is_ipv4())?;
+    let container_ip =
+        addresses.iter().find(|container_ip| container_ip.is_ipv4() == ip.is_ipv4())?;
     Some(SocketAddr::new(
         *container_ip,
         // A mapping can cover a range of ports, in which each port keeps its offset.
@@ -121,11 +115,7 @@ impl HostTopology<'_> {
         let is_routed_container =
             !from.is_host && from.look_up_route(outer.ip(), None, self).is_ok();
         let tenant_on_route = self.tenant_on_route_to(from, outer.ip());
-        let tenant = if is_routed_container {
-            tenant_on_route
-        } else {
-            None
-        };
+        let tenant = if is_routed_container { tenant_on_route } else { None };
 
         // The host has an address in a tenant only if it is attached to that tenant itself.
         let host_attachment = self
@@ -151,14 +141,10 @@ impl HostTopology<'_> {
             .filter(|mapping| publishes_tcp_port(mapping, port))
             .filter_map(|mapping| mapping.address);
         let other_addresses = self.host.global_addresses().map(|address| address.ip.ip());
-        let mut candidates = [default_address]
-            .into_iter()
-            .chain(bound_addresses)
-            .chain(other_addresses);
-        let address_with_port = candidates.find(|ip| {
-            self.find_published_port(from, SocketAddr::new(*ip, port))
-                .is_some()
-        });
+        let mut candidates =
+            [default_address].into_iter().chain(bound_addresses).chain(other_addresses);
+        let address_with_port = candidates
+            .find(|ip| self.find_published_port(from, SocketAddr::new(*ip, port)).is_some());
         address_with_port.unwrap_or(default_address)
     }
 }
@@ -179,11 +165,7 @@ impl<'a> PathWalker<'a> {
 
         // The walk has two halves. The first, from the source to the host, is empty if the host
         // itself is the source.
-        let mut predicted = if from.is_host {
-            None
-        } else {
-            self.walk_container_to_host(&egress)?
-        };
+        let mut predicted = if from.is_host { None } else { self.walk_container_to_host(&egress)? };
 
         let to = TraceEndpointNetns::open_target(self.ctx, &published.record.owner.target).ok();
         if predicted.is_none() {
@@ -253,10 +235,7 @@ impl<'a> PathWalker<'a> {
 
         let to = to.ok_or_else(|| {
             let reason = format!("port {host_port} is forwarded to `{name}`, which is not running");
-            let hint = format!(
-                "start it, or free the port: {}",
-                command!("netpipe detach", name)
-            );
+            let hint = format!("start it, or free the port: {}", command!("netpipe detach", name));
             Blockage::new(host, reason, hint).with_final_hint()
         })?;
         let link = to.require_usable_link(inner.ip())?;
@@ -302,14 +281,9 @@ impl<'a> PathWalker<'a> {
             ),
         };
 
-        let hint = format!(
-            "see what listens there: {}",
-            to.format_command_in_netns("ss -ltn")
-        );
+        let hint = format!("see what listens there: {}", to.format_command_in_netns("ss -ltn"));
         let blockage = Blockage::new(&to.name, reason, hint);
-        Ok(Some(
-            blockage.with_proof(NOT_ACCEPTED_PROOF).with_final_hint(),
-        ))
+        Ok(Some(blockage.with_proof(NOT_ACCEPTED_PROOF).with_final_hint()))
     }
 
     /// Explains why the container `name` accepts connections from its gateway, but not at its published
@@ -330,10 +304,7 @@ impl<'a> PathWalker<'a> {
 
         // No rule has counted the packets, so see whether the NAT or a router at either end differs
         // from the records.
-        let attachments = self
-            .topology
-            .attachments_of(self.from)
-            .chain([published.record]);
+        let attachments = self.topology.attachments_of(self.from).chain([published.record]);
         if let Some(blockage) = self.topology.check_router_and_nat_drift(attachments) {
             return Ok(blockage.with_proof(NOT_ACCEPTED_PROOF));
         }

@@ -36,9 +36,7 @@ impl TraceEndpointNetns {
             .addresses_on_link(link.index)
             .filter(|address| address.ip.is_ipv4() == to.is_ipv4() && !address.link_scope);
         Ok(EgressRoute {
-            source: route
-                .source
-                .or_else(|| link_addresses.next().map(|address| address.ip.ip())),
+            source: route.source.or_else(|| link_addresses.next().map(|address| address.ip.ip())),
             gateway: route.gateway,
             link: link.clone(),
         })
@@ -53,10 +51,7 @@ impl TraceEndpointNetns {
     ) -> Option<String> {
         let address = self.find_address(ip)?;
         let port = topology.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
-        let mut bridge_addresses = topology
-            .host
-            .netns_state
-            .addresses_on_link(port.bridge.index);
+        let mut bridge_addresses = topology.host.netns_state.addresses_on_link(port.bridge.index);
         let bridge = &port.bridge.name;
         if bridge_addresses.any(|bridge_address| bridge_address.ip.contains(ip)) {
             return None;
@@ -93,9 +88,7 @@ impl TraceEndpointNetns {
             let hint = topology.attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);
         };
-        let down_link = self
-            .find_down_link_in_subnet(to)
-            .or((!link.up).then_some(link));
+        let down_link = self.find_down_link_in_subnet(to).or((!link.up).then_some(link));
         if let Some(link) = down_link {
             return self.link_down_blockage(link);
         }
@@ -119,16 +112,10 @@ impl TraceEndpointNetns {
 
         // The addresses are in place, so a route is missing.
         let destination_address = other.and_then(|other| other.find_address(to));
-        if let Some(on_link) = self
-            .global_addresses()
-            .find(|address| address.ip.contains(to))
-        {
+        if let Some(on_link) = self.global_addresses().find(|address| address.ip.contains(to)) {
             let subnet = format!("{}/{}", on_link.ip.network(), on_link.ip.prefix());
             let reason = format!("its route to its own subnet {subnet} is missing");
-            let dev = self
-                .netns_state
-                .link_name(on_link.link)
-                .unwrap_or("INTERFACE");
+            let dev = self.netns_state.link_name(on_link.link).unwrap_or("INTERFACE");
             let hint = self
                 .format_command_in_netns(&command!("ip route add", subnet, "dev", dev).to_string());
             return Blockage::new(name, reason, hint).with_final_hint();
@@ -144,9 +131,7 @@ impl TraceEndpointNetns {
     /// Returns the interface in the subnet of `to` if it is down, in which case the kernel has
     /// removed its routes.
     fn find_down_link_in_subnet(&self, to: IpAddr) -> Option<&Link> {
-        let address = self
-            .global_addresses()
-            .find(|address| address.ip.contains(to))?;
+        let address = self.global_addresses().find(|address| address.ip.contains(to))?;
         self.link_by_index(address.link).filter(|link| !link.up)
     }
 
@@ -179,14 +164,7 @@ impl TraceEndpointNetns {
         let router = topology.guess_gateway(self, address);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
         let comment = format_comment_on_lasting_route(destination, &router);
-        let add = command!(
-            "netpipe route",
-            self.name,
-            "add",
-            destination,
-            "via",
-            router
-        );
+        let add = command!("netpipe route", self.name, "add", destination, "via", router);
         format!("{add} {comment}")
     }
 }

@@ -84,11 +84,7 @@ impl Tracer<'_> {
         service: &ServiceView,
         service_ip: IpAddr,
     ) -> Result<Vec<TraceResult>> {
-        let Self {
-            topology,
-            from,
-            port,
-        } = *self;
+        let Self { topology, from, port } = *self;
 
         let mut traces = Vec::new();
         for backend in service.healthy_backends() {
@@ -107,12 +103,7 @@ impl Tracer<'_> {
         // Check the service's own address unless a backend has failed. That includes a service
         // without any healthy backend, which `check_service_address` then reports.
         if !has_failed_backend {
-            let frontend = TracedFrontend {
-                topology,
-                from,
-                service,
-                address: service_ip,
-            };
+            let frontend = TracedFrontend { topology, from, service, address: service_ip };
             let healthy_ips = traces.iter().map(|trace| trace.address).collect();
             let blockage = frontend.check_service_address(&healthy_ips, port)?;
             let no_host_port = None;
@@ -123,11 +114,7 @@ impl Tracer<'_> {
 }
 
 fn backend_address_in_family_of(backend: &BackendView, ip: IpAddr) -> Option<IpAddr> {
-    backend
-        .addresses
-        .iter()
-        .copied()
-        .find(|address| address.is_ipv4() == ip.is_ipv4())
+    backend.addresses.iter().copied().find(|address| address.is_ipv4() == ip.is_ipv4())
 }
 
 /// Traces to `outer`, a host's address and port, if a service's backends publish that port. Returns
@@ -151,16 +138,8 @@ pub(super) fn trace_published_service_port(
             .filter(|backend| is_behind_port(backend, &host, outer))
             .collect();
         if !backends.is_empty() {
-            let frontend = TracedFrontend {
-                topology,
-                from,
-                service,
-                address: outer.ip(),
-            };
-            let host_port = HostPort {
-                host: &host,
-                port: outer.port(),
-            };
+            let frontend = TracedFrontend { topology, from, service, address: outer.ip() };
+            let host_port = HostPort { host: &host, port: outer.port() };
             let traces = frontend.trace_host_port(host_port, &backends)?;
             return Ok(tag_first_trace_with_service(traces, service));
         }
@@ -235,9 +214,7 @@ pub(super) fn add_other_tenant_hint(
     let name = target.to_string();
     let mut services = topology.services.all.iter();
     let is_in_source_tenant = |service: &ServiceView| {
-        topology
-            .attachments_of(from)
-            .any(|record| record.tenant.as_ref() == Some(&service.tenant))
+        topology.attachments_of(from).any(|record| record.tenant.as_ref() == Some(&service.tenant))
     };
     match services.find(|service| {
         service.name.as_str().eq_ignore_ascii_case(&name) && !is_in_source_tenant(service)
@@ -282,11 +259,8 @@ impl TracedFrontend<'_> {
     ) -> Result<Vec<TraceResult>> {
         let HostPort { host, port } = host_port;
         let single_trace = |blockage| Ok(vec![self.build_trace_result(Some(host_port), blockage)]);
-        let healthy_backends: Vec<_> = backends
-            .iter()
-            .copied()
-            .filter(|backend| backend.is_healthy())
-            .collect();
+        let healthy_backends: Vec<_> =
+            backends.iter().copied().filter(|backend| backend.is_healthy()).collect();
         let denials: Vec<_> = healthy_backends
             .iter()
             .filter_map(|backend| self.trace_access_list_denial(backend, host_port))
@@ -301,9 +275,7 @@ impl TracedFrontend<'_> {
         }
         if healthy_backends.is_empty() {
             let problem = no_healthy_backend_message(backends.iter().copied());
-            return single_trace(Some(
-                self.diagnose_no_healthy_backend(&problem, Some(port))?,
-            ));
+            return single_trace(Some(self.diagnose_no_healthy_backend(&problem, Some(port))?));
         }
         if !denials.is_empty() {
             return Ok(denials);
@@ -313,10 +285,7 @@ impl TracedFrontend<'_> {
             ProbeOutcome::Answered => None,
             ProbeOutcome::Failed { proof } => {
                 let outer = SocketAddr::new(self.address, port);
-                Some(
-                    self.diagnose_silent_port(&healthy_backends, outer)
-                        .with_proof(proof),
-                )
+                Some(self.diagnose_silent_port(&healthy_backends, outer).with_proof(proof))
             }
         };
         single_trace(blockage)
@@ -328,10 +297,8 @@ impl TracedFrontend<'_> {
 
     fn backend_attachment(&self, backend: &BackendView) -> Option<&AttachmentRecord> {
         let address = *backend.addresses.first()?;
-        let attachment = self
-            .topology
-            .tenant_attachments
-            .find_by_address(&self.service.tenant, address)?;
+        let attachment =
+            self.topology.tenant_attachments.find_by_address(&self.service.tenant, address)?;
         Some(&attachment.record)
     }
 
@@ -340,9 +307,8 @@ impl TracedFrontend<'_> {
     fn check_stale_router_backends(&self, healthy: &BTreeSet<IpAddr>) -> Option<Blockage> {
         let mut active_backends =
             services::read_active_backends(self.topology.ctx, &self.service.tenant).ok()?;
-        let router_backends = active_backends
-            .remove(&Frontend::Address(self.address))
-            .unwrap_or_default();
+        let router_backends =
+            active_backends.remove(&Frontend::Address(self.address)).unwrap_or_default();
         let router_backends = BTreeSet::from_iter(router_backends.iter().map(SocketAddr::ip));
 
         let router_backends_text = if router_backends.is_empty() {
@@ -416,9 +382,7 @@ impl TracedFrontend<'_> {
     /// else on this host.
     fn check_host_port_conflict(&self, port: u16) -> Option<Blockage> {
         let ctx = self.topology.ctx;
-        let mut conflicts = fabric_ports::find_ports_taken_on_this_host(ctx)
-            .ok()?
-            .into_iter();
+        let mut conflicts = fabric_ports::find_ports_taken_on_this_host(ctx).ok()?.into_iter();
         // Skip a conflict with `is_open`: the service had that port first and keeps it.
         let conflict = conflicts.find(|conflict| {
             conflict.protocol == PortProtocol::Tcp && conflict.port == port && !conflict.is_open
@@ -477,9 +441,7 @@ impl TracedFrontend<'_> {
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };
-            let outcome = router
-                .netns
-                .run_inside(|| reachability::probe_tcp_port(inner));
+            let outcome = router.netns.run_inside(|| reachability::probe_tcp_port(inner));
             if matches!(outcome, Ok(TcpProbeResult::Refused)) {
                 let reason = format!("nothing listens on port {} of {}", inner.port(), inner.ip());
                 let hint = format!(
@@ -492,9 +454,7 @@ impl TracedFrontend<'_> {
 
         // No local backend has refused the connection. The hint names the backends' own port, which
         // is the one to try from inside the tenant.
-        let inner = healthy
-            .iter()
-            .find_map(|backend| backend_dnat_address(backend, outer));
+        let inner = healthy.iter().find_map(|backend| backend_dnat_address(backend, outer));
         let name = &self.service.name;
         let port = inner.unwrap_or(outer).port();
         let reason = format!("service `{name}` has healthy backends, but {outer} does not respond");
@@ -504,9 +464,7 @@ impl TracedFrontend<'_> {
         );
 
         let drift = self.topology.check_router_and_nat_drift(
-            healthy
-                .iter()
-                .filter_map(|backend| self.backend_attachment(backend)),
+            healthy.iter().filter_map(|backend| self.backend_attachment(backend)),
         );
         drift.unwrap_or_else(|| Blockage::new(self.router_label(), reason, hint).with_final_hint())
     }
@@ -538,11 +496,7 @@ impl TracedFrontend<'_> {
             walker.add_first_hop(egress);
         }
         if let Some(HostPort { host, port }) = published {
-            walker.add_hop(
-                host,
-                "",
-                format!("port {port} is published: NAT to the router"),
-            );
+            walker.add_hop(host, "", format!("port {port} is published: NAT to the router"));
         }
 
         // If the packets stop at the host's port, they never reach the router, so the router's hop
@@ -551,11 +505,7 @@ impl TracedFrontend<'_> {
             .zip(blockage.as_ref())
             .is_some_and(|(published, blockage)| blockage.at == published.host);
         if !is_blocked_at_host {
-            let detail = format!(
-                "{}, {}",
-                destination.name,
-                self.service.format_healthy_count()
-            );
+            let detail = format!("{}, {}", destination.name, self.service.format_healthy_count());
             walker.add_hop(&self.router_label(), "", detail);
         }
         walker.into_trace(&destination, source, blockage)

@@ -33,10 +33,7 @@ impl PathWalker<'_> {
         let fault = ExitFault::detect(tenant_exit)
             .map(|fault| Blockage::new(host, fault.message, fault.hint).with_final_hint());
         let Ok(exit_path) = &tenant_exit.egress_path else {
-            return Ok(fault.map(|blockage| Blockage {
-                is_certain: true,
-                ..blockage
-            }));
+            return Ok(fault.map(|blockage| Blockage { is_certain: true, ..blockage }));
         };
 
         let outgoing_link = match &exit_path.required_link {

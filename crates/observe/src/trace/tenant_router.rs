@@ -90,10 +90,7 @@ impl<'a> PathWalker<'a> {
         let topology = self.topology;
         let ip = self.address;
         // An address in none of the tenant's networks is reached through the uplink.
-        let Some(network) = topology
-            .managed_networks
-            .find_by_address(attachment.tenant, ip)
-        else {
+        let Some(network) = topology.managed_networks.find_by_address(attachment.tenant, ip) else {
             return self.walk_to_external_address(attachment);
         };
 
@@ -121,8 +118,7 @@ impl<'a> PathWalker<'a> {
     ) -> OkOrBlockage<IfName> {
         let port = attachment.record.router_port.clone();
         let name = port.unwrap_or_else(|| names::vlan_link_ifname(&attachment.network.name));
-        self.check_router_link_up(attachment, name.as_str())
-            .map(|()| name)
+        self.check_router_link_up(attachment, name.as_str()).map(|()| name)
     }
 
     pub(super) fn check_router_link_up(
@@ -140,10 +136,7 @@ impl<'a> PathWalker<'a> {
             Some(link) if !link.carrier => "has no carrier: its other end is down",
             Some(_) => return Ok(()),
         };
-        Err(Blockage::with_repair_hint(
-            &router.name,
-            format!("`{name}` {state}"),
-        ))
+        Err(Blockage::with_repair_hint(&router.name, format!("`{name}` {state}")))
     }
 
     pub(super) fn check_router_route(&self, ip: IpAddr, link: &str) -> OkOrBlockage {
@@ -169,9 +162,7 @@ impl<'a> PathWalker<'a> {
     /// Probes the fabric's tunnel to the destination's host, if the destination is a tenant's
     /// container on another host. Returns a blockage if that host or its tunnel has a fault.
     pub(super) fn probe_fabric_tunnel(&self) -> Result<Option<Blockage>> {
-        let remote = self
-            .remote_attachment
-            .filter(|remote| remote.tenant.is_some());
+        let remote = self.remote_attachment.filter(|remote| remote.tenant.is_some());
         let Some((remote, overlay)) = remote.zip(self.ctx.fabric_overlay()) else {
             return Ok(None);
         };
@@ -244,14 +235,9 @@ impl<'a> PathWalker<'a> {
         let router_link = self.require_router_link_to(destination_attachment)?;
         self.check_router_route(
             ip,
-            self.router_bridge_or_link(network, router_link.clone())
-                .as_str(),
+            self.router_bridge_or_link(network, router_link.clone()).as_str(),
         )?;
-        self.add_hop(
-            &source_attachment.router_label(),
-            router_link.as_str(),
-            detail,
-        );
+        self.add_hop(&source_attachment.router_label(), router_link.as_str(), detail);
 
         // Only a network in a VLAN has a bridge between the router and the destination.
         if let Some(port_lookup) = topology.find_bridge_port(destination_link)
@@ -295,10 +281,7 @@ impl<'a> PathWalker<'a> {
             let link = names::routed_vxlan_ifname();
             self.check_router_link_up(attachment, link.as_str())?;
             self.check_router_route(ip, link.as_str())?;
-            let detail = format!(
-                "{detail}, over {} to {}",
-                overlay.transport, remote.owner.host
-            );
+            let detail = format!("{detail}, over {} to {}", overlay.transport, remote.owner.host);
             self.add_hop(&attachment.router_label(), link.as_str(), detail);
             return Ok(());
         }
@@ -313,10 +296,9 @@ impl<'a> PathWalker<'a> {
 
         // In a routed network, the router needs a link that leads to the address, and has none.
         let reason = match self.remote_attachment {
-            Some(remote) => format!(
-                "{ip} is on host `{}`, to which it has no link",
-                remote.owner.host
-            ),
+            Some(remote) => {
+                format!("{ip} is on host `{}`, to which it has no link", remote.owner.host)
+            }
             None => format!("no running container of network `{name}` has {ip}"),
         };
         let hint = command!("netpipe list --tenant", attachment.tenant).to_string();
@@ -333,10 +315,8 @@ impl<'a> PathWalker<'a> {
         let ip = self.address;
         // A network created with `--internal` has no uplink.
         let (Some(uplink), Some(number)) = (network.uplink_name(), network.tenant_number) else {
-            let reason = format!(
-                "network `{}` is internal: it has no outbound access",
-                network.name
-            );
+            let reason =
+                format!("network `{}` is internal: it has no outbound access", network.name);
             let hint = format!(
                 "this is by design; for outbound access, also attach {} to a network without \
                  --internal",
@@ -352,11 +332,7 @@ impl<'a> PathWalker<'a> {
         let source = tenant_snat_range::read_or_default(self.ctx)
             .tenant_address(number, IpFamily::from_ip(ip));
         let detail = format!("routed from {}, NAT to {source}", network.name);
-        self.add_hop(
-            &attachment.router_label(),
-            names::ROUTER_UPLINK_IFNAME,
-            detail,
-        );
+        self.add_hop(&attachment.router_label(), names::ROUTER_UPLINK_IFNAME, detail);
         Ok((uplink, source))
     }
 
@@ -370,10 +346,7 @@ impl<'a> PathWalker<'a> {
             Some(link) if !link.up => "down",
             Some(_) => return self.check_router_link_up(attachment, names::ROUTER_UPLINK_IFNAME),
         };
-        let reason = format!(
-            "`{name}`, the uplink of tenant `{}`, is {state}",
-            attachment.tenant
-        );
+        let reason = format!("`{name}`, the uplink of tenant `{}`, is {state}", attachment.tenant);
         Err(Blockage::with_repair_hint(&self.ctx.host, reason))
     }
 
@@ -460,10 +433,7 @@ impl<'a> PathWalker<'a> {
         self.add_hop(
             host,
             &egress_name,
-            format!(
-                "routed from {uplink} to {egress_name}{}",
-                onward_route.format_nat_suffix()
-            ),
+            format!("routed from {uplink} to {egress_name}{}", onward_route.format_nat_suffix()),
         );
 
         if let Some(blockage) = self.walk_host_to_container(&onward_route) {
@@ -526,7 +496,6 @@ impl EgressRoute {
     /// Returns the suffix for a hop's text that names the address to which the host masquerades
     /// packets on this route.
     pub fn format_nat_suffix(&self) -> String {
-        self.source
-            .map_or_default(|source| format!(", NAT to {source}"))
+        self.source.map_or_default(|source| format!(", NAT to {source}"))
     }
 }

@@ -44,10 +44,7 @@ impl<'a> PathWalker<'a> {
         // The port puts the source's untagged frames into its PVID.
         let vlan = source_port.segment.pvid().map_or(DEFAULT_VLAN, VlanId::get);
         let probers = self.select_likely_tunnels(source_port, vlan);
-        if let Some(blockage) = probers
-            .iter()
-            .find_map(|prober| self.check_tunnel_drift(prober))
-        {
+        if let Some(blockage) = probers.iter().find_map(|prober| self.check_tunnel_drift(prober)) {
             return Ok(Some(blockage));
         }
 
@@ -74,11 +71,7 @@ impl<'a> PathWalker<'a> {
         // Show the tunnel as a hop only if the destination is known to be on another host.
         if self.remote_attachment.is_some() {
             let detail = format!("tunnel to {}", first_prober.remote);
-            self.add_hop(
-                &self.ctx.host,
-                first_prober.local_end.record.name.as_str(),
-                detail,
-            );
+            self.add_hop(&self.ctx.host, first_prober.local_end.record.name.as_str(), detail);
         }
         let firewall_result = self.check_underlay_firewalls(&probers);
         self.prepare_for_unanswered_probes(&first_prober, probers);
@@ -105,9 +98,7 @@ impl<'a> PathWalker<'a> {
         // destination's host. If none ends there, any other tunnel may lead there through an
         // intermediate host.
         retain_if_any(&mut probers, |prober| prober.local_end.carries_vlan(vlan));
-        retain_if_any(&mut probers, |prober| {
-            self.leads_to_destination_host(prober)
-        });
+        retain_if_any(&mut probers, |prober| self.leads_to_destination_host(prober));
         probers
     }
 
@@ -181,11 +172,7 @@ impl<'a> PathWalker<'a> {
             && remote.kind == LinkKind::Bridge
             && self.destination_tunnel_end().is_none()
         {
-            missing_remote_end_fault(
-                first_prober.local_end,
-                &remote.owner.host,
-                Some(&remote.link),
-            )
+            missing_remote_end_fault(first_prober.local_end, &remote.owner.host, Some(&remote.link))
         } else {
             self.tunnel_probers.extend(probers);
             self.no_answer_fault(first_prober)
@@ -246,10 +233,7 @@ impl<'a> PathWalker<'a> {
 
     /// Detects a loop through the source's bridge, which would make all other probes unreliable.
     pub(super) fn probe_for_bridge_loop(&self, egress: &EgressRoute) -> Option<Blockage> {
-        let source_port = self
-            .topology
-            .find_bridge_port(&egress.link)
-            .and_then(Result::ok);
+        let source_port = self.topology.find_bridge_port(&egress.link).and_then(Result::ok);
         let bridge = source_port.as_ref().map(|port| &port.bridge);
         // If the source is the host itself, its outgoing link may be the bridge.
         let bridge = bridge.or(self.from.is_host.then_some(&egress.link))?;
@@ -261,10 +245,7 @@ impl<'a> PathWalker<'a> {
 
     /// Probes the tunnels on the path, after all packets were lost.
     pub(super) fn find_dead_tunnel(&self) -> Option<Blockage> {
-        let fault = self
-            .tunnel_probers
-            .iter()
-            .find_map(TunnelProber::probe_delivery)?;
+        let fault = self.tunnel_probers.iter().find_map(TunnelProber::probe_delivery)?;
         Some(self.tunnel_fault_to_blockage(fault))
     }
 
@@ -272,9 +253,7 @@ impl<'a> PathWalker<'a> {
     pub(super) fn find_tunnel_mtu_fault(&self) -> Option<Blockage> {
         let find_fault = |prober: &TunnelProber<'_>| {
             prober.probe_mtu().or_else(|| {
-                prober
-                    .topology
-                    .check_mtu_mismatch(prober.local_end, prober.remote_end?)
+                prober.topology.check_mtu_mismatch(prober.local_end, prober.remote_end?)
             })
         };
         Some(self.tunnel_fault_to_blockage(self.tunnel_probers.iter().find_map(find_fault)?))
@@ -337,11 +316,7 @@ impl<'a> PathWalker<'a> {
         Ok(collector.blockers.into_iter().next().map(|blocker| {
             let blockage = firewall_blocker_to_blockage(&self.ctx.host, blocker);
             Blockage {
-                why: format!(
-                    "{} is blocked: {}",
-                    describe_outer_protocol(&encap),
-                    blockage.why
-                ),
+                why: format!("{} is blocked: {}", describe_outer_protocol(&encap), blockage.why),
                 is_certain: true,
                 ..blockage
             }
@@ -360,9 +335,7 @@ impl<'a> PathWalker<'a> {
         let live_bridge = LiveBridge::read(self.ctx, bridge_name)?;
 
         // Pick the uplink to name in an explanation: the likely tunnel's port, or else the first.
-        let likely_port = likely_tunnel
-            .and_then(|prober| prober.port)
-            .map(|(_bridge, port)| port);
+        let likely_port = likely_tunnel.and_then(|prober| prober.port).map(|(_bridge, port)| port);
         let Some(uplink) = likely_port.or_else(|| live_bridge.uplinks().next()) else {
             return self.explain_no_uplink(&bridge_name.parse().ok()?);
         };
@@ -371,10 +344,7 @@ impl<'a> PathWalker<'a> {
             None => uplink.name.as_str(),
         };
 
-        if !live_bridge
-            .uplinks()
-            .any(|uplink| uplink.carries_vlan(vlan))
-        {
+        if !live_bridge.uplinks().any(|uplink| uplink.carries_vlan(vlan)) {
             return self.explain_vlan_not_carried(source_port, uplink, uplink_name);
         }
         if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {
@@ -383,13 +353,9 @@ impl<'a> PathWalker<'a> {
 
         // A bridge forwards nothing between two isolated ports, so an isolated source needs an
         // uplink that is not isolated.
-        let is_source_isolated = source_port
-            .host_end
-            .flags
-            .contains(&BridgeOrPortFlag::Isolated);
-        let are_uplinks_isolated = live_bridge
-            .uplinks_forwarding_vlan(vlan)
-            .all(|uplink| uplink.is_isolated);
+        let is_source_isolated = source_port.host_end.flags.contains(&BridgeOrPortFlag::Isolated);
+        let are_uplinks_isolated =
+            live_bridge.uplinks_forwarding_vlan(vlan).all(|uplink| uplink.is_isolated);
         if !is_source_isolated || !are_uplinks_isolated {
             return None;
         }
@@ -417,10 +383,9 @@ impl<'a> PathWalker<'a> {
             "no tunnel or uplink of `{name}` carries {lost_traffic}: `{uplink_name}` has {uplink_vlans}"
         );
         let hint = match vlan.filter(|id| id.get() != DEFAULT_VLAN) {
-            Some(id) => format!(
-                "at both ends: {}",
-                command!("netpipe vlan add", name, uplink_name, id)
-            ),
+            Some(id) => {
+                format!("at both ends: {}", command!("netpipe vlan add", name, uplink_name, id))
+            }
             None => format!("repeat the `attach` command of `{from}` with --vlan and --exact"),
         };
         Some(self.tunnel_fault_to_blockage(TunnelFault::new(detail, hint)))
@@ -441,10 +406,7 @@ impl<'a> PathWalker<'a> {
         }
 
         // Check the uplink like a container's port of the same bridge.
-        let uplink_port = TracedBridgePort {
-            host_end: uplink_link,
-            ..source_port.clone()
-        };
+        let uplink_port = TracedBridgePort { host_end: uplink_link, ..source_port.clone() };
         self.check_port_forwards(&uplink_port)
     }
 
@@ -456,11 +418,7 @@ impl<'a> PathWalker<'a> {
             Some(remote_end) => format_add_remote_end_command(remote_end, Some(name)),
             None => format!(
                 "on both hosts, each with the other's address: {}",
-                command!(
-                    "netpipe tunnel add vxlan vx1 --vni 1 --bridge",
-                    name,
-                    "--remote ADDRESS"
-                )
+                command!("netpipe tunnel add vxlan vx1 --vni 1 --bridge", name, "--remote ADDRESS")
             ),
         };
         Some(Blockage::new(&self.ctx.host, reason, hint))

@@ -32,10 +32,7 @@ impl PathWalker<'_> {
             return Ok((Some(self.address), self.trace_to_own_address(link, port)?));
         }
         match route {
-            Ok(egress) => Ok((
-                egress.source,
-                self.walk_and_probe(&egress, access_lists, port)?,
-            )),
+            Ok(egress) => Ok((egress.source, self.walk_and_probe(&egress, access_lists, port)?)),
             Err(no_route) => Ok((None, Some(self.blame_missing_router(no_route)))),
         }
     }
@@ -125,9 +122,8 @@ impl PathWalker<'_> {
     fn walk_configured_path(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
         let from = self.from;
         self.add_first_hop(egress);
-        if let Some(blockage) = from
-            .check_link_usable(&egress.link)
-            .or_else(|| self.check_source_port_security(egress))
+        if let Some(blockage) =
+            from.check_link_usable(&egress.link).or_else(|| self.check_source_port_security(egress))
         {
             return Ok(Some(blockage));
         }
@@ -164,14 +160,8 @@ impl PathWalker<'_> {
 
     pub(super) fn add_destination_hop(&mut self) {
         if let Some(to) = self.to {
-            let link = to
-                .link_by_address(self.address)
-                .map(|link| link.name.clone());
-            self.add_hop(
-                &to.name,
-                &link.unwrap_or_default(),
-                self.address.to_string(),
-            );
+            let link = to.link_by_address(self.address).map(|link| link.name.clone());
+            self.add_hop(&to.name, &link.unwrap_or_default(), self.address.to_string());
         } else if let Some(remote) = self.remote_attachment {
             self.add_hop(&remote.owner.host, "", self.address.to_string());
         }
@@ -180,13 +170,8 @@ impl PathWalker<'_> {
     pub(super) fn check_return_route(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let source = egress.source?;
-        let blockage = to
-            .look_up_route(source, Some(self.from), self.topology)
-            .err()?;
+        let blockage = to.look_up_route(source, Some(self.from), self.topology).err()?;
         let reason = format!("replies do not come back: {}", blockage.why);
-        Some(Blockage {
-            why: reason,
-            ..blockage
-        })
+        Some(Blockage { why: reason, ..blockage })
     }
 }

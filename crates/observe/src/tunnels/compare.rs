@@ -48,11 +48,7 @@ pub struct TunnelFault {
 
 impl TunnelFault {
     pub fn new(detail: String, hint: impl Into<String>) -> Self {
-        Self {
-            detail,
-            hint: hint.into(),
-            ..Self::default()
-        }
+        Self { detail, hint: hint.into(), ..Self::default() }
     }
 
     pub fn with_subject(mut self, subject: &str) -> Self {
@@ -137,9 +133,7 @@ impl TunnelTopology {
         // The hint is a command that creates the missing end. Give that end the tunnel's other
         // remotes too.
         let other_remotes = local_end.record.remotes().filter(|ip| *ip != remote);
-        fault
-            .hint
-            .extend(other_remotes.map(|ip| format!(" --remote {ip}")));
+        fault.hint.extend(other_remotes.map(|ip| format!(" --remote {ip}")));
         Some(fault)
     }
 
@@ -151,11 +145,7 @@ impl TunnelTopology {
         } else if local_key != remote_key {
             ("key", format_or_none(local_key), format_or_none(remote_key))
         } else {
-            (
-                "UDP port",
-                format_or_none(local_port),
-                format_or_none(remote_port),
-            )
+            ("UDP port", format_or_none(local_port), format_or_none(remote_port))
         };
 
         let name = &local_end.record.name;
@@ -175,11 +165,8 @@ impl TunnelTopology {
         } else {
             let change_remote =
                 local_works || (!remote_works && local_end.record.host > remote_end.record.host);
-            let (end_to_change, value) = if change_remote {
-                (remote_end, local_value)
-            } else {
-                (local_end, remote_value)
-            };
+            let (end_to_change, value) =
+                if change_remote { (remote_end, local_value) } else { (local_end, remote_value) };
             readd_tunnel_with_option_hint(&end_to_change.record, &format!("{setting} {value}"))
         };
         TunnelFault::new(detail, hint)
@@ -204,9 +191,7 @@ impl TunnelTopology {
         let local_attachment = *local_attachments.first()?;
         let remote_attachment = *remote_attachments.first()?;
         let shares_network = |a: &&AttachmentRecord| {
-            remote_attachments
-                .iter()
-                .any(|b| attachments_likely_share_network(a, b))
+            remote_attachments.iter().any(|b| attachments_likely_share_network(a, b))
         };
         // Some containers on both sides appear to be in the same network, so the tunnel joins what
         // it should.
@@ -305,9 +290,7 @@ impl TunnelTopology {
 
         // The VLAN may get there through this tunnel, or by any other way.
         if local_end.arrival_vlan_at(remote_end, vlan) == Some(remote_segment)
-            || self
-                .simulate_broadcast(local_segment)
-                .contains(&remote_segment)
+            || self.simulate_broadcast(local_segment).contains(&remote_segment)
         {
             return None;
         }
@@ -323,21 +306,14 @@ impl TunnelTopology {
 
         let hint = add_vlan_hint(local_end, remote_end, VlanId::new(vlan)?);
         let fault = TunnelFault::new(detail, hint);
-        Some(
-            fault
-                .warning_only_if(!is_needed)
-                .doubtful()
-                .limited_to_vlan(vlan),
-        )
+        Some(fault.warning_only_if(!is_needed).doubtful().limited_to_vlan(vlan))
     }
 
     /// Returns whether both ends are trunks, and a named network has containers in `vlan` at both
     /// that nothing else can connect.
     fn is_left_out(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd, vlan: u16) -> bool {
         let list_networks = |end: &TunnelEnd| {
-            let records = self
-                .attachments_in_vlan(end.host_bridge_vlan(vlan))
-                .into_iter();
+            let records = self.attachments_in_vlan(end.host_bridge_vlan(vlan)).into_iter();
             let names = records.filter_map(attachment_non_default_network_name);
             BTreeSet::from_iter(names)
         };
@@ -381,10 +357,7 @@ impl TunnelTopology {
             let Some(arrival) = local_end.arrival_vlan_at(other_end, vlan) else {
                 continue;
             };
-            if !self
-                .simulate_broadcast(local_end.host_bridge_vlan(vlan))
-                .contains(&arrival)
-            {
+            if !self.simulate_broadcast(local_end.host_bridge_vlan(vlan)).contains(&arrival) {
                 return true;
             }
         }
@@ -401,11 +374,7 @@ impl TunnelTopology {
     ) -> Option<TunnelFault> {
         let local_mtu = local_end.record.mtu;
         let remote_mtu = remote_end.record.mtu;
-        let larger_end = if local_mtu > remote_mtu {
-            local_end
-        } else {
-            remote_end
-        };
+        let larger_end = if local_mtu > remote_mtu { local_end } else { remote_end };
         let smaller_mtu = local_mtu.min(remote_mtu);
         let container_packets_fit = self
             .max_container_mtu(larger_end)
@@ -433,11 +402,7 @@ fn is_trunk_with_one_remote(end: &TunnelEnd) -> bool {
 
 fn add_vlan_hint(local_end: &TunnelEnd, remote_end: &TunnelEnd, id: VlanId) -> String {
     // If both lack it, each host reports its own end.
-    let lacking_end = if lists_vlan(local_end, id.get()) {
-        remote_end
-    } else {
-        local_end
-    };
+    let lacking_end = if lists_vlan(local_end, id.get()) { remote_end } else { local_end };
     let host = &lacking_end.record.host;
     let port = &lacking_end.record.name;
 
@@ -448,10 +413,7 @@ fn add_vlan_hint(local_end: &TunnelEnd, remote_end: &TunnelEnd, id: VlanId) -> S
     if let Some(bridge) = &lacking_end.record.bridge
         && !is_untagged_somewhere
     {
-        return format!(
-            "on `{host}`: {}",
-            command!("netpipe vlan add", bridge, port, id)
-        );
+        return format!("on `{host}`: {}", command!("netpipe vlan add", bridge, port, id));
     }
     "use the same --vlan or --trunk at all ends".into()
 }
@@ -506,9 +468,7 @@ pub fn missing_peer_fault(sender: &TunnelEnd, missing_peer: &TunnelEnd) -> Tunne
     let record = &sender.record;
     let label = sender.label();
     let peer = &missing_peer.record.host;
-    let address = missing_peer
-        .local_address()
-        .map_or("ADDRESS".into(), |ip| ip.to_string());
+    let address = missing_peer.local_address().map_or("ADDRESS".into(), |ip| ip.to_string());
 
     let detail = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
     // A peer can be added to an existing tunnel if the settings match, except to a `gre` tunnel.
@@ -528,11 +488,7 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     let record = &end.record;
     let TunnelEncapParams { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };
-    let non_default_port = if port == kind.default_udp_port() {
-        None
-    } else {
-        port
-    };
+    let non_default_port = if port == kind.default_udp_port() { None } else { port };
     let bridge = bridge.or(record.bridge.as_ref());
     let trunk = record.port_vlans().and_then(|vlans| vlans.as_trunk());
 

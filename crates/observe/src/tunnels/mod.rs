@@ -55,18 +55,13 @@ impl TunnelAndBridgeSnapshot {
             snapshot.ovsdb = Some(ctx.ovsdb_address());
         }
 
-        let names = BTreeSet::from_iter(
-            local_records
-                .iter()
-                .filter_map(|record| record.bridge.as_ref()),
-        );
+        let names =
+            BTreeSet::from_iter(local_records.iter().filter_map(|record| record.bridge.as_ref()));
         snapshot.bridges = LiveBridge::read_all(ctx, &links::list(&mut netlink)?, &names);
 
         let all_records = ctx.registry()?.read_all_hosts_records()?;
-        let remote_records = all_records
-            .tunnels
-            .into_iter()
-            .filter(|record| record.host != ctx.host);
+        let remote_records =
+            all_records.tunnels.into_iter().filter(|record| record.host != ctx.host);
         for record in local_records.into_iter().chain(remote_records) {
             // For this host's tunnels, prefer the VLANs of the live bridge port to the recorded
             // ones.
@@ -81,20 +76,14 @@ impl TunnelAndBridgeSnapshot {
         }
 
         snapshot.topology.attachments = all_records.attachments.records;
-        snapshot
-            .topology
-            .attachments
-            .retain(is_on_bridge_without_trunk);
+        snapshot.topology.attachments.retain(is_on_bridge_without_trunk);
         snapshot.note_vlans_with_other_path(ctx)?;
         Ok(snapshot)
     }
 
     fn note_vlans_with_other_path(&mut self, ctx: &Context) -> Result<()> {
         let topology = &mut self.topology;
-        let own_ends = topology
-            .ends
-            .iter()
-            .filter(|end| end.record.host == ctx.host);
+        let own_ends = topology.ends.iter().filter(|end| end.record.host == ctx.host);
         let links = own_ends.flat_map(|end| end.record.per_link_records());
         let tunnel_ports = BTreeSet::from_iter(links.map(|link| link.name.to_string()));
         let records = topology.attachments.iter();
@@ -106,9 +95,7 @@ impl TunnelAndBridgeSnapshot {
         }
         for (name, vlan) in BTreeSet::from_iter(used) {
             if let Some(bridge) = self.bridges.get(name)
-                && bridge
-                    .loop_ports(Some(vlan))
-                    .any(|port| !tunnel_ports.contains(&port.name))
+                && bridge.loop_ports(Some(vlan)).any(|port| !tunnel_ports.contains(&port.name))
             {
                 let vlans = topology.vlans_with_other_path.entry(name.clone());
                 vlans.or_default().insert(vlan);
@@ -122,9 +109,7 @@ impl TunnelAndBridgeSnapshot {
         record: &TunnelRecord,
     ) -> Option<(&LiveBridge, &PortWithVlansAndIsolation)> {
         let bridge = self.bridges.get(record.bridge.as_ref()?)?;
-        let port = bridge
-            .uplinks()
-            .find(|port| port.name == record.name.as_str())?;
+        let port = bridge.uplinks().find(|port| port.name == record.name.as_str())?;
         Some((bridge, port))
     }
 
@@ -132,11 +117,7 @@ impl TunnelAndBridgeSnapshot {
         let topology = &self.topology;
         let started_at = Instant::now();
         let mut probers = Vec::new();
-        for local_end in topology
-            .ends
-            .iter()
-            .filter(|end| end.record.host == ctx.host)
-        {
+        for local_end in topology.ends.iter().filter(|end| end.record.host == ctx.host) {
             // A tunnel may consist of one link for each remote, and each link is a bridge port.
             for link_record in local_end.record.per_link_records() {
                 probers.extend(link_record.remotes().map(|remote| TunnelProber {
@@ -215,15 +196,11 @@ pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<Tunnel
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BR_STATE_BLOCKING: u8 = 4;
     let is_blocked = |port: &PortWithVlansAndIsolation| {
-        port.link
-            .as_ref()
-            .is_some_and(|link| link.port_state == Some(BR_STATE_BLOCKING))
+        port.link.as_ref().is_some_and(|link| link.port_state == Some(BR_STATE_BLOCKING))
     };
 
-    let ports: Vec<_> = bridge
-        .uplinks()
-        .filter(|port| port.carries_vlan(VlanId::new(vlan)))
-        .collect();
+    let ports: Vec<_> =
+        bridge.uplinks().filter(|port| port.carries_vlan(VlanId::new(vlan))).collect();
     let port = &ports.first()?.name;
     if !ports.iter().all(|port| is_blocked(port)) {
         return None;

@@ -76,11 +76,7 @@ impl TunnelProber<'_> {
         };
         let targets = [(None, self.remote)].into_iter().chain(targets);
         let probes = targets.filter_map(|(vlan, ip)| Some((outlet_for(vlan), as_ipv4(ip)?)));
-        probe_for_arp_reply(
-            &Vec::from_iter(probes.take(MAX_ARP_TARGETS)),
-            None,
-            self.interrupt,
-        )
+        probe_for_arp_reply(&Vec::from_iter(probes.take(MAX_ARP_TARGETS)), None, self.interrupt)
     }
 
     fn list_local_attachments(&self) -> impl Iterator<Item = &AttachmentRecord> {
@@ -94,21 +90,15 @@ impl TunnelProber<'_> {
     /// Lists the gateways of the containers that use the tunnel, and whom they have talked to or tried to.
     fn list_containers_neighbours(&self) -> BTreeSet<(Option<VlanId>, IpAddr)> {
         let uses_tunnel = |record: &&AttachmentRecord| {
-            self.local_end
-                .carries_vlan(record.access_vlan().unwrap_or(VlanId::DEFAULT).get())
+            self.local_end.carries_vlan(record.access_vlan().unwrap_or(VlanId::DEFAULT).get())
         };
         let mut neighbours = BTreeSet::new();
-        for record in self
-            .list_local_attachments()
-            .filter(uses_tunnel)
-            .take(MAX_SEARCHED_CONTAINERS)
+        for record in
+            self.list_local_attachments().filter(uses_tunnel).take(MAX_SEARCHED_CONTAINERS)
         {
             let subnets = record.static_and_leased_addresses();
             let cached = self.read_neighbour_table(record).into_iter().flatten();
-            for ip in cached
-                .map(|(_, ip)| ip)
-                .chain(record.gateways.iter().copied())
-            {
+            for ip in cached.map(|(_, ip)| ip).chain(record.gateways.iter().copied()) {
                 if subnets.is_empty() || subnets.iter().any(|subnet| subnet.contains(ip)) {
                     neighbours.insert((record.access_vlan(), ip));
                 }

@@ -57,11 +57,7 @@ pub struct TunnelProber<'a> {
 impl TunnelProber<'_> {
     /// Returns the most severe fault that the records or the probes show.
     pub fn find_fault(&self) -> Option<TunnelFault> {
-        let Self {
-            topology,
-            local_end,
-            ..
-        } = *self;
+        let Self { topology, local_end, .. } = *self;
         // Compare the records first. The mesh and MTU checks apply only if the two ends agree on
         // kind, key and port, and send to each other.
         let mut faults = topology.find_config_mismatches(local_end, self.remote);
@@ -90,10 +86,7 @@ impl TunnelProber<'_> {
             let delivery_fault = self.probe_delivery();
             let mtu_fault = mtu_probe.join().ok()?;
             let candidates = [delivery_fault, recorded_fault, mtu_fault];
-            candidates
-                .into_iter()
-                .flatten()
-                .min_by_key(|fault| fault.is_risk)
+            candidates.into_iter().flatten().min_by_key(|fault| fault.is_risk)
         })
     }
 
@@ -120,20 +113,13 @@ impl TunnelProber<'_> {
                 .attachments_in_vlan(remote_end.host_bridge_vlan(vlan))
                 .into_iter()
                 .filter_map(|record| {
-                    record
-                        .static_and_leased_addresses()
-                        .iter()
-                        .find_map(|ip| as_ipv4(ip.ip()))
+                    record.static_and_leased_addresses().iter().find_map(|ip| as_ipv4(ip.ip()))
                 });
             // The ends may number the same VLAN differently. The probe needs this host's number.
             let local_vlan = remote_end
                 .arrival_vlan_at(self.local_end, vlan)
                 .map_or(vlan, |(.., arrival_vlan)| arrival_vlan);
-            targets.extend(
-                addresses
-                    .take(MAX_PROBE_TARGETS_PER_VLAN)
-                    .map(|ip| (local_vlan, ip)),
-            );
+            targets.extend(addresses.take(MAX_PROBE_TARGETS_PER_VLAN).map(|ip| (local_vlan, ip)));
         }
 
         targets.retain(|(vlan, _)| self.local_end.carries_vlan(*vlan));
@@ -158,11 +144,8 @@ impl TunnelProber<'_> {
         }
         // The remote host itself is probed in the default VLAN, and only if no particular VLAN is
         // in question.
-        let remote_host_ip = if only_vlan.is_none() {
-            self.remote_host_probe_address()
-        } else {
-            None
-        };
+        let remote_host_ip =
+            if only_vlan.is_none() { self.remote_host_probe_address() } else { None };
         if let Some(ip) = remote_host_ip {
             probes.push((egress_for(DEFAULT_VLAN), ip));
         }
@@ -284,15 +267,9 @@ impl TunnelProber<'_> {
 
         let record = &self.local_end.record;
         // The probes of Open vSwitch leave by all ports.
-        if record.ovs
-            && self
-                .port
-                .is_some_and(|(bridge, _)| bridge.uplinks().count() > 1)
-        {
+        if record.ovs && self.port.is_some_and(|(bridge, _)| bridge.uplinks().count() > 1) {
             let attribute = |db| remote_host::attribute_ovs_traffic(db, name, self.interrupt);
-            self.ovsdb
-                .and_then(attribute)
-                .unwrap_or(TunnelTraffic::Unattributed)
+            self.ovsdb.and_then(attribute).unwrap_or(TunnelTraffic::Unattributed)
         } else if !record.peers.is_empty() && !record.is_mesh() {
             self.ask_and_attribute_vxlan_traffic()
         } else {
@@ -304,9 +281,7 @@ impl TunnelProber<'_> {
     /// to answer: `ask_neighbours` returns at the first reply, whoever sends it.
     fn ask_and_attribute_vxlan_traffic(&self) -> TunnelTraffic {
         let attribute = || remote_host::attribute_vxlan_traffic(self.link_name(), self.remote);
-        let timer = self
-            .interrupt
-            .retry_timer(LATE_ANSWER_TIMEOUT, LATE_ANSWER_INTERVAL);
+        let timer = self.interrupt.retry_timer(LATE_ANSWER_TIMEOUT, LATE_ANSWER_INTERVAL);
         let mut traffic = attribute();
         let mut has_time = true;
         while traffic == TunnelTraffic::None && has_time {
@@ -320,9 +295,8 @@ impl TunnelProber<'_> {
     fn probe_for_icmp_error(&self, arp_outcome: ArpOutcome) -> Option<TunnelProbeIcmpError> {
         // Skip the probe with Open vSwitch's userspace datapath: the kernel may reject packets that
         // the switch accepts.
-        let is_userspace = self
-            .port
-            .is_some_and(|(bridge, _)| bridge.link.kind.as_deref() == Some("tun"));
+        let is_userspace =
+            self.port.is_some_and(|(bridge, _)| bridge.link.kind.as_deref() == Some("tun"));
         if is_userspace {
             return None;
         }
@@ -349,10 +323,7 @@ impl TunnelProber<'_> {
                 record.encap.describe_key_or_vni()
             ),
         };
-        TunnelFault::new(
-            detail,
-            format!("on {remote}: netpipe tunnel list; netpipe doctor"),
-        )
+        TunnelFault::new(detail, format!("on {remote}: netpipe tunnel list; netpipe doctor"))
     }
 
     /// Returns whether unanswered ARP probes indicate a fault. That needs containers behind the
@@ -391,20 +362,13 @@ impl TunnelProber<'_> {
         );
         let hint =
             format!("allow {outer_protocol} between the hosts, also in your provider's firewall");
-        TunnelFault {
-            is_risk: true,
-            ..TunnelFault::new(detail, hint)
-        }
+        TunnelFault { is_risk: true, ..TunnelFault::new(detail, hint) }
     }
 
     /// Returns how many bytes the tunnel adds to a container's packet, including any VLAN tag.
     fn overhead_bytes(&self) -> u32 {
         let local_end = self.local_end;
-        let has_vlans = self
-            .topology
-            .used_vlans(local_end)
-            .iter()
-            .any(|id| *id != DEFAULT_VLAN);
+        let has_vlans = self.topology.used_vlans(local_end).iter().any(|id| *id != DEFAULT_VLAN);
         // Frames are tagged if the tunnel's port is a trunk, or if it has no VLAN settings and
         // passes the containers' VLANs unchanged.
         let has_tags = local_end.is_trunk() || (local_end.vlans.is_none() && has_vlans);
@@ -418,11 +382,8 @@ impl TunnelProber<'_> {
         let remote = self.remote;
         // An Open vSwitch tunnel has no MTU of its own, so its largest packets are those of its
         // containers.
-        let tunnel_mtu = if record.ovs {
-            self.topology.max_container_mtu(local_end)?
-        } else {
-            record.mtu
-        };
+        let tunnel_mtu =
+            if record.ovs { self.topology.max_container_mtu(local_end)? } else { record.mtu };
 
         let overhead = self.overhead_bytes();
         // A tunnel that fragments its packets does not depend on the path's MTU, and a multicast
@@ -471,7 +432,5 @@ pub(super) fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
 /// Describes a tunnel's outer packets as a firewall sees them, such as `UDP port 4789`.
 pub fn describe_outer_protocol(encap: &TunnelEncapParams) -> String {
     let udp = |port| format!("UDP port {port}");
-    encap
-        .port
-        .map_or_else(|| "GRE (IP protocol 47)".to_owned(), udp)
+    encap.port.map_or_else(|| "GRE (IP protocol 47)".to_owned(), udp)
 }

@@ -121,10 +121,7 @@ fn probe_as_neighbour(
         return None;
     }
     let interface = ProbeSourceInterface::new(link.index, link.mac?);
-    let query = NeighbourQuery {
-        neighbour: remote,
-        source: route.source.or(record.encap.local)?,
-    };
+    let query = NeighbourQuery { neighbour: remote, source: route.source.or(record.encap.local)? };
     let deadline = Instant::now() + NEIGHBOUR_TIMEOUT;
     let replies =
         arp_probe::probe_neighbours_by_arp_or_ndp(interface, &[query], deadline, interrupt).ok()?;
@@ -133,11 +130,7 @@ fn probe_as_neighbour(
     // Where ARP is off and the entries are static, only IP gets an answer.
     let answers = !replies.responders.is_empty()
         || reachability::measure_unfragmented_rtt(remote, 0).is_some();
-    Some(if answers {
-        RemoteHostPresence::Answers
-    } else {
-        RemoteHostPresence::Absent
-    })
+    Some(if answers { RemoteHostPresence::Answers } else { RemoteHostPresence::Absent })
 }
 
 /// Returns how many packets a tunnel's link has received. A tunnel of Open vSwitch has no link.
@@ -184,9 +177,7 @@ pub(super) fn attribute_ovs_traffic(
     interrupt: &Interrupt,
 ) -> Option<TunnelTraffic> {
     let bridges = ovsdb::list_bridges(&mut OvsdbClient::connect(db, interrupt).ok()?).ok()?;
-    let bridge = bridges
-        .iter()
-        .find(|bridge| bridge.ports.iter().any(|row| row.name == port))?;
+    let bridge = bridges.iter().find(|bridge| bridge.ports.iter().any(|row| row.name == port))?;
     let learned = ovsdb::list_learned_macs(db, bridge, interrupt)?;
     Some(if learned.iter().any(|(_, name)| name == port) {
         TunnelTraffic::FromRemote
@@ -224,11 +215,7 @@ mod tests {
                     has_never_answered: false,
                 })
             };
-            assert_eq!(
-                (judge(true), judge(false)),
-                (in_use, unused),
-                "{presence:?}, {traffic:?}"
-            );
+            assert_eq!((judge(true), judge(false)), (in_use, unused), "{presence:?}, {traffic:?}");
         }
     }
 }

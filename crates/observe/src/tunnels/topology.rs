@@ -39,9 +39,7 @@ pub struct TunnelTopology {
 impl TunnelTopology {
     pub fn attachments_in_vlan(&self, segment: HostBridgeVlan<'_>) -> Vec<&AttachmentRecord> {
         Vec::from_iter(
-            self.attachments
-                .iter()
-                .filter(|record| attachment_host_bridge_vlan(record) == segment),
+            self.attachments.iter().filter(|record| attachment_host_bridge_vlan(record) == segment),
         )
     }
 
@@ -101,10 +99,8 @@ impl TunnelTopology {
         if remote.is_multicast() && end.record.name != local_end.record.name {
             return false;
         }
-        let has_local_partner = self
-            .ends
-            .iter()
-            .any(|other| other.record.host == *local_host && other.pairs_with(end));
+        let has_local_partner =
+            self.ends.iter().any(|other| other.record.host == *local_host && other.pairs_with(end));
         end.has_as_remote(local_end) && !has_local_partner
     }
 
@@ -168,10 +164,7 @@ mod tests {
             });
             TunnelEnd { record: serde_json::from_value(record).unwrap(), vlans: None }
         });
-        TunnelTopology {
-            ends: ends.collect(),
-            ..TunnelTopology::default()
-        }
+        TunnelTopology { ends: ends.collect(), ..TunnelTopology::default() }
     }
 
     /// Returns the concatenated names of the hosts that a broadcast from the first tunnel reaches.
@@ -217,10 +210,7 @@ mod tests {
         assert!(faults_of(0, 2).is_empty());
         for faults in [faults_of(0, 3), faults_of(2, 1)] {
             let hint = &faults[0].hint;
-            assert!(
-                hint.contains("on `h3`") && hint.contains("with key 7"),
-                "{hint}"
-            );
+            assert!(hint.contains("on `h3`") && hint.contains("with key 7"), "{hint}");
         }
     }
 }

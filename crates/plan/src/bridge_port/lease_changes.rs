@@ -15,30 +15,16 @@ pub fn port_record_with_new_nic_config(
 ) -> Option<NicPortRecord> {
     let moved = record.moved.as_ref()?;
     let mut new_addresses = snapshot.nic_addresses_to_move();
-    new_addresses.retain(|on_nic| {
-        !moved
-            .addresses
-            .iter()
-            .any(|recorded| recorded.is_same(on_nic))
-    });
+    new_addresses.retain(|on_nic| !moved.addresses.iter().any(|recorded| recorded.is_same(on_nic)));
     let (mut new_connected, mut new_routes) = nic_routes_to_move(snapshot);
     // A `shared` route, such as one with several next hops, cannot be moved with the NIC.
     new_routes.retain(|on_nic| {
         !on_nic.shared && !moved.routes.iter().any(|recorded| recorded.is_same(on_nic))
     });
-    new_connected.retain(|on_nic| {
-        !moved
-            .connected
-            .iter()
-            .any(|recorded| recorded.is_same(on_nic))
-    });
+    new_connected.retain(|on_nic| !moved.connected.iter().any(|recorded| recorded.is_same(on_nic)));
     let mut new_neighbours = snapshot.neighbours_on_link(snapshot.nic.as_ref());
-    new_neighbours.retain(|on_nic| {
-        !moved
-            .neighbours
-            .iter()
-            .any(|recorded| recorded.is_same(on_nic))
-    });
+    new_neighbours
+        .retain(|on_nic| !moved.neighbours.iter().any(|recorded| recorded.is_same(on_nic)));
     if new_addresses.is_empty() && new_routes.is_empty() && new_neighbours.is_empty() {
         return None;
     }
@@ -75,10 +61,7 @@ pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapsh
     let is_lease = |address: &RawAddress| address.ip.is_ipv4() && address.lifetime.is_some();
     record.moved.as_ref().is_some_and(|moved| {
         moved.addresses.iter().any(is_lease)
-            && !snapshot
-                .addresses
-                .iter()
-                .any(|(_, address)| is_lease(address))
+            && !snapshot.addresses.iter().any(|(_, address)| is_lease(address))
     })
 }
 
@@ -125,20 +108,14 @@ fn has_route_expired_with_lease(
         .addresses
         .iter()
         .partition(|address| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
-    if expired
-        .iter()
-        .any(|address| came_with_lease(route, address))
-    {
+    if expired.iter().any(|address| came_with_lease(route, address)) {
         return true;
     }
 
     // A route that did not come with the lease expires too, if only expired addresses have its
     // gateway in their subnet.
-    let any_reaches_gateway = |addresses: &[&RawAddress]| {
-        addresses
-            .iter()
-            .any(|address| reaches_gateway(address, route))
-    };
+    let any_reaches_gateway =
+        |addresses: &[&RawAddress]| addresses.iter().any(|address| reaches_gateway(address, route));
     any_reaches_gateway(&expired) && !any_reaches_gateway(&valid)
 }
 
@@ -159,10 +136,7 @@ fn is_route_replaced(
     for (link_index, candidate) in &snapshot.routes {
         let has_same_destination = candidate.destination == recorded_route.destination
             && candidate.table == recorded_route.table;
-        let is_recorded = moved
-            .routes
-            .iter()
-            .any(|recorded| recorded.is_same(candidate));
+        let is_recorded = moved.routes.iter().any(|recorded| recorded.is_same(candidate));
         if !has_same_destination || is_recorded || Some(*link_index) == nic_index {
             continue;
         }
@@ -205,9 +179,7 @@ pub(super) fn was_readded_to_nic_by_dhcp(
     nic_address: &RawAddress,
 ) -> bool {
     let is_on_bridge = snapshot.is_nic_in_bridge()
-        && snapshot
-            .find_address(snapshot.bridge.as_ref(), nic_address)
-            .is_some();
+        && snapshot.find_address(snapshot.bridge.as_ref(), nic_address).is_some();
     is_repair(record)
         && is_on_bridge
         && nic_address.lifetime.is_some()

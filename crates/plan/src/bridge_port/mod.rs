@@ -70,9 +70,7 @@ impl BridgeAndNicSnapshot {
     /// `needle`.
     fn find_address(&self, link: Option<&Link>, needle: &RawAddress) -> Option<&RawAddress> {
         let addresses = self.addresses_on_link(link);
-        addresses
-            .into_iter()
-            .find(|address| address.is_same(needle))
+        addresses.into_iter().find(|address| address.is_same(needle))
     }
 
     fn has_route(&self, link: Option<&Link>, needle: &RawRoute) -> bool {
@@ -81,9 +79,7 @@ impl BridgeAndNicSnapshot {
     }
 
     pub fn is_separately_recorded_route(&self, route: &RawRoute) -> bool {
-        self.separately_recorded
-            .iter()
-            .any(|recorded| recorded.is_same(route))
+        self.separately_recorded.iter().any(|recorded| recorded.is_same(route))
     }
 
     /// Returns a link's routes from `netpipe direct-route add`, which move with the addresses.
@@ -108,17 +104,11 @@ struct NamedLink<'a> {
 
 impl<'a> NamedLink<'a> {
     fn bridge(record: &'a NicPortRecord, snapshot: &'a BridgeAndNicSnapshot) -> Self {
-        Self {
-            name: &record.bridge,
-            link: snapshot.bridge.as_ref(),
-        }
+        Self { name: &record.bridge, link: snapshot.bridge.as_ref() }
     }
 
     fn nic(record: &'a NicPortRecord, snapshot: &'a BridgeAndNicSnapshot) -> Self {
-        Self {
-            name: &record.nic,
-            link: snapshot.nic.as_ref(),
-        }
+        Self { name: &record.nic, link: snapshot.nic.as_ref() }
     }
 }
 
@@ -129,9 +119,7 @@ fn is_repair(record: &NicPortRecord) -> bool {
 }
 
 fn reaches_gateway(address: &RawAddress, route: &RawRoute) -> bool {
-    route
-        .gateway
-        .is_some_and(|gateway| address.ip.contains(gateway))
+    route.gateway.is_some_and(|gateway| address.ip.contains(gateway))
 }
 
 fn filter_by_link<'a, T>(link: Option<&Link>, items: &'a [(u32, T)]) -> Vec<&'a T> {
@@ -162,25 +150,17 @@ pub fn add_nic_to_bridge_steps(
     };
     let moved = remaining_on_nic.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
-        steps.extend(copy_mac_ips_sysctls_to_bridge_steps(
-            record, moved, snapshot,
-        ));
+        steps.extend(copy_mac_ips_sysctls_to_bridge_steps(record, moved, snapshot));
     }
 
     steps.extend(bring_port_up_step(&record.nic, snapshot.nic.as_ref()));
     if !snapshot.is_nic_in_bridge() {
         let old_master = None;
-        steps.push(Step::new_set_master(
-            &record.nic,
-            Some(&record.bridge),
-            old_master,
-        ));
+        steps.push(Step::new_set_master(&record.nic, Some(&record.bridge), old_master));
     }
 
     if let Some(moved) = moved {
-        steps.extend(move_config_to_bridge_steps(
-            record, moved, snapshot, confirm,
-        ));
+        steps.extend(move_config_to_bridge_steps(record, moved, snapshot, confirm));
     }
     steps
 }
@@ -201,15 +181,9 @@ fn addresses_and_routes_still_on_nic(
 ) -> MovedNicConfig {
     let mut remaining = moved.clone();
     let nic = snapshot.nic.as_ref();
-    remaining
-        .addresses
-        .retain(|address| snapshot.find_address(nic, address).is_some());
-    remaining
-        .routes
-        .retain(|route| snapshot.has_route(nic, route));
-    remaining
-        .neighbours
-        .retain(|neighbour| snapshot.find_neighbour(nic, neighbour).is_some());
+    remaining.addresses.retain(|address| snapshot.find_address(nic, address).is_some());
+    remaining.routes.retain(|route| snapshot.has_route(nic, route));
+    remaining.neighbours.retain(|neighbour| snapshot.find_neighbour(nic, neighbour).is_some());
     remaining.copied.clear();
     remaining.settings.clear();
     remaining
@@ -240,10 +214,7 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
     }
     if !bridge_link.is_some_and(|bridge| bridge.up) {
         let bridge_name = bridge_name.clone();
-        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
-            name: bridge_name,
-            up: true,
-        }));
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name: bridge_name, up: true }));
     }
 
     for address in moved.addresses.iter().chain(&moved.copied) {
@@ -269,10 +240,7 @@ fn add_or_renew_address_step(
     };
 
     // The bridge has the address already, so at most its lifetime needs extending.
-    if snapshot
-        .find_address(snapshot.bridge.as_ref(), recorded)
-        .is_some()
-    {
+    if snapshot.find_address(snapshot.bridge.as_ref(), recorded).is_some() {
         let address = relabel(find_address_renewed_on_nic(snapshot, recorded)?);
         return Some(Step::Lan(HostIpConfigStep::RenewAddress { dev, address }));
     }
@@ -299,18 +267,11 @@ fn move_config_to_bridge_steps(
     let bridge = &record.bridge;
     let nic = &record.nic;
     let nic_link = snapshot.nic.as_ref();
-    let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, snapshot)
-        .into_iter()
-        .collect();
+    let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, snapshot).into_iter().collect();
 
     let source_link = NamedLink::nic(record, snapshot);
     let destination_link = NamedLink::bridge(record, snapshot);
-    steps.extend(copy_neighbour_steps(
-        &moved.neighbours,
-        snapshot,
-        source_link,
-        destination_link,
-    ));
+    steps.extend(copy_neighbour_steps(&moved.neighbours, snapshot, source_link, destination_link));
     // A route that is still on the NIC moves in any case. One that has vanished from it is put on
     // the bridge only if it has neither expired nor been replaced.
     let should_move = |route: &&RawRoute| {
@@ -340,11 +301,7 @@ fn move_config_to_bridge_steps(
         }));
     }
 
-    steps.extend(delete_neighbour_steps(
-        &moved.neighbours,
-        snapshot,
-        source_link,
-    ));
+    steps.extend(delete_neighbour_steps(&moved.neighbours, snapshot, source_link));
     // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
         let nic_address = snapshot.find_address(nic_link, address);
@@ -392,10 +349,7 @@ fn push_move_route_steps(
     let mut old_link_routes = snapshot.routes_on_link(from.link).into_iter();
     if let Some(old_route) = old_link_routes.find(|candidate| candidate.is_same(route)) {
         let dev = from.name.clone();
-        let route = RawRoute {
-            next_hop_id: old_route.next_hop_id,
-            ..route.clone()
-        };
+        let route = RawRoute { next_hop_id: old_route.next_hop_id, ..route.clone() };
         steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
     }
 }
@@ -426,9 +380,7 @@ pub fn move_ip_config_back_to_nic_steps(
         steps.push(Step::new_set_master(nic, new_master, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
-        steps.extend(return_routes_and_reset_bridge_steps(
-            record, moved, snapshot,
-        ));
+        steps.extend(return_routes_and_reset_bridge_steps(record, moved, snapshot));
     }
 
     if leave_bridge && !record.nic_up && nic_link.is_some_and(|nic| nic.up) {
@@ -446,10 +398,7 @@ fn nic_addresses_to_restore(
 ) -> Vec<RawAddress> {
     let mut to_restore = Vec::new();
     for recorded in &moved.addresses {
-        if snapshot
-            .find_address(snapshot.nic.as_ref(), recorded)
-            .is_some()
-        {
+        if snapshot.find_address(snapshot.nic.as_ref(), recorded).is_some() {
             continue;
         }
 
@@ -493,9 +442,8 @@ fn restore_nic_route_steps(
     // kernel creates the route when the address is restored.
     let nic_addresses = snapshot.addresses_on_link(nic_link);
     for route in &moved.connected {
-        let has_subnet_address = nic_addresses
-            .iter()
-            .any(|address| address.implies_prefix_route(route.destination));
+        let has_subnet_address =
+            nic_addresses.iter().any(|address| address.implies_prefix_route(route.destination));
         if has_subnet_address && !snapshot.has_route(nic_link, route) {
             let dev = nic.clone();
             let route = route.clone();
@@ -531,23 +479,16 @@ fn direct_routes_to_move_back<'a>(
 ) -> Vec<&'a RawRoute> {
     let bridge_link = snapshot.bridge.as_ref();
     let is_from_nic = |address: &RawAddress| {
-        moved
-            .addresses
-            .iter()
-            .any(|moved_address| moved_address.is_same(address))
+        moved.addresses.iter().any(|moved_address| moved_address.is_same(address))
     };
     let mut staying_addresses = snapshot.addresses_on_link(bridge_link);
     staying_addresses.retain(|address| !is_from_nic(address));
 
     let mut routes = Vec::new();
     for route in snapshot.separately_recorded_routes(bridge_link) {
-        let works_on_bridge = staying_addresses
-            .iter()
-            .any(|address| reaches_gateway(address, route));
-        let works_on_nic = moved
-            .addresses
-            .iter()
-            .any(|address| reaches_gateway(address, route));
+        let works_on_bridge =
+            staying_addresses.iter().any(|address| reaches_gateway(address, route));
+        let works_on_nic = moved.addresses.iter().any(|address| reaches_gateway(address, route));
         if works_on_nic && !works_on_bridge {
             routes.push(route);
         }
@@ -561,12 +502,8 @@ fn return_routes_and_reset_bridge_steps(
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let from = NamedLink::bridge(record, snapshot);
-    let mut steps = copy_neighbour_steps(
-        &moved.neighbours,
-        snapshot,
-        from,
-        NamedLink::nic(record, snapshot),
-    );
+    let mut steps =
+        copy_neighbour_steps(&moved.neighbours, snapshot, from, NamedLink::nic(record, snapshot));
     steps.extend(restore_nic_route_steps(record, moved, snapshot));
     steps.extend(delete_neighbour_steps(&moved.neighbours, snapshot, from));
     let bridge = &record.bridge;
@@ -612,16 +549,10 @@ fn return_routes_and_reset_bridge_steps(
 /// the bridge. Leaves out the routes from `netpipe direct-route add`.
 pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
     let addresses = snapshot.nic_addresses_to_move();
-    let has_address_in = |subnet| {
-        addresses
-            .iter()
-            .any(|address| address.implies_prefix_route(subnet))
-    };
+    let has_address_in =
+        |subnet| addresses.iter().any(|address| address.implies_prefix_route(subnet));
 
-    let nic_routes = snapshot
-        .routes_on_link(snapshot.nic.as_ref())
-        .into_iter()
-        .cloned();
+    let nic_routes = snapshot.routes_on_link(snapshot.nic.as_ref()).into_iter().cloned();
     let (connected, mut routes): (Vec<_>, Vec<_>) =
         nic_routes.partition(|route| route.is_proto_kernel() && has_address_in(route.destination));
     routes.retain(|route| !snapshot.is_separately_recorded_route(route));

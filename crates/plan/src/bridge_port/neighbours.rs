@@ -16,9 +16,7 @@ impl BridgeAndNicSnapshot {
         needle: &StaticNeighbour,
     ) -> Option<StaticNeighbour> {
         let mut neighbours = self.neighbours_on_link(link).into_iter();
-        neighbours
-            .find(|neighbour| neighbour.is_same(needle))
-            .copied()
+        neighbours.find(|neighbour| neighbour.is_same(needle)).copied()
     }
 }
 
@@ -46,9 +44,7 @@ pub(super) fn delete_neighbour_steps(
     snapshot: &BridgeAndNicSnapshot,
     from: NamedLink<'_>,
 ) -> Vec<Step> {
-    let present = recorded
-        .iter()
-        .filter_map(|entry| snapshot.find_neighbour(from.link, entry));
+    let present = recorded.iter().filter_map(|entry| snapshot.find_neighbour(from.link, entry));
     let to_step = |neighbour| {
         let dev = from.name.clone();
         Step::Lan(HostIpConfigStep::DelNeighbour { dev, neighbour })

@@ -62,15 +62,10 @@ const TUNING_SYSCTLS: [(&str, &[&str]); 4] = [
 /// Lists the keys of the sysctls that can be copied. The order is the same for each `link`, which may be `default`.
 pub fn list_copyable_sysctl_keys(link: &str) -> Vec<String> {
     let mut keys = Vec::new();
-    for (directory, names) in [("ipv6/conf", &AUTOCONF_SYSCTLS[..])]
-        .into_iter()
-        .chain(TUNING_SYSCTLS)
+    for (directory, names) in
+        [("ipv6/conf", &AUTOCONF_SYSCTLS[..])].into_iter().chain(TUNING_SYSCTLS)
     {
-        keys.extend(
-            names
-                .iter()
-                .map(|name| format!("net/{directory}/{link}/{name}")),
-        );
+        keys.extend(names.iter().map(|name| format!("net/{directory}/{link}/{name}")));
     }
     keys
 }
@@ -90,11 +85,8 @@ pub fn list_sysctls_to_copy(
         };
         // The bridge may have IPv6 addresses that did not come from the NIC.
         let disables_ipv6 = key.ends_with("/disable_ipv6") && value != "0";
-        let value_without_copy = if is_autoconf_key(&key) {
-            Some(bridge_value)
-        } else {
-            read(&default_key)
-        };
+        let value_without_copy =
+            if is_autoconf_key(&key) { Some(bridge_value) } else { read(&default_key) };
         if value_without_copy.as_ref() != Some(&value) && !disables_ipv6 {
             sysctls.push(Sysctl::new(key, value));
         }
@@ -103,22 +95,15 @@ pub fn list_sysctls_to_copy(
 }
 
 fn is_autoconf_key(key: &str) -> bool {
-    key.rsplit('/')
-        .next()
-        .is_some_and(|name| AUTOCONF_SYSCTLS.contains(&name))
+    key.rsplit('/').next().is_some_and(|name| AUTOCONF_SYSCTLS.contains(&name))
 }
 
 pub(super) fn copy_autoconf_sysctl_steps(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
-    let settings = moved
-        .settings
-        .iter()
-        .filter(|setting| is_autoconf_key(&setting.key));
-    settings
-        .filter_map(|setting| set_sysctl_step(snapshot, setting))
-        .collect()
+    let settings = moved.settings.iter().filter(|setting| is_autoconf_key(&setting.key));
+    settings.filter_map(|setting| set_sysctl_step(snapshot, setting)).collect()
 }
 
 /// These steps follow the bridge's first address, which resets its `rp_filter`. So a value is set even if it is right now.
@@ -128,31 +113,20 @@ pub(super) fn copy_tuning_sysctl_steps(
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    for setting in moved
-        .settings
-        .iter()
-        .filter(|setting| !is_autoconf_key(&setting.key))
-    {
+    for setting in moved.settings.iter().filter(|setting| !is_autoconf_key(&setting.key)) {
         let Some(current) = find_current(snapshot, setting) else {
             continue;
         };
         // Once the port is in place, the administrator may tune the bridge.
         if !snapshot.is_nic_in_bridge() || (!is_repair(record) && current != setting) {
-            steps.push(Step::new_set_sysctl(
-                NetnsSide::Host,
-                setting.clone(),
-                &current.value,
-            ));
+            steps.push(Step::new_set_sysctl(NetnsSide::Host, setting.clone(), &current.value));
         }
     }
     steps
 }
 
 fn find_current<'a>(snapshot: &'a BridgeAndNicSnapshot, sysctl: &Sysctl) -> Option<&'a Sysctl> {
-    snapshot
-        .bridge_sysctls
-        .iter()
-        .find(|current| current.key == sysctl.key)
+    snapshot.bridge_sysctls.iter().find(|current| current.key == sysctl.key)
 }
 
 pub(super) fn restore_sysctl_steps(

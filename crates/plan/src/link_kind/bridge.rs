@@ -93,14 +93,8 @@ pub fn finish_creation_steps(
     }
 
     let name: IfName = bridge.name.parse()?;
-    let mut steps: Vec<_> = disable_accept_ra_step(&name, accept_ra)
-        .into_iter()
-        .collect();
-    steps.push(Step::new_mark_created_link(
-        NetnsSide::Host,
-        &name,
-        auto_bridge_owner_mark(store),
-    ));
+    let mut steps: Vec<_> = disable_accept_ra_step(&name, accept_ra).into_iter().collect();
+    steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, auto_bridge_owner_mark(store)));
     if !bridge.up {
         steps.push(Step::new_link_up(NetnsSide::Host, &name));
     }
@@ -136,13 +130,7 @@ pub fn attach_steps(
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         ExistingOrMissingBridge::Missing(name) => {
-            steps.extend(create_bridge_steps(
-                name,
-                record.store,
-                &owner,
-                None,
-                input.accept_ra,
-            ));
+            steps.extend(create_bridge_steps(name, record.store, &owner, None, input.accept_ra));
             (name.clone(), None)
         }
         ExistingOrMissingBridge::Existing(link) => {
@@ -186,11 +174,7 @@ pub fn attach_steps(
         }));
     }
 
-    steps.push(Step::new_set_owner_mark(
-        NetnsSide::Host,
-        host_ifname,
-        record.owner_mark(),
-    ));
+    steps.push(Step::new_set_owner_mark(NetnsSide::Host, host_ifname, record.owner_mark()));
     steps.extend(port_security::secure_and_bring_up_steps(record));
     Ok(steps)
 }

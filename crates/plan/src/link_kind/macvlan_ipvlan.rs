@@ -97,10 +97,7 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
     let shim = &shim_state.shim;
     let link_up = Step::new_link_up(NetnsSide::Host, &shim.name);
     if shim_state.is_fully_configured() {
-        let is_up = shim_state
-            .existing_link
-            .as_ref()
-            .is_some_and(|link| link.up);
+        let is_up = shim_state.existing_link.as_ref().is_some_and(|link| link.up);
         return if is_up { Vec::new() } else { vec![link_up] };
     }
 
@@ -110,9 +107,7 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
         steps.push(teardown::delete_host_shim_step(shim));
     }
 
-    steps.push(Step::Nic(NicSubinterfaceStep::AddShim {
-        shim: shim.clone(),
-    }));
+    steps.push(Step::Nic(NicSubinterfaceStep::AddShim { shim: shim.clone() }));
     steps.extend(host_shim_sysctl_steps(shim_state));
     steps.push(link_up);
     // IPv6 answers only for the addresses of the receiving link, so the shim needs a proxy entry
@@ -125,11 +120,7 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
     }
 
     let mark = shim.mark.clone();
-    steps.push(Step::new_mark_created_link(
-        NetnsSide::Host,
-        &shim.name,
-        mark,
-    ));
+    steps.push(Step::new_mark_created_link(NetnsSide::Host, &shim.name, mark));
     steps
 }
 

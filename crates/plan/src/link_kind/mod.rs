@@ -44,9 +44,9 @@ pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         AttachPoint::Veth => veth::create_pair_steps(input),
         AttachPoint::Nic(Phys, _) => physical_nic::move_into_target_steps(input),
         AttachPoint::Nic(Ipoib, _) => Ok(create_ipoib_steps(input.record)),
-        AttachPoint::Nic(kind, _) => Err(Error::usage(format!(
-            "`{kind}` is not a kind of link on a network interface"
-        ))),
+        AttachPoint::Nic(kind, _) => {
+            Err(Error::usage(format!("`{kind}` is not a kind of link on a network interface")))
+        }
     }
 }
 

@@ -30,9 +30,7 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec
     // The userspace datapath does not fill in checksums that the sender has left to the hardware,
     // so the container must compute them itself.
     if bridge.is_userspace() {
-        steps.push(Step::Ovs(OvsStep::DisableChecksumOffload {
-            dev: record.owner.ifname.clone(),
-        }));
+        steps.push(Step::Ovs(OvsStep::DisableChecksumOffload { dev: record.owner.ifname.clone() }));
     }
 
     steps.extend(port_security::secure_and_bring_up_steps(record));
@@ -102,10 +100,7 @@ pub fn confine_port_step(record: &AttachmentRecord) -> Option<Step> {
     let Step::Ovs(OvsStep::AddPort { db, port }) = add_port_step(record)? else {
         return None;
     };
-    let before = Box::new(OvsPortConfig {
-        vlan: OvsPortVlans::All,
-        ..port.clone()
-    });
+    let before = Box::new(OvsPortConfig { vlan: OvsPortVlans::All, ..port.clone() });
     let port = Box::new(port);
     Some(Step::Ovs(OvsStep::SetPort { db, port, before }))
 }
@@ -113,11 +108,7 @@ pub fn confine_port_step(record: &AttachmentRecord) -> Option<Step> {
 /// Returns `None` for other kinds of attachment.
 pub fn delete_port_step(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
-    Some(Step::Ovs(OvsStep::DelPort {
-        db,
-        name,
-        mark: record.owner_mark(),
-    }))
+    Some(Step::Ovs(OvsStep::DelPort { db, name, mark: record.owner_mark() }))
 }
 
 /// Plans deleting an automatically created Open vSwitch bridge, once no other attachment uses it.

@@ -40,19 +40,10 @@ pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     steps.push(Step::Phys(Box::new(PhysicalNicStep::MoveIn(nic))));
 
     if original_mac != record.mac {
-        steps.push(Step::SetMac {
-            name: name.clone(),
-            mac: record.mac,
-            before: original_mac,
-        });
+        steps.push(Step::SetMac { name: name.clone(), mac: record.mac, before: original_mac });
     }
     if original_mtu != record.mtu {
-        steps.push(Step::new_set_mtu(
-            NetnsSide::Target,
-            name,
-            record.mtu,
-            original_mtu,
-        ));
+        steps.push(Step::new_set_mtu(NetnsSide::Target, name, record.mtu, original_mtu));
     }
     Ok(steps)
 }

@@ -37,11 +37,7 @@ pub fn attach_to_tenant_router_steps(
         HostOrRouterNetns::Router(router.netns.clone()).wrap_step(add_port),
         set_owner_mark_step(record),
     ];
-    steps.extend(router_to_container_config_steps(
-        record,
-        router,
-        &record.routed_addresses(),
-    )?);
+    steps.extend(router_to_container_config_steps(record, router, &record.routed_addresses())?);
     Ok(steps)
 }
 

@@ -24,10 +24,7 @@ fn require_peer_end<'a>(
 ) -> Result<(VethPeerTarget<'a>, AttachmentRecord)> {
     match (input.peer, input.record.peer_view()) {
         (Some(peer), Some(peer_record)) => Ok((peer, peer_record)),
-        _ => Err(Error::failed(format!(
-            "the other end of `{}` is not known",
-            input.record.owner
-        ))),
+        _ => Err(Error::failed(format!("the other end of `{}` is not known", input.record.owner))),
     }
 }
 
@@ -77,9 +74,7 @@ pub fn peer_announce_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         enter: peer.enter.clone(),
         ifname: peer_record.owner.ifname,
     });
-    Ok(std::iter::once(await_carrier)
-        .chain(announcements)
-        .collect())
+    Ok(std::iter::once(await_carrier).chain(announcements).collect())
 }
 
 /// Plans configuring the peer's end. The steps are written as if the peer were the target.

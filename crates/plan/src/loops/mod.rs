@@ -183,9 +183,7 @@ impl<'a> Graph<'a> {
             paths,
             by_bridge: BTreeMap::new(),
             by_key: BTreeMap::new(),
-            networks: networks
-                .map(|(name, (bridge, vlan))| ((bridge, *vlan), name))
-                .collect(),
+            networks: networks.map(|(name, (bridge, vlan))| ((bridge, *vlan), name)).collect(),
         };
         for ((host, name), end) in &paths.tunnels {
             if let Some(bridge) = &end.record.bridge {
@@ -212,12 +210,7 @@ impl<'a> Graph<'a> {
                     && ends.values().any(|end| end.carries_vlan(vlan.get()))
                 {
                     let path = Path::Fabric(network);
-                    exits.push(Port {
-                        host,
-                        bridge,
-                        vlan,
-                        path,
-                    });
+                    exits.push(Port { host, bridge, vlan, path });
                 }
             }
         }
@@ -235,12 +228,7 @@ impl<'a> Graph<'a> {
             for (&name, end) in ends {
                 let path = Path::Tunnel(name);
                 let carried = vlans.iter().filter(|vlan| end.carries_vlan(vlan.get()));
-                exits.extend(carried.map(|&vlan| Port {
-                    host,
-                    bridge,
-                    vlan,
-                    path,
-                }));
+                exits.extend(carried.map(|&vlan| Port { host, bridge, vlan, path }));
             }
         }
         exits
@@ -253,9 +241,8 @@ impl<'a> Graph<'a> {
             ranges.extend(vlans.tagged.ranges());
             ranges.extend(vlans.untagged.ids().chain(vlans.pvid).map(|id| (id, id)));
         }
-        let bounds = ranges
-            .into_iter()
-            .flat_map(|(first, last)| [Some(first), VlanId::new(last.get() + 1)]);
+        let bounds =
+            ranges.into_iter().flat_map(|(first, last)| [Some(first), VlanId::new(last.get() + 1)]);
         bounds.flatten().collect()
     }
 
@@ -312,10 +299,7 @@ impl<'a> Graph<'a> {
         let tunnels = self.tunnels_at(arrival);
         tunnels
             .filter(|end| !(is_from_mesh && is_mesh(end)))
-            .map(|end| Port {
-                path: Path::Tunnel(&end.record.name),
-                ..arrival
-            })
+            .map(|end| Port { path: Path::Tunnel(&end.record.name), ..arrival })
             .chain(self.fabric_at(arrival))
             .filter(|exit| *exit != arrival)
             .collect()
@@ -324,9 +308,9 @@ impl<'a> Graph<'a> {
     fn find_loop(&self, start: Port<'a>) -> Option<Loop<'a>> {
         let end = match start.path {
             Path::Fabric(_) if self.fabric_at(start) != Some(start) => None,
-            Path::Fabric(_) => self
-                .find_way_back(start, |_| true)
-                .or_else(|| self.find_unanswered_tunnel(start)),
+            Path::Fabric(_) => {
+                self.find_way_back(start, |_| true).or_else(|| self.find_unanswered_tunnel(start))
+            }
             // A loop that includes the fabric is found from the fabric's port.
             Path::Tunnel(_) => self.find_way_back(start, |exit| {
                 let place = (exit.host.to_owned(), exit.bridge.clone());

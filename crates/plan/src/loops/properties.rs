@@ -43,29 +43,18 @@ fn address(host: u8) -> IpAddr {
 impl Site {
     fn with_tunnel(mut self, host: u8, key: u8, remotes: &[u8], tagging: Tagging) -> Self {
         let (remotes, is_vxlan) = (remotes.to_vec(), key.is_multiple_of(2));
-        self.tunnels.insert(
-            (host, key),
-            Tunnel {
-                remotes,
-                tagging,
-                is_vxlan,
-            },
-        );
+        self.tunnels.insert((host, key), Tunnel { remotes, tagging, is_vxlan });
         self
     }
 
     fn to_paths(&self) -> RecordedPaths {
         let mut paths = RecordedPaths::default();
         for host in &self.members {
-            paths
-                .fabric_hosts
-                .insert(format!("h{host}"), Some(address(*host)));
+            paths.fabric_hosts.insert(format!("h{host}"), Some(address(*host)));
         }
         for &vlan in &self.fabric_vlans {
             let place = ("br0".parse().unwrap(), VlanId::new(vlan).unwrap());
-            paths
-                .fabric_vlans
-                .insert(format!("net{vlan}").parse().unwrap(), place);
+            paths.fabric_vlans.insert(format!("net{vlan}").parse().unwrap(), place);
         }
         for (&(host, key), tunnel) in &self.tunnels {
             let remotes = Vec::from_iter(tunnel.remotes.iter().copied().map(address));
@@ -113,10 +102,7 @@ impl Site {
         let tag = self.send(&self.tunnels[&(host, key)], vlan)?;
         let other = self.tunnels.get(&(remote, key))?;
         let vlan = self.receive(other, tag)?;
-        other
-            .remotes
-            .contains(&host)
-            .then_some((remote, vlan, Some(key)))
+        other.remotes.contains(&host).then_some((remote, vlan, Some(key)))
     }
 
     fn is_in_fabric(&self, host: u8, vlan: u16) -> bool {
@@ -148,10 +134,7 @@ impl Site {
         let starts = (1..=4).flat_map(|host| VLANS.map(|vlan| (host, vlan, container)));
         let mut frames = BTreeSet::from_iter(starts);
         for _ in 0..64 {
-            frames = frames
-                .into_iter()
-                .flat_map(|frame| self.flood(frame))
-                .collect();
+            frames = frames.into_iter().flat_map(|frame| self.flood(frame)).collect();
         }
         !frames.is_empty()
     }
@@ -160,10 +143,8 @@ impl Site {
     fn has_half_of_a_loop(&self) -> bool {
         self.tunnels.iter().any(|(&(host, key), tunnel)| {
             let is_dropped = |vlan| {
-                let mut members = tunnel
-                    .remotes
-                    .iter()
-                    .filter(|remote| self.members.contains(remote));
+                let mut members =
+                    tunnel.remotes.iter().filter(|remote| self.members.contains(remote));
                 members.any(|remote| self.cross((host, key), vlan, *remote).is_none())
             };
             VLANS.into_iter().any(|vlan| {
@@ -206,10 +187,7 @@ impl Site {
 #[test]
 fn in_any_order_exactly_the_command_that_closes_a_loop_is_refused() {
     fuzz_generated(300, &|random| {
-        let mut site = Site {
-            is_ovs: random.gen_bool(),
-            ..Site::default()
-        };
+        let mut site = Site { is_ovs: random.gen_bool(), ..Site::default() };
         let mut paths = site.to_paths();
         for _ in 0..24 {
             let host = random.pick_one(&[1, 2, 3, 4]);
@@ -232,11 +210,7 @@ fn build_pair(site: Site, key: u8, tagging: Tagging) -> Site {
 
 #[test]
 fn an_old_loop_is_named_and_can_be_taken_apart() {
-    let fabric = Site {
-        members: [1, 2].into(),
-        fabric_vlans: [10, 20].into(),
-        ..Site::default()
-    };
+    let fabric = Site { members: [1, 2].into(), fabric_vlans: [10, 20].into(), ..Site::default() };
     let site = build_pair(fabric, 1, Tagging::Trunk(&[10, 20]));
     let before = site.to_paths();
     assert_eq!(
@@ -244,9 +218,7 @@ fn an_old_loop_is_named_and_can_be_taken_apart() {
         "VLAN 10 of `br0` on host `h1` has two paths to other hosts, the tunnel `t1` and the \
          fabric (network `net10`)"
     );
-    let after = site
-        .with_tunnel(1, 1, &[2], Tagging::Trunk(&[10]))
-        .to_paths();
+    let after = site.with_tunnel(1, 1, &[2], Tagging::Trunk(&[10])).to_paths();
     assert!(after.find_new_loop(&before, "h1").is_none());
 }
 
@@ -255,8 +227,6 @@ fn the_spanning_tree_breaks_a_loop_of_tunnels() {
     let site = build_pair(Site::default(), 1, Tagging::None);
     let mut paths = build_pair(site, 2, Tagging::None).to_paths();
     assert!(!paths.find_loops("h1").is_empty());
-    paths
-        .stp_bridges
-        .insert(("h2".into(), "br0".parse().unwrap()));
+    paths.stp_bridges.insert(("h2".into(), "br0".parse().unwrap()));
     assert!(paths.find_loops("h1").is_empty());
 }

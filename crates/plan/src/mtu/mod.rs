@@ -52,10 +52,7 @@ pub enum MtuSubject {
     /// The interface of a container or router, with its access VLAN.
     Interface(Option<VlanId>),
     /// A tunnel. The limit's `mtu` is what its path carries without fragments.
-    Tunnel {
-        limit: TunnelMtuLimit,
-        can_fragment: bool,
-    },
+    Tunnel { limit: TunnelMtuLimit, can_fragment: bool },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,10 +81,7 @@ pub fn choose_mtus(limits: &MtuLimits, subject: MtuSubject, requested: Option<u3
 
     let new_tunnel = match subject {
         MtuSubject::Interface(_) => None,
-        MtuSubject::Tunnel {
-            limit,
-            can_fragment,
-        } => {
+        MtuSubject::Tunnel { limit, can_fragment } => {
             let mtu = requested.filter(|mtu| can_fragment || *mtu < limit.mtu);
             let mtu = mtu.unwrap_or(limit.mtu).min(max_mtu);
             Some(TunnelMtuLimit { mtu, ..limit })
@@ -99,10 +93,7 @@ pub fn choose_mtus(limits: &MtuLimits, subject: MtuSubject, requested: Option<u3
     let ignores_tunnels =
         is_foreign || (narrowest_card.is_some() && !tunnels().any(|tunnel| tunnel.is_rigid));
     let lowering_tunnels = tunnels().filter(|_| !ignores_tunnels);
-    let bridge = lowering_tunnels
-        .map(|tunnel| tunnel.mtu)
-        .chain(uplink)
-        .min();
+    let bridge = lowering_tunnels.map(|tunnel| tunnel.mtu).chain(uplink).min();
     let bridge = bridge.unwrap_or(DEFAULT_MTU);
 
     let link = match (subject, new_tunnel) {
@@ -127,10 +118,7 @@ pub fn choose_mtus(limits: &MtuLimits, subject: MtuSubject, requested: Option<u3
 impl MtuLimits {
     /// Returns the limits of an attach point without regard to a bridge's ports.
     pub fn from_attach_point(attach_point: &AttachPoint) -> Self {
-        Self {
-            uplink: attach_point.mtu(),
-            ..Self::default()
-        }
+        Self { uplink: attach_point.mtu(), ..Self::default() }
     }
 
     /// Returns the MTU above which a port would raise somebody else's bridge, because no card holds
@@ -148,9 +136,7 @@ impl MtuLimits {
     /// Returns the MTU to request for a link that follows its network's `--mtu`. A bridge would
     /// silently drop what its cards cannot send, and no macvlan can exceed its parent.
     pub fn cap_network_mtu(&self, record: &AttachmentRecord) -> Option<u32> {
-        let mtu = record
-            .network_mtu()
-            .filter(|_| record.follows_network_mtu())?;
+        let mtu = record.network_mtu().filter(|_| record.follows_network_mtu())?;
         let parent = self.uplink.filter(|_| record.nic.is_some());
         Some(self.cap_by_cards(mtu).min(parent.unwrap_or(u32::MAX)))
     }
@@ -195,10 +181,7 @@ impl MtuLimits {
         let is_set_by_others =
             self.bridge != BridgeMtuControl::Netpipe || !record.kind.has_host_end();
         let uplink = self.uplink.filter(|_| is_set_by_others);
-        let exceeds_uplink = widest_card
-            .into_iter()
-            .chain(uplink)
-            .any(|mtu| record.mtu > mtu);
+        let exceeds_uplink = widest_card.into_iter().chain(uplink).any(|mtu| record.mtu > mtu);
         if record.mtu > self.narrowest_tunnel(vlan) || (requested.is_none() && exceeds_uplink) {
             return chosen;
         }
@@ -218,31 +201,21 @@ pub fn requested_mtu(record: &AttachmentRecord) -> Option<u32> {
 pub fn fit_new_link(limits: &MtuLimits, record: &mut AttachmentRecord) {
     let requested = requested_mtu(record);
     let inherited = limits.cap_network_mtu(record);
-    let chosen = choose_mtus(
-        limits,
-        MtuSubject::Interface(record.access_vlan()),
-        requested.or(inherited),
-    );
+    let chosen =
+        choose_mtus(limits, MtuSubject::Interface(record.access_vlan()), requested.or(inherited));
     if chosen.link != record.mtu {
         record.own_mtu = Some(requested.is_some());
     }
     let wanted = requested.or(inherited.and(record.network_mtu()));
     record.asked_mtu = wanted.filter(|mtu| *mtu > chosen.link);
     record.mtu = chosen.link;
-    record.least_port_mtu = chosen
-        .least_port_mtu()
-        .filter(|_| record.kind.has_host_end());
+    record.least_port_mtu = chosen.least_port_mtu().filter(|_| record.kind.has_host_end());
 }
 
 /// Returns the record of a running link with the MTU `mtu`, and a port that suits the bridge. The
 /// original MTU is remembered for as long as the link is below it.
 pub fn resize_record(limits: &MtuLimits, record: &AttachmentRecord, mtu: u32) -> AttachmentRecord {
-    let port = choose_mtus(
-        limits,
-        MtuSubject::Interface(record.access_vlan()),
-        Some(mtu),
-    )
-    .port;
+    let port = choose_mtus(limits, MtuSubject::Interface(record.access_vlan()), Some(mtu)).port;
     let original_mtu = record.asked_mtu.unwrap_or(record.mtu);
     AttachmentRecord {
         mtu,
@@ -287,9 +260,7 @@ mod tests {
         };
         MtuLimits {
             uplink: is_set.then(|| gen_size(values)),
-            tunnels: (0..values.gen_below(3))
-                .map(|_| gen_tunnel(values))
-                .collect(),
+            tunnels: (0..values.gen_below(3)).map(|_| gen_tunnel(values)).collect(),
             cards,
             bridge,
         }
@@ -344,13 +315,7 @@ mod tests {
                 Some(mtu) => assert!(chosen.link <= mtu),
                 None => {
                     assert!(chosen.link <= chosen.bridge);
-                    assert!(
-                        limits
-                            .cards
-                            .iter()
-                            .max()
-                            .is_none_or(|card| chosen.link <= *card)
-                    );
+                    assert!(limits.cards.iter().max().is_none_or(|card| chosen.link <= *card));
                 }
             }
         });
@@ -362,10 +327,7 @@ mod tests {
             let mut limits = gen_limits(values);
             limits.tunnels.retain(|tunnel| !tunnel.is_rigid);
             let tunnel = MtuSubject::Tunnel {
-                limit: TunnelMtuLimit {
-                    is_rigid: false,
-                    ..gen_tunnel(values)
-                },
+                limit: TunnelMtuLimit { is_rigid: false, ..gen_tunnel(values) },
                 can_fragment: values.gen_bool(),
             };
             let interface = MtuSubject::Interface(gen_vlan(values));
@@ -387,16 +349,9 @@ mod tests {
 
     #[test]
     fn a_gre_trunk_beside_the_hosts_card_lowers_only_the_containers() {
-        let limit = TunnelMtuLimit {
-            mtu: 1454,
-            vlan: None,
-            is_rigid: false,
-        };
-        let mut limits = MtuLimits {
-            cards: vec![1500],
-            tunnels: vec![limit],
-            ..MtuLimits::default()
-        };
+        let limit = TunnelMtuLimit { mtu: 1454, vlan: None, is_rigid: false };
+        let mut limits =
+            MtuLimits { cards: vec![1500], tunnels: vec![limit], ..MtuLimits::default() };
         let mtus = |link, port, bridge| ChosenMtus { link, port, bridge };
         assert_eq!(limits.default_mtus(), mtus(1454, 1500, 1500));
 

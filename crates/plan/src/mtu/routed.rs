@@ -94,61 +94,22 @@ mod tests {
         let subjects = [
             Network { has_ipv6: false },
             Network { has_ipv6: true },
-            Route {
-                peer_mtu: 1300,
-                is_ipv6: false,
-            },
-            Route {
-                peer_mtu: 1300,
-                is_ipv6: true,
-            },
+            Route { peer_mtu: 1300, is_ipv6: false },
+            Route { peer_mtu: 1300, is_ipv6: true },
             RoutedVxlan,
             Layer2Vxlan,
             OuterTunnel { peer_mtu: 1400 },
             Uplink,
         ];
         for (transport, is_ipv6, mtu, mtus) in [
-            (
-                Vxlan,
-                false,
-                9000,
-                [8950, 8950, 1250, 1280, 8950, 9000, 1400, 8950],
-            ),
-            (
-                Vxlan,
-                true,
-                1280,
-                [1210, 1210, 1210, 1280, 1280, 9000, 1280, 1500],
-            ),
-            (
-                Gre,
-                false,
-                1500,
-                [1422, 1422, 1222, 1280, 1422, 9000, 1372, 1500],
-            ),
-            (
-                Wireguard,
-                false,
-                1500,
-                [1390, 1390, 1190, 1280, 1390, 9000, 1340, 1500],
-            ),
-            (
-                Wireguard,
-                true,
-                1280,
-                [1150, 1280, 1150, 1280, 1280, 9000, 1200, 1500],
-            ),
+            (Vxlan, false, 9000, [8950, 8950, 1250, 1280, 8950, 9000, 1400, 8950]),
+            (Vxlan, true, 1280, [1210, 1210, 1210, 1280, 1280, 9000, 1280, 1500]),
+            (Gre, false, 1500, [1422, 1422, 1222, 1280, 1422, 9000, 1372, 1500]),
+            (Wireguard, false, 1500, [1390, 1390, 1190, 1280, 1390, 9000, 1340, 1500]),
+            (Wireguard, true, 1280, [1150, 1280, 1150, 1280, 1280, 9000, 1200, 1500]),
         ] {
-            let path = FabricPath {
-                transport,
-                is_ipv6,
-                mtu,
-            };
-            assert_eq!(
-                subjects.map(|subject| path.choose_mtu(subject)),
-                mtus,
-                "{path:?}"
-            );
+            let path = FabricPath { transport, is_ipv6, mtu };
+            assert_eq!(subjects.map(|subject| path.choose_mtu(subject)), mtus, "{path:?}");
         }
     }
 }

@@ -61,10 +61,7 @@ pub fn fit_unbound_tunnel_port(limits: &MtuLimits, record: &mut TunnelRecord) {
         return;
     }
     let subject = MtuSubject::Tunnel {
-        limit: TunnelMtuLimit {
-            is_rigid: false,
-            ..tunnel_to_limit(record)
-        },
+        limit: TunnelMtuLimit { is_rigid: false, ..tunnel_to_limit(record) },
         can_fragment: true,
     };
     let port_mtu = choose_mtus(limits, subject, Some(record.mtu)).port;

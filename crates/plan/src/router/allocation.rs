@@ -41,17 +41,11 @@ pub fn find_free_subnet_for_new_network(
     used: &[IpNetwork],
     seed: &str,
 ) -> Option<IpNetwork> {
-    if ipv6 {
-        find_free_ipv6_subnet(used, seed)
-    } else {
-        find_free_ipv4_subnet(used)
-    }
+    if ipv6 { find_free_ipv6_subnet(used, seed) } else { find_free_ipv4_subnet(used) }
 }
 
 fn is_subnet_free(subnet: IpNetwork, used: &[IpNetwork]) -> bool {
-    !used
-        .iter()
-        .any(|used_subnet| subnets_overlap(*used_subnet, subnet))
+    !used.iter().any(|used_subnet| subnets_overlap(*used_subnet, subnet))
 }
 
 fn find_free_ipv4_subnet(used: &[IpNetwork]) -> Option<IpNetwork> {
@@ -135,10 +129,8 @@ pub fn choose_tenant_number(
             REUSE_DELAY_SECS / 60
         )));
     }
-    Err(
-        Error::conflict(format!("the limit of {MAX_TENANTS} tenants is reached"))
-            .with_hint("see `netpipe tenant list`"),
-    )
+    Err(Error::conflict(format!("the limit of {MAX_TENANTS} tenants is reached"))
+        .with_hint("see `netpipe tenant list`"))
 }
 
 /// Returns the segment number of a tenant's layer 2 network: its existing number, or else the
@@ -306,8 +298,7 @@ pub fn first_overlapping_subnets(
     subnets: &[IpNetwork],
     others: &[IpNetwork],
 ) -> Option<(IpNetwork, IpNetwork)> {
-    let mut pairs = subnets
-        .iter()
-        .flat_map(|subnet| others.iter().map(move |other| (*subnet, *other)));
+    let mut pairs =
+        subnets.iter().flat_map(|subnet| others.iter().map(move |other| (*subnet, *other)));
     pairs.find(|(subnet, other)| subnets_overlap(*subnet, *other))
 }

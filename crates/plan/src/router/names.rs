@@ -100,9 +100,7 @@ pub fn router_owner_mark(tenant: &TenantName, store: StoreId) -> String {
 }
 
 pub fn parse_router_owner_mark(alias: &str) -> Option<(StoreId, TenantName)> {
-    let rest = alias
-        .strip_prefix(OWNER_MARK_PREFIX)?
-        .strip_prefix("router:")?;
+    let rest = alias.strip_prefix(OWNER_MARK_PREFIX)?.strip_prefix("router:")?;
     let (store, tenant) = rest.split_once(':')?;
     Some((store.parse().ok()?, tenant.parse().ok()?))
 }
@@ -186,9 +184,7 @@ pub fn is_uplink_vlan_tunnel_or_bridge(name: &str) -> bool {
 /// Returns whether a link name is that of a tunnel to other hosts, in a tenant's router or in the
 /// hub.
 pub fn is_tunnel_ifname(name: &str) -> bool {
-    ["npx", "npw", "npg"]
-        .iter()
-        .any(|stem| is_prefix_plus_digits(name, stem))
+    ["npx", "npw", "npg"].iter().any(|stem| is_prefix_plus_digits(name, stem))
 }
 
 pub fn is_vlan_link_ifname(name: &str) -> bool {
@@ -269,10 +265,7 @@ pub fn uplink_address_pair(tenant_number: u16, family: IpFamily) -> [IpNetwork; 
             let ip = Ipv6Addr::from_bits(UPLINK_BASE_V6.to_bits() + u128::from(offset));
             build_ip_network(ip.into(), 127)
         } else {
-            build_ip_network(
-                Ipv4Addr::from_bits(UPLINK_BASE_V4.to_bits() + offset).into(),
-                31,
-            )
+            build_ip_network(Ipv4Addr::from_bits(UPLINK_BASE_V4.to_bits() + offset).into(), 31)
         }
     })
 }

@@ -55,11 +55,8 @@ pub struct DesiredOverlayLink {
 
 impl LocalOverlayConfig {
     pub fn choose_mtu(&self, subject: RoutedMtuSubject) -> u32 {
-        let path = FabricPath {
-            transport: self.transport,
-            is_ipv6: self.local.is_ipv6(),
-            mtu: self.mtu,
-        };
+        let path =
+            FabricPath { transport: self.transport, is_ipv6: self.local.is_ipv6(), mtu: self.mtu };
         path.choose_mtu(subject)
     }
 
@@ -70,10 +67,7 @@ impl LocalOverlayConfig {
 
     /// Returns the largest packet that reaches a host whose underlay MTU is `peer_mtu`.
     pub fn inner_mtu_to_peer(&self, peer_mtu: u32) -> u32 {
-        self.choose_mtu(RoutedMtuSubject::Route {
-            peer_mtu,
-            is_ipv6: false,
-        })
+        self.choose_mtu(RoutedMtuSubject::Route { peer_mtu, is_ipv6: false })
     }
 
     pub fn find_own_host_records<'h>(
@@ -81,9 +75,7 @@ impl LocalOverlayConfig {
         hosts: &'h FabricHosts,
     ) -> Option<&'h (NodeRecord, VtepRecord)> {
         let FabricHosts(records_by_name) = hosts;
-        records_by_name
-            .values()
-            .find(|(node, _vtep)| node.number == self.number)
+        records_by_name.values().find(|(node, _vtep)| node.number == self.number)
     }
 
     pub fn peer_hosts<'h>(
@@ -92,9 +84,7 @@ impl LocalOverlayConfig {
     ) -> impl Iterator<Item = &'h (NodeRecord, VtepRecord)> + use<'h> {
         let own_number = self.number;
         let FabricHosts(records_by_name) = hosts;
-        records_by_name
-            .values()
-            .filter(move |(node, _vtep)| node.number != own_number)
+        records_by_name.values().filter(move |(node, _vtep)| node.number != own_number)
     }
 
     /// Returns a host's VXLAN endpoint: its underlay address, or its address inside the GRE or
@@ -187,11 +177,7 @@ impl LocalOverlayConfig {
             let vtep_address = self.vtep_address(node.number, vtep.address);
             objects.push(NetnsConfigObject::Fdb(link.clone(), mac, vtep_address));
 
-            let families: &[IpFamily] = if has_ipv6 {
-                &IpFamily::ALL
-            } else {
-                &[IpFamily::V4]
-            };
+            let families: &[IpFamily] = if has_ipv6 { &IpFamily::ALL } else { &[IpFamily::V4] };
             for &family in families {
                 let next_hop = names::overlay_next_hop_ip_of_host(node.number, family);
                 objects.push(NetnsConfigObject::Neighbour(link.clone(), next_hop, mac));
@@ -220,15 +206,10 @@ impl LocalOverlayConfig {
         ip: IpAddr,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> StaticRoute<IfName> {
-        let mtu = self.choose_mtu(RoutedMtuSubject::Route {
-            peer_mtu: vtep.mtu,
-            is_ipv6: ip.is_ipv6(),
-        });
+        let mtu =
+            self.choose_mtu(RoutedMtuSubject::Route { peer_mtu: vtep.mtu, is_ipv6: ip.is_ipv6() });
         StaticRoute {
-            via: Some(names::overlay_next_hop_ip_of_host(
-                node.number,
-                IpFamily::from_ip(ip),
-            )),
+            via: Some(names::overlay_next_hop_ip_of_host(node.number, IpFamily::from_ip(ip))),
             to: ip.into(),
             link: Some(names::routed_vxlan_ifname()),
             // The route needs its own MTU only if the path to that host is narrower than the VXLAN

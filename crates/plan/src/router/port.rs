@@ -53,10 +53,7 @@ pub fn desired_objects_for_container_port(
 }
 
 pub fn port_master_and_up_objects(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {
-    [
-        NetnsConfigObject::Master(port.clone(), bridge.clone()),
-        NetnsConfigObject::Up(port.clone()),
-    ]
+    [NetnsConfigObject::Master(port.clone(), bridge.clone()), NetnsConfigObject::Up(port.clone())]
 }
 
 pub fn build_route_object(

@@ -28,11 +28,8 @@ impl DnatPortMapKind {
         for family in IpFamily::ALL {
             for by_address in [false, true] {
                 let kind = Self { family, by_address };
-                let key_types: Vec<_> = kind
-                    .key_fields()
-                    .into_iter()
-                    .map(SetKeyField::key_type)
-                    .collect();
+                let key_types: Vec<_> =
+                    kind.key_fields().into_iter().map(SetKeyField::key_type).collect();
                 let value_types = [NftDataType::Address(family), NftDataType::Port];
                 maps.push(NftSet::new(kind.nft_map_name(), &key_types, &value_types));
             }
@@ -52,15 +49,9 @@ impl DnatPortMapKind {
     }
 
     fn key_fields(self) -> Vec<SetKeyField> {
-        let mut key = vec![
-            SetKeyField::Protocol,
-            SetKeyField::Port(PacketSide::Destination),
-        ];
+        let mut key = vec![SetKeyField::Protocol, SetKeyField::Port(PacketSide::Destination)];
         if self.by_address {
-            key.insert(
-                0,
-                SetKeyField::Address(self.family, PacketSide::Destination),
-            );
+            key.insert(0, SetKeyField::Address(self.family, PacketSide::Destination));
         }
         key
     }
@@ -99,10 +90,7 @@ impl PortForward {
         let mut key = Vec::from_iter(self.address.map(NftValue::Address));
         key.push(NftValue::Protocol(self.transport as u8));
         key.push(NftValue::Port(self.port));
-        let value = [
-            NftValue::Address(self.to.ip()),
-            NftValue::Port(self.to.port()),
-        ];
+        let value = [NftValue::Address(self.to.ip()), NftValue::Port(self.to.port())];
         SetElement::new(self.dnat_map().nft_map_name(), &key, &value)
     }
 

@@ -29,23 +29,14 @@ pub fn with_free_tenant_and_segment_numbers(
         others.partition(|other| other.spec.tenant.as_ref() == Some(tenant));
     // A tenant that the store already has keeps the store's number.
     let is_new_tenant = same_tenant.is_empty();
-    let is_number_taken = other_tenants
-        .iter()
-        .any(|other| other.router == record.router);
+    let is_number_taken = other_tenants.iter().any(|other| other.router == record.router);
     let can_keep_number = is_new_tenant && record.router.is_some() && !is_number_taken;
     if !can_keep_number {
-        record.router = Some(allocation::choose_tenant_number(
-            tenant,
-            networks,
-            tenant_numbers,
-        )?);
+        record.router = Some(allocation::choose_tenant_number(tenant, networks, tenant_numbers)?);
     }
 
     let used_segments = BTreeSet::from_iter(same_tenant.iter().filter_map(|other| other.segment));
-    if record
-        .segment
-        .is_none_or(|segment| used_segments.contains(&segment))
-    {
+    if record.segment.is_none_or(|segment| used_segments.contains(&segment)) {
         record.segment = allocation::choose_layer2_segment_number(name, &record.spec, networks);
     }
     Ok(record)

@@ -60,11 +60,7 @@ impl StaleServiceFlows {
     pub fn affected_ip_families(&self) -> BTreeSet<IpFamily> {
         let addresses = self.left_addresses.iter().map(|(address, _)| *address);
         let backends = self.left_ports.iter().map(|(_, _, backend)| backend.ip());
-        addresses
-            .chain(backends)
-            .chain(self.first_served.clone())
-            .map(IpFamily::from_ip)
-            .collect()
+        addresses.chain(backends).chain(self.first_served.clone()).map(IpFamily::from_ip).collect()
     }
 
     /// Returns whether the connection to `destination`, whose replies come from `reply_source`, is
@@ -81,12 +77,8 @@ impl StaleServiceFlows {
             return self.first_served.contains(&destination.ip());
         }
         let backend = reply_source;
-        let has_left_address = self
-            .left_addresses
-            .contains(&(destination.ip(), backend.ip()));
-        let has_left_port = self
-            .left_ports
-            .contains(&(protocol, destination.port(), backend));
+        let has_left_address = self.left_addresses.contains(&(destination.ip(), backend.ip()));
+        let has_left_port = self.left_ports.contains(&(protocol, destination.port(), backend));
         has_left_address || has_left_port
     }
 }

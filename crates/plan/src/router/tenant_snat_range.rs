@@ -47,14 +47,9 @@ impl TenantSnatRange {
     /// Chooses the first private range that overlaps none of `used`, or else the link-local range.
     pub fn choose_unused(used: &[IpNetwork]) -> Self {
         let is_free = |range: &Self| {
-            !used
-                .iter()
-                .any(|subnet| subnets_overlap(*subnet, range.subnet(IpFamily::V4)))
+            !used.iter().any(|subnet| subnets_overlap(*subnet, range.subnet(IpFamily::V4)))
         };
-        Self::private_candidates()
-            .into_iter()
-            .find(is_free)
-            .unwrap_or(Self::LINK_LOCAL)
+        Self::private_candidates().into_iter().find(is_free).unwrap_or(Self::LINK_LOCAL)
     }
 
     pub fn is_private(self) -> bool {
@@ -98,11 +93,7 @@ impl TenantSnatRange {
         let [_host_end, router] = names::uplink_address_pair(number, IpFamily::V4);
         let to = self.tenant_address(number, IpFamily::V4);
         let link = names::host_uplink_ifname(number);
-        Some(port::build_route_object(
-            to.into(),
-            Some(&link),
-            Some(router.ip()),
-        ))
+        Some(port::build_route_object(to.into(), Some(&link), Some(router.ip())))
     }
 }
 
@@ -143,12 +134,8 @@ impl FromStr for TenantSnatRange {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let mut candidates = Self::private_candidates()
-            .into_iter()
-            .chain([Self::LINK_LOCAL]);
-        candidates
-            .find(|range| range.subnet(IpFamily::V4).to_string() == text)
-            .ok_or(())
+        let mut candidates = Self::private_candidates().into_iter().chain([Self::LINK_LOCAL]);
+        candidates.find(|range| range.subnet(IpFamily::V4).to_string() == text).ok_or(())
     }
 }
 
@@ -158,9 +145,7 @@ mod tests {
 
     fn choose_range_as_text(used: &[&str]) -> String {
         let used = Vec::from_iter(used.iter().map(|text| text.parse().unwrap()));
-        TenantSnatRange::choose_unused(&used)
-            .subnet(IpFamily::V4)
-            .to_string()
+        TenantSnatRange::choose_unused(&used).subnet(IpFamily::V4).to_string()
     }
 
     #[test]
@@ -170,14 +155,8 @@ mod tests {
             "172.16.192.0/18"
         );
         assert_eq!(choose_range_as_text(&["172.16.0.0/16"]), "10.251.192.0/18");
-        assert_eq!(
-            choose_range_as_text(&["10.251.255.1", "172.16.0.0/12"]),
-            "10.173.192.0/18"
-        );
-        assert_eq!(
-            choose_range_as_text(&["10.0.0.0/8", "172.16.0.0/12"]),
-            "169.254.64.0/18"
-        );
+        assert_eq!(choose_range_as_text(&["10.251.255.1", "172.16.0.0/12"]), "10.173.192.0/18");
+        assert_eq!(choose_range_as_text(&["10.0.0.0/8", "172.16.0.0/12"]), "169.254.64.0/18");
     }
 
     #[test]

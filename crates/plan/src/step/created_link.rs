@@ -19,12 +19,11 @@ pub fn find_created_link(step: &Step) -> Option<&IfName> {
         Step::Ovs(OvsStep::AddBridge { bridge, .. }) => (&bridge.name, bridge.mtu),
         Step::Nic(NicSubinterfaceStep::AddVlan(vlan)) => (&vlan.name, None),
         Step::Router(_, step) => match &**step {
-            RouterStep::AddPort {
-                side: NetnsSide::Host,
-                name,
-                mtu,
-                ..
-            } if names::is_vlan_link_ifname(name.as_str()) => (name, Some(*mtu)),
+            RouterStep::AddPort { side: NetnsSide::Host, name, mtu, .. }
+                if names::is_vlan_link_ifname(name.as_str()) =>
+            {
+                (name, Some(*mtu))
+            }
             _ => return None,
         },
         _ => return None,
@@ -62,11 +61,7 @@ pub(super) fn format_closing_commands(step: &Step, plan: &[Step]) -> Vec<String>
         return Vec::new();
     }
     vec![
-        command!("sysctl -w")
-            .quoted(&format!("net/ipv4/conf/{name}/rp_filter=2"))
-            .into(),
-        command!("sysctl -w")
-            .quoted(&format!("net/ipv6/conf/{name}/disable_ipv6=1"))
-            .into(),
+        command!("sysctl -w").quoted(&format!("net/ipv4/conf/{name}/rp_filter=2")).into(),
+        command!("sysctl -w").quoted(&format!("net/ipv6/conf/{name}/disable_ipv6=1")).into(),
     ]
 }

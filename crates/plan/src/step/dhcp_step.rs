@@ -77,10 +77,8 @@ impl AcceptRaConfig {
     /// Returns the link's IPv6 sysctls for this configuration, in the order in which to write them.
     pub fn sysctl_values(&self) -> Vec<(&'static str, String)> {
         let flag = |on: bool| u8::from(on).to_string();
-        let mut settings = vec![
-            ("autoconf", flag(self.autoconf)),
-            ("accept_ra_defrtr", flag(self.default_route)),
-        ];
+        let mut settings =
+            vec![("autoconf", flag(self.autoconf)), ("accept_ra_defrtr", flag(self.default_route))];
         if self.default_route
             && let Some(metric) = self.metric
         {
@@ -132,11 +130,9 @@ impl DhcpStep {
             Self::Ask(request) if request.kind == LeaseKind::Slaac => None,
             Self::Ask(request) => Some(Step::Dhcp(Self::Forget(request.clone()))),
             Self::Follow(config) => Some(Step::Dhcp(Self::Ignore(config.clone()))),
-            Self::SetAddress(address) if !address.replace => Some(Step::new_delete_address(
-                NetnsSide::Target,
-                &address.dev,
-                address.ip,
-            )),
+            Self::SetAddress(address) if !address.replace => {
+                Some(Step::new_delete_address(NetnsSide::Target, &address.dev, address.ip))
+            }
             Self::Forget(_) | Self::Release(_) | Self::Ignore(_) | Self::SetAddress(_) => None,
         }
     }
@@ -160,9 +156,7 @@ impl DhcpStep {
 }
 
 fn format_address_command(address: &AddressWithLifetimes, enter: &NsenterPrefix) -> String {
-    let AddressWithLifetimes {
-        dev, ip, replace, ..
-    } = address;
+    let AddressWithLifetimes { dev, ip, replace, .. } = address;
     let format_lifetime = |seconds| match seconds {
         INFINITE_LEASE_SECS => "forever".to_owned(),
         seconds => seconds.to_string(),
@@ -173,10 +167,7 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &NsenterPrefix)
     let preferred = format_lifetime(address.preferred);
     let flags = ip_address_add_flags(*ip);
     let lifetimes = command!("valid_lft", valid, "preferred_lft", preferred);
-    run_in(
-        enter,
-        &command!("ip address", verb, ip, ..flags, "dev", dev, ..lifetimes),
-    )
+    run_in(enter, &command!("ip address", verb, ip, ..flags, "dev", dev, ..lifetimes))
 }
 
 fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &NsenterPrefix) -> String {
@@ -191,10 +182,7 @@ fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &Nsenter
         LeaseKind::Dhcp => {
             // 0x3d is DHCP option 61, the client identifier.
             let id = format!("0x3d:{}", format_client_id_hex(&client.id));
-            let hostname = client
-                .hostname
-                .as_ref()
-                .map(|name| format!("hostname:{name}"));
+            let hostname = client.hostname.as_ref().map(|name| format!("hostname:{name}"));
             command!("udhcpc -i", dev, "-n -q -t", seconds, "-T 1 -x", id)
                 .option("-x", hostname)
                 .option("-r", find_requested_ip(request.previous_lease.as_ref()))

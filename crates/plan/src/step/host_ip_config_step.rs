@@ -102,30 +102,16 @@ impl HostIpConfigStep {
         Some(match self.clone() {
             Self::AddAddress { dev, address } => Self::DelAddress { dev, address },
             Self::DelAddress { dev, address } => Self::AddAddress { dev, address },
-            Self::SetPrefix { dev, ip, before } => Self::SetPrefix {
-                dev,
-                ip: before,
-                before: ip,
-            },
+            Self::SetPrefix { dev, ip, before } => Self::SetPrefix { dev, ip: before, before: ip },
             Self::AddRoute { dev, route } => Self::DelRoute { dev, route },
             Self::DelRoute { dev, route } => Self::AddRoute { dev, route },
             Self::AddNeighbour { dev, neighbour } => Self::DelNeighbour { dev, neighbour },
             Self::DelNeighbour { dev, neighbour } => Self::AddNeighbour { dev, neighbour },
-            Self::SetMac {
-                name,
-                mac: before,
-                before: mac,
-            } => Self::SetMac { name, mac, before },
+            Self::SetMac { name, mac: before, before: mac } => Self::SetMac { name, mac, before },
             Self::SetAdmin { name, up } => Self::SetAdmin { name, up: !up },
-            Self::LimitMtu {
-                bridge,
-                mtu,
-                before,
-            } => Self::RestoreMtu {
-                bridge,
-                limited: mtu,
-                before,
-            },
+            Self::LimitMtu { bridge, mtu, before } => {
+                Self::RestoreMtu { bridge, limited: mtu, before }
+            }
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::RenewAddress { .. }
@@ -169,23 +155,14 @@ impl HostIpConfigStep {
             Self::RestoreMtu { bridge, before, .. } => {
                 command!("ip link set", bridge, "mtu", before).to_string()
             }
-            Self::Confirm {
-                dev,
-                queries,
-                seconds,
-                ..
-            } => join_lines(queries.iter().map(|query| match query.neighbour {
-                IpAddr::V4(v4) => command!(
-                    "arping -q -f -w",
-                    seconds,
-                    "-I",
-                    dev,
-                    "-s",
-                    query.source,
-                    v4
-                ),
-                IpAddr::V6(v6) => command!("ndisc6 -q -1 -w", format!("{seconds}000"), v6, dev),
-            })),
+            Self::Confirm { dev, queries, seconds, .. } => {
+                join_lines(queries.iter().map(|query| match query.neighbour {
+                    IpAddr::V4(v4) => {
+                        command!("arping -q -f -w", seconds, "-I", dev, "-s", query.source, v4)
+                    }
+                    IpAddr::V6(v6) => command!("ndisc6 -q -1 -w", format!("{seconds}000"), v6, dev),
+                }))
+            }
             Self::Announce { dev, addresses, .. } => {
                 format_announce_commands(NsenterPrefix::NONE, dev, addresses)
             }
@@ -205,16 +182,9 @@ pub(super) fn format_neighbour_addition(
     StaticNeighbour { ip, mac }: &StaticNeighbour,
 ) -> String {
     match mac {
-        Some(mac) => command!(
-            "ip neigh replace",
-            ip,
-            "lladdr",
-            mac,
-            "dev",
-            dev,
-            "nud permanent"
-        )
-        .into(),
+        Some(mac) => {
+            command!("ip neigh replace", ip, "lladdr", mac, "dev", dev, "nud permanent").into()
+        }
         None => command!("ip neigh add proxy", ip, "dev", dev).into(),
     }
 }

@@ -34,26 +34,11 @@ impl IpoibStep {
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
         match self {
             Self::Add(child) => {
-                let IpoibChild {
-                    ifname,
-                    parent,
-                    mtu,
-                    ipoib,
-                    ..
-                } = child;
+                let IpoibChild { ifname, parent, mtu, ipoib, .. } = child;
                 let netns = enter.netns_path();
-                command!(
-                    "ip link add link",
-                    parent,
-                    "name",
-                    ifname,
-                    "netns",
-                    ..netns,
-                    "mtu",
-                    mtu
-                )
-                .words(split_words(ipoib))
-                .into()
+                command!("ip link add link", parent, "name", ifname, "netns", ..netns, "mtu", mtu)
+                    .words(split_words(ipoib))
+                    .into()
             }
             Self::Del(child) => run_in(enter, &command!("ip link del", child.ifname)),
         }

@@ -243,41 +243,23 @@ impl Step {
     }
 
     pub fn new_set_mtu(side: NetnsSide, name: &IfName, mtu: u32, before: u32) -> Self {
-        Self::SetMtu {
-            side,
-            name: name.clone(),
-            mtu,
-            before,
-        }
+        Self::SetMtu { side, name: name.clone(), mtu, before }
     }
 
     pub fn new_set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
-        Self::SetMaster {
-            name: name.clone(),
-            master: master.cloned(),
-            before: before.cloned(),
-        }
+        Self::SetMaster { name: name.clone(), master: master.cloned(), before: before.cloned() }
     }
 
     /// Creates a step that gives a link without an alias the alias `mark`, by which netpipe
     /// recognises its own links. For a link that was created in its mark's interface group, use
     /// `new_mark_created_link`.
     pub fn new_set_owner_mark(side: NetnsSide, name: &IfName, mark: String) -> Self {
-        Self::SetAlias {
-            side,
-            name: name.clone(),
-            alias: mark,
-            before: String::new(),
-        }
+        Self::SetAlias { side, name: name.clone(), alias: mark, before: String::new() }
     }
 
     pub fn new_set_sysctl(side: NetnsSide, setting: Sysctl, before: &str) -> Self {
         let before = before.to_owned();
-        Self::SetSysctl {
-            side,
-            setting,
-            before,
-        }
+        Self::SetSysctl { side, setting, before }
     }
 
     /// Creates a step that gives a link the alias `mark`, and takes the link out of the interface
@@ -288,11 +270,7 @@ impl Step {
     }
 
     pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeOrPortFlag) -> Self {
-        Self::SetFlag {
-            name: name.clone(),
-            flag,
-            on: true,
-        }
+        Self::SetFlag { name: name.clone(), flag, on: true }
     }
 
     pub fn new_add_address(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
@@ -318,25 +296,18 @@ impl Step {
             | Self::DelUnusedPortTable(_)
             | Self::SetSysctl { .. } => swapped,
             // Go back to the port's previous rules. If it had none, there is no undo.
-            Self::SecurePort { port, before } => Self::SecurePort {
-                port: before?,
-                before: Some(port),
-            },
+            Self::SecurePort { port, before } => {
+                Self::SecurePort { port: before?, before: Some(port) }
+            }
             Self::UnsecurePort(port) => Self::SecurePort { port, before: None },
             Self::SetSnooping { name, on } => Self::SetSnooping { name, on: !on },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
-            Self::SetFlag { name, flag, on } => Self::SetFlag {
-                name,
-                flag,
-                on: !on,
-            },
+            Self::SetFlag { name, flag, on } => Self::SetFlag { name, flag, on: !on },
             // The rollback has already cleared the bridge's alias, so identify the bridge by its
             // MAC.
-            Self::AddBridge { name, mac, .. } => Self::DelUnusedBridge {
-                name,
-                mac: Some(mac),
-                mark: String::new(),
-            },
+            Self::AddBridge { name, mac, .. } => {
+                Self::DelUnusedBridge { name, mac: Some(mac), mark: String::new() }
+            }
             // The rollback has already cleared any alias of the link, so identify the link by its
             // MAC.
             Self::AddVeth(pair) => Self::DelLink {
@@ -389,9 +360,7 @@ impl Step {
             Self::SetMtu { mtu, before, .. } => swap(mtu, before),
             Self::SetMac { mac, before, .. } => swap(mac, before),
             Self::Rename { name, before } => swap(name, before),
-            Self::SetSysctl {
-                setting, before, ..
-            } => swap(&mut setting.value, before),
+            Self::SetSysctl { setting, before, .. } => swap(&mut setting.value, before),
             _ => {}
         }
         step
@@ -407,21 +376,14 @@ mod tests {
     #[test]
     fn what_is_undone_twice_is_done() {
         let name: IfName = "eth1".parse().unwrap();
-        let mode_settings = |mode: &str| MacvlanOrIpvlanMode {
-            mode: mode.parse().unwrap(),
-            sources: Vec::new(),
-        };
+        let mode_settings =
+            |mode: &str| MacvlanOrIpvlanMode { mode: mode.parse().unwrap(), sources: Vec::new() };
         let vlans = |text: &str| PortVlans::from(&text.parse().unwrap());
 
         let steps = [
             Step::new_add_address(NetnsSide::Target, &name, "10.0.0.5/24".parse().unwrap()),
             Step::new_set_sysctl(NetnsSide::Target, Sysctl::new("net/a/b", "1"), "0"),
-            Step::SetMtu {
-                side: NetnsSide::Host,
-                name: name.clone(),
-                mtu: 9000,
-                before: 1500,
-            },
+            Step::SetMtu { side: NetnsSide::Host, name: name.clone(), mtu: 9000, before: 1500 },
             Step::Nic(NicSubinterfaceStep::Mark {
                 side: NetnsSide::Target,
                 name: name.clone(),

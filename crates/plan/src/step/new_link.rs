@@ -66,9 +66,7 @@ impl NewTargetLink {
     }
 
     pub fn to_shell_command(&self, enter: &NsenterPrefix) -> String {
-        let Self {
-            ifname, mtu, spec, ..
-        } = self;
+        let Self { ifname, mtu, spec, .. } = self;
         let netns = enter.netns_path();
         let parent = match spec {
             DummyOrSubinterfaceSpec::Dummy => None,

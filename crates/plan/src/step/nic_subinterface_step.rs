@@ -102,22 +102,15 @@ impl NicSubinterfaceStep {
     pub fn inverse(&self) -> Option<crate::Step> {
         use crate::Step;
         Some(match self.clone() {
-            Self::AddVlan(vlan) => Step::Nic(Self::DelUnusedVlan {
-                name: vlan.name,
-                mark: vlan.mark,
-            }),
+            Self::AddVlan(vlan) => {
+                Step::Nic(Self::DelUnusedVlan { name: vlan.name, mark: vlan.mark })
+            }
             Self::AddShim { shim } => teardown::delete_host_shim_step(&shim),
             Self::Mark { side, name, mark } => Step::Nic(Self::Unmark { side, name, mark }),
             Self::Unmark { side, name, mark } => Step::Nic(Self::Mark { side, name, mark }),
-            Self::SetMode {
-                name,
-                desired: before,
-                before: desired,
-            } => Step::Nic(Self::SetMode {
-                name,
-                desired,
-                before,
-            }),
+            Self::SetMode { name, desired: before, before: desired } => {
+                Step::Nic(Self::SetMode { name, desired, before })
+            }
             Self::AddHostRoute(route) => Step::Nic(Self::DelHostRoute(route)),
             Self::DelHostRoute(route) => Step::Nic(Self::AddHostRoute(route)),
             Self::DelUnusedVlan { .. } | Self::AddProxy { .. } => return None,
@@ -142,11 +135,9 @@ impl NicSubinterfaceStep {
                 .option("address", shim.mac)
                 .words(format_type_and_mode_args(shim.mode, &[]))
                 .into(),
-            Self::Mark { side, name, mark } => run_on(
-                *side,
-                enter,
-                &command!("ip link set", name, "alias").quoted(mark),
-            ),
+            Self::Mark { side, name, mark } => {
+                run_on(*side, enter, &command!("ip link set", name, "alias").quoted(mark))
+            }
             Self::Unmark { side, name, .. } => {
                 run_on(*side, enter, &command!("ip link set", name, "alias ''"))
             }
@@ -166,15 +157,7 @@ impl NicSubinterfaceStep {
 fn format_host_route_commands(route: &HostRouteToContainer, verb: &str) -> String {
     let HostRouteToContainer { dev, ip, mac, .. } = route;
     let neighbour = mac.map(|mac| match verb {
-        "add" => command!(
-            "ip neigh replace",
-            ip,
-            "lladdr",
-            mac,
-            "dev",
-            dev,
-            "nud permanent"
-        ),
+        "add" => command!("ip neigh replace", ip, "lladdr", mac, "dev", dev, "nud permanent"),
         _ => command!("ip neigh del", ip, "dev", dev),
     });
     let source = route.source.filter(|_| verb == "add");

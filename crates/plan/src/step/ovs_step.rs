@@ -69,7 +69,9 @@ pub enum OvsStep {
     },
     /// Disables checksum offload on this link of the target. A userspace datapath reads frames as
     /// they are, so a checksum left for hardware would never be filled in.
-    DisableChecksumOffload { dev: IfName },
+    DisableChecksumOffload {
+        dev: IfName,
+    },
 }
 
 impl OvsStep {
@@ -82,38 +84,18 @@ impl OvsStep {
                 mark: bridge.mark,
                 only_unused: true,
             }),
-            Self::MarkBridge {
-                db,
-                name,
-                mark,
-                before,
-            } => Some(Self::MarkBridge {
-                db,
-                name,
-                mark: before,
-                before: mark,
-            }),
-            Self::SetBridge {
-                db,
-                name,
-                setting,
-                before,
-            } => Some(Self::SetBridge {
-                db,
-                name,
-                setting: before,
-                before: setting,
-            }),
-            Self::AddPort { db, port } => Some(Self::DelPort {
-                db,
-                name: port.name,
-                mark: port.mark,
-            }),
-            Self::SetPort { db, port, before } => Some(Self::SetPort {
-                db,
-                port: before,
-                before: port,
-            }),
+            Self::MarkBridge { db, name, mark, before } => {
+                Some(Self::MarkBridge { db, name, mark: before, before: mark })
+            }
+            Self::SetBridge { db, name, setting, before } => {
+                Some(Self::SetBridge { db, name, setting: before, before: setting })
+            }
+            Self::AddPort { db, port } => {
+                Some(Self::DelPort { db, name: port.name, mark: port.mark })
+            }
+            Self::SetPort { db, port, before } => {
+                Some(Self::SetPort { db, port: before, before: port })
+            }
             Self::DelBridge { .. }
             | Self::DelPort { .. }
             | Self::PinMac { .. }
@@ -125,42 +107,25 @@ impl OvsStep {
         let (db, arguments) = match self {
             Self::AddBridge { db, bridge } => (db, format_add_bridge_args(bridge)),
             Self::DelBridge { db, name, .. } => (db, command!("del-br", name)),
-            Self::MarkBridge { db, name, mark, .. } if mark.is_empty() => (
-                db,
-                command!(
-                    "remove Bridge",
-                    name,
-                    "external_ids",
-                    OWNER_MARK_EXTERNAL_ID
-                ),
-            ),
-            Self::MarkBridge { db, name, mark, .. } => (
-                db,
-                command!("set Bridge", name, ..format_owner_mark_arg(mark)),
-            ),
-            Self::SetBridge {
-                db, name, setting, ..
-            } => (db, format_bridge_setting_args(name, setting)),
-            Self::AddPort { db, port } => (
-                db,
-                command!("add-port", port.bridge, ..format_port_args(port)),
-            ),
+            Self::MarkBridge { db, name, mark, .. } if mark.is_empty() => {
+                (db, command!("remove Bridge", name, "external_ids", OWNER_MARK_EXTERNAL_ID))
+            }
+            Self::MarkBridge { db, name, mark, .. } => {
+                (db, command!("set Bridge", name, ..format_owner_mark_arg(mark)))
+            }
+            Self::SetBridge { db, name, setting, .. } => {
+                (db, format_bridge_setting_args(name, setting))
+            }
+            Self::AddPort { db, port } => {
+                (db, command!("add-port", port.bridge, ..format_port_args(port)))
+            }
             Self::SetPort { db, port, .. } => {
                 let clear = command!("clear Port", port.name, "tag trunks vlan_mode")
                     .words(command!("-- set Port", port.name, "protected=false"));
-                (
-                    db,
-                    command!(..clear, "-- set Port", ..format_port_args(port)),
-                )
+                (db, command!(..clear, "-- set Port", ..format_port_args(port)))
             }
             Self::DelPort { db, name, .. } => (db, command!("del-port", name)),
-            Self::PinMac {
-                bridge,
-                port,
-                vlan,
-                mac,
-                ..
-            } => {
+            Self::PinMac { bridge, port, vlan, mac, .. } => {
                 return command!("ovs-appctl fdb/add", bridge, port, vlan, mac).into();
             }
             Self::DisableChecksumOffload { dev } => {
@@ -173,21 +138,13 @@ impl OvsStep {
 
 fn format_add_bridge_args(bridge: &OvsBridgeConfig) -> ShellCommand {
     let name = &bridge.name;
-    let datapath = bridge
-        .datapath_type
-        .as_ref()
-        .map(|kind| format!("datapath_type={kind}"));
+    let datapath = bridge.datapath_type.as_ref().map(|kind| format!("datapath_type={kind}"));
     let arguments = command!("add-br", name, "-- set Bridge", name, ..datapath)
         .literal_if(bridge.stp, "stp_enable=true")
         .words(format_mac_arg(&bridge.mac))
         .words(format_owner_mark_arg(&bridge.mark));
     match bridge.mtu {
-        Some(mtu) => command!(
-            ..arguments,
-            "-- set Interface",
-            name,
-            format!("mtu_request={mtu}")
-        ),
+        Some(mtu) => command!(..arguments, "-- set Interface", name, format!("mtu_request={mtu}")),
         None => arguments,
     }
 }
@@ -204,27 +161,16 @@ fn format_bridge_setting_args(name: &IfName, setting: &OvsBridgeSetting) -> Shel
 }
 
 fn format_port_args(port: &OvsPortConfig) -> ShellCommand {
-    let OvsPortConfig {
-        name,
-        kind,
-        options,
-        vlan,
-        mark,
-        ..
-    } = port;
+    let OvsPortConfig { name, kind, options, vlan, mark, .. } = port;
 
     let mut columns = vsctl_vlan_column_values(vlan);
     if port.protected {
         columns.push(("protected", "true".into()));
     }
-    let columns = columns
-        .iter()
-        .map(|(column, value)| format!("{column}={value}"));
+    let columns = columns.iter().map(|(column, value)| format!("{column}={value}"));
 
     let kind = kind.as_ref().map(|kind| format!("type={kind}"));
-    let options = options
-        .iter()
-        .map(|(key, value)| format!("options:{key}={value}"));
+    let options = options.iter().map(|(key, value)| format!("options:{key}={value}"));
     let mark = format_owner_mark_arg(mark);
     command!(name, ..columns)
         .append(&mark)
@@ -279,10 +225,7 @@ mod tests {
             (None, " trunks=0"),
             (Some("10"), " tag=10"),
             (Some("trunk:10,20-21"), " vlan_mode=trunk trunks=10,20,21"),
-            (
-                Some("trunk:10,native=5"),
-                " vlan_mode=native-untagged tag=5 trunks=10",
-            ),
+            (Some("trunk:10,native=5"), " vlan_mode=native-untagged tag=5 trunks=10"),
         ] {
             assert_eq!(
                 sample_add_port_step(vlan).to_shell_command(NsenterPrefix::NONE),

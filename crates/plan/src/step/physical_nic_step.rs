@@ -55,13 +55,9 @@ impl PhysicalNicStep {
                 }
             }
             Self::ReturnToHost(nic) => nic.format_return_to_host_commands(enter).join("\n"),
-            Self::Unmark(NicMovedIntoTarget {
-                name,
-                original_state,
-                ..
-            }) => command!("ip link set", name, "alias")
-                .quoted(&original_state.alias)
-                .into(),
+            Self::Unmark(NicMovedIntoTarget { name, original_state, .. }) => {
+                command!("ip link set", name, "alias").quoted(&original_state.alias).into()
+            }
         }
     }
 }
@@ -70,12 +66,7 @@ impl NicMovedIntoTarget {
     /// Returns the commands that restore the NIC on the host. No `enter` means that the NIC
     /// is already on the host, perhaps under another name.
     fn format_return_to_host_commands(&self, enter: &NsenterPrefix) -> Vec<String> {
-        let Self {
-            name,
-            ifname,
-            original_state,
-            ..
-        } = self;
+        let Self { name, ifname, original_state, .. } = self;
         let mut lines = match original_state.radio {
             _ if enter.is_none() && ifname == name => Vec::new(),
             _ if enter.is_none() => {
@@ -85,22 +76,12 @@ impl NicMovedIntoTarget {
                 run_in(enter, &iw_for_radio(radio).literal("set netns 1")),
                 command!("ip link set", ifname, "name", name).to_string(),
             ],
-            None => vec![run_in(
-                enter,
-                &command!("ip link set", ifname, "netns 1 name", name),
-            )],
+            None => vec![run_in(enter, &command!("ip link set", ifname, "netns 1 name", name))],
         };
 
         lines.push(
-            command!(
-                "ip link set",
-                name,
-                "mtu",
-                original_state.mtu,
-                "address",
-                original_state.mac
-            )
-            .to_string(),
+            command!("ip link set", name, "mtu", original_state.mtu, "address", original_state.mac)
+                .to_string(),
         );
         let settings = original_state.settings.iter();
         lines.extend(settings.map(|setting| command!("sysctl -w").quoted(setting).to_string()));

@@ -19,14 +19,8 @@ use netpipe_sys::route::policy_routing::{NonMainTableRoute, SourceRoutingRule};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicyRoutingStep {
-    AddRoute {
-        dev: IfName,
-        route: NonMainTableRoute,
-    },
-    DelRoute {
-        dev: IfName,
-        route: NonMainTableRoute,
-    },
+    AddRoute { dev: IfName, route: NonMainTableRoute },
+    DelRoute { dev: IfName, route: NonMainTableRoute },
     AddRule(SourceRoutingRule),
     DelRule(SourceRoutingRule),
 }
@@ -88,15 +82,9 @@ pub fn plan_route_and_rule_additions(
         })
     };
 
-    let routes = desired_non_main_table_routes(record)
-        .into_iter()
-        .filter(|route| !exists(route));
-    let mut steps: Vec<_> = routes
-        .map(|route| PolicyRoutingStep::AddRoute {
-            dev: dev.clone(),
-            route,
-        })
-        .collect();
+    let routes = desired_non_main_table_routes(record).into_iter().filter(|route| !exists(route));
+    let mut steps: Vec<_> =
+        routes.map(|route| PolicyRoutingStep::AddRoute { dev: dev.clone(), route }).collect();
 
     let sources = record.addresses.iter().map(|address| address.ip());
     let mut rules = desired_source_ip_rules(record, sources);
@@ -124,9 +112,7 @@ pub fn plan_route_and_rule_removals(
 
     let [old_rules, new_rules] = [before, after]
         .map(|record| desired_source_ip_rules(record, record.addresses.iter().map(IpNetwork::ip)));
-    let removed_rules = old_rules
-        .into_iter()
-        .filter(|rule| !new_rules.contains(rule));
+    let removed_rules = old_rules.into_iter().filter(|rule| !new_rules.contains(rule));
     let mut steps: Vec<_> = removed_rules.map(PolicyRoutingStep::DelRule).collect();
 
     // Delete the routes in the reverse of the order in which they were added, so that the subnet
@@ -157,9 +143,7 @@ pub fn reject_route_held_by_other_link(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Result<()> {
-    let link = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
+    let link = netns_state.link(&record.owner.ifname).map(|link| link.index);
 
     for NonMainTableRoute { table, route } in desired_non_main_table_routes(record) {
         let conflicts = |existing: &&NonMainTableRoute| {

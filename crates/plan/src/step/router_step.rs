@@ -131,32 +131,14 @@ impl RouterStep {
 
     fn format_command_without_netns(&self, enter: &NsenterPrefix) -> String {
         match self {
-            Self::AddPort {
-                port,
-                port_mac,
-                side,
-                name,
-                mac,
-                mtu,
-            } => {
+            Self::AddPort { port, port_mac, side, name, mac, mtu } => {
                 // `$$` is the shell's own PID, which names the host's namespace.
-                let netns = if *side == NetnsSide::Host {
-                    command!("$$")
-                } else {
-                    enter.netns_path()
-                };
-                command!(
-                    "ip link add",
-                    port,
-                    "address",
-                    port_mac,
-                    "mtu",
-                    mtu,
-                    "up type veth"
-                )
-                .words(command!("peer name", name, "address", mac, "mtu", mtu))
-                .words(command!("netns", ..netns))
-                .into()
+                let netns =
+                    if *side == NetnsSide::Host { command!("$$") } else { enter.netns_path() };
+                command!("ip link add", port, "address", port_mac, "mtu", mtu, "up type veth")
+                    .words(command!("peer name", name, "address", mac, "mtu", mtu))
+                    .words(command!("netns", ..netns))
+                    .into()
             }
             Self::DelPort(port) => command!("ip link del", port).to_string(),
             Self::AddTunnel(DesiredOverlayLink { name, encap, .. }) => match encap {
@@ -167,11 +149,7 @@ impl RouterStep {
                 ),
                 None => format!("# make the WireGuard link {name}"),
             },
-            Self::SetWireguard {
-                removed_peers,
-                new_peers,
-                ..
-            } => {
+            Self::SetWireguard { removed_peers, new_peers, .. } => {
                 format!(
                     "# set {} peers of WireGuard, and remove {}",
                     new_peers.len(),
@@ -232,18 +210,13 @@ impl ObjectChange {
 fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -> String {
     let verb = change.verb();
     match item {
-        NetnsConfigObject::Setting { key, value, .. } => command!("sysctl -w")
-            .quoted(&format!("{key}={value}"))
-            .into(),
+        NetnsConfigObject::Setting { key, value, .. } => {
+            command!("sysctl -w").quoted(&format!("{key}={value}")).into()
+        }
         NetnsConfigObject::Bridge(link) => match change {
-            ObjectChange::Add => command!(
-                "ip link add",
-                link,
-                "address",
-                ROUTER_PORT_MAC,
-                "type bridge"
-            )
-            .to_string(),
+            ObjectChange::Add => {
+                command!("ip link add", link, "address", ROUTER_PORT_MAC, "type bridge").to_string()
+            }
             ObjectChange::Delete => command!("ip link del", link).to_string(),
         },
         NetnsConfigObject::Master(link, bridge) => match change {
@@ -255,29 +228,12 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
             // not replace the others.
             let appends = change == ObjectChange::Add && *mac == NetnsConfigObject::FLOOD_MAC;
             let fdb_verb = if appends { "append" } else { verb };
-            command!(
-                "bridge fdb",
-                fdb_verb,
-                mac,
-                "dev",
-                link,
-                "dst",
-                to,
-                "self permanent"
-            )
-            .to_string()
+            command!("bridge fdb", fdb_verb, mac, "dev", link, "dst", to, "self permanent")
+                .to_string()
         }
-        NetnsConfigObject::Neighbour(link, ip, mac) => command!(
-            "ip neigh",
-            verb,
-            ip,
-            "lladdr",
-            mac,
-            "dev",
-            link,
-            "nud permanent"
-        )
-        .to_string(),
+        NetnsConfigObject::Neighbour(link, ip, mac) => {
+            command!("ip neigh", verb, ip, "lladdr", mac, "dev", link, "nud permanent").to_string()
+        }
         NetnsConfigObject::Mtu(link, mtu) => command!("ip link set", link, "mtu", mtu).to_string(),
         NetnsConfigObject::NoSnooping(link) => {
             command!("ip link set", link, "type bridge mcast_snooping 0").to_string()
@@ -286,9 +242,9 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
         NetnsConfigObject::Address(link, ip) => {
             command!("ip address", verb, ip, "dev", link).to_string()
         }
-        NetnsConfigObject::Route(route) => format_route_command(verb, route)
-            .literal("proto static")
-            .into(),
+        NetnsConfigObject::Route(route) => {
+            format_route_command(verb, route).literal("proto static").into()
+        }
         NetnsConfigObject::MarkedRoute(mark, route) => {
             let rule = command!("rule", change.rule_verb(), "fwmark", mark, "table", mark);
             format_route_command(verb, route)
@@ -301,10 +257,5 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
 }
 
 fn format_route_command(verb: &str, route: &StaticRoute<IfName>) -> ShellCommand {
-    command!(
-        ..ip_for_family(route.to),
-        "route",
-        verb,
-        ..split_words(route)
-    )
+    command!(..ip_for_family(route.to), "route", verb, ..split_words(route))
 }

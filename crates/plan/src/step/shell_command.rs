@@ -35,13 +35,9 @@ impl Step {
 
     fn format_own_command(&self, enter: &NsenterPrefix) -> String {
         match self {
-            Self::AddBridge {
-                name,
-                mac,
-                mtu,
-                stp,
-                ..
-            } => format_add_bridge(name, *mac, *mtu, *stp),
+            Self::AddBridge { name, mac, mtu, stp, .. } => {
+                format_add_bridge(name, *mac, *mtu, *stp)
+            }
             Self::DelUnusedBridge { name, .. } => command!("ip link del", name).to_string(),
             Self::DelLink { side, name, .. } => {
                 run_on(*side, enter, &command!("ip link del", name))
@@ -51,13 +47,9 @@ impl Step {
             }
             Self::AddVeth(pair) => format_add_veth(pair, enter),
             Self::AddLink(link) => link.to_shell_command(enter),
-            Self::SetAlias {
-                side, name, alias, ..
-            } => run_on(
-                *side,
-                enter,
-                &command!("ip link set", name, "alias").quoted(alias),
-            ),
+            Self::SetAlias { side, name, alias, .. } => {
+                run_on(*side, enter, &command!("ip link set", name, "alias").quoted(alias))
+            }
             Self::SetUp { side, name } => {
                 run_on(*side, enter, &command!("ip link set", name, "up"))
             }
@@ -65,9 +57,9 @@ impl Step {
                 Some(master) => command!("ip link set", name, "master", master).to_string(),
                 None => command!("ip link set", name, "nomaster").to_string(),
             },
-            Self::SetMtu {
-                side, name, mtu, ..
-            } => run_on(*side, enter, &command!("ip link set", name, "mtu", mtu)),
+            Self::SetMtu { side, name, mtu, .. } => {
+                run_on(*side, enter, &command!("ip link set", name, "mtu", mtu))
+            }
             Self::SetSnooping { name, on } => format_set_mcast_snooping(name, *on),
             Self::SetStp { name, on } => {
                 command!("ip link set", name, "type bridge stp_state", u8::from(*on)).to_string()
@@ -78,10 +70,7 @@ impl Step {
             }
             Self::Rename { name, before } => [
                 run_in(enter, &command!("ip link set", before, "name", name)),
-                run_in(
-                    enter,
-                    &command!("ip link property add dev", name, "altname", before),
-                ),
+                run_in(enter, &command!("ip link property add dev", name, "altname", before)),
             ]
             .join(" && "),
             Self::SetSysctl { side, setting, .. } => {
@@ -89,11 +78,7 @@ impl Step {
             }
             Self::AddAddress { side, dev, ip } => {
                 let flags = ip_address_add_flags(*ip);
-                run_on(
-                    *side,
-                    enter,
-                    &command!("ip address add", ip, ..flags, "dev", dev),
-                )
+                run_on(*side, enter, &command!("ip address add", ip, ..flags, "dev", dev))
             }
             Self::DelAddress { side, dev, ip } => {
                 run_on(*side, enter, &command!("ip address del", ip, "dev", dev))
@@ -114,13 +99,9 @@ impl Step {
             Self::DelUnusedPortTable(port) => {
                 format_port_filter_shell_comment("delete any leftover of", port)
             }
-            Self::AwaitForwarding {
-                port,
-                ovs_db: Some(_),
-            } => format!(
-                "# wait for state forwarding: {}",
-                command!("ovs-vsctl list Port", port)
-            ),
+            Self::AwaitForwarding { port, ovs_db: Some(_) } => {
+                format!("# wait for state forwarding: {}", command!("ovs-vsctl list Port", port))
+            }
             Self::AwaitForwarding { port, .. } => {
                 command!("# wait for state forwarding: bridge link show dev", port).to_string()
             }
@@ -146,10 +127,7 @@ impl Step {
 }
 
 pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
-    let lines: Vec<_> = commands
-        .into_iter()
-        .map(|command| command.to_string())
-        .collect();
+    let lines: Vec<_> = commands.into_iter().map(|command| command.to_string()).collect();
     lines.join("\n")
 }
 
@@ -170,11 +148,7 @@ pub(super) fn ip_for_family(destination: IpNetwork) -> ShellCommand {
 
 /// Returns the `ip address add` flags for an address that must be usable immediately.
 pub(super) fn ip_address_add_flags(ip: IpNetwork) -> ShellCommand {
-    if ip.is_ipv6() {
-        command!("nodad")
-    } else {
-        command!("brd +")
-    }
+    if ip.is_ipv6() { command!("nodad") } else { command!("brd +") }
 }
 
 pub(super) fn format_announce_commands(
@@ -222,28 +196,14 @@ fn format_add_veth(pair: &HostToTargetVeth, enter: &NsenterPrefix) -> String {
     } = pair;
 
     let queues = "numtxqueues 1 numrxqueues 1";
-    command!(
-        "ip link add",
-        host_ifname,
-        "address",
-        host_mac,
-        "mtu",
-        host_mtu
-    )
-    .literal(queues)
-    .option("master", bridge.as_ref())
-    .literal(if *up { "up" } else { "down" })
-    .words(command!(
-        "type veth peer name",
-        ifname,
-        "address",
-        mac,
-        "mtu",
-        mtu
-    ))
-    .literal(queues)
-    .words(command!("netns", ..enter.netns_path()))
-    .into()
+    command!("ip link add", host_ifname, "address", host_mac, "mtu", host_mtu)
+        .literal(queues)
+        .option("master", bridge.as_ref())
+        .literal(if *up { "up" } else { "down" })
+        .words(command!("type veth peer name", ifname, "address", mac, "mtu", mtu))
+        .literal(queues)
+        .words(command!("netns", ..enter.netns_path()))
+        .into()
 }
 
 fn format_add_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> String {
@@ -256,13 +216,7 @@ fn format_add_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> St
 }
 
 fn format_set_mcast_snooping(bridge: &IfName, on: bool) -> String {
-    command!(
-        "ip link set",
-        bridge,
-        "type bridge mcast_snooping",
-        u8::from(on)
-    )
-    .to_string()
+    command!("ip link set", bridge, "type bridge mcast_snooping", u8::from(on)).to_string()
 }
 
 fn format_add_short_lived_address(enter: &NsenterPrefix, dev: &IfName, ip: IpNetwork) -> String {

@@ -46,10 +46,7 @@ impl TenantExitRoutingStep {
                 command!(..ip, "route del", ..split_words(route), "table", table).into()
             }
             Self::DeleteConnections(addresses) => {
-                format!(
-                    "# flush the earlier connections of {}",
-                    join_with_commas(addresses.keys())
-                )
+                format!("# flush the earlier connections of {}", join_with_commas(addresses.keys()))
             }
         }
     }

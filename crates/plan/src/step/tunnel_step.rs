@@ -108,42 +108,15 @@ impl TunnelStep {
         Some(match self.clone() {
             // Delete the link only if it is still in the interface group that it was created in.
             // After `Mark` it has left that group, and the inverse of `Mark` deletes it instead.
-            Self::Add(tunnel) => Self::Del {
-                name: tunnel.name,
-                mark: None,
-                group: tunnel.group,
-            },
-            Self::Mark { name, alias } => Self::Del {
-                name,
-                mark: Some(alias),
-                group: 0,
-            },
-            Self::BridgeMtu {
-                name,
-                bridge,
-                mtu,
-                before,
-            } => Self::BridgeMtu {
-                name,
-                bridge,
-                mtu: before,
-                before: mtu,
-            },
-            Self::SetRemote {
-                name,
-                kind,
-                remote,
-                before,
-            } => Self::SetRemote {
-                name,
-                kind,
-                remote: before,
-                before: remote,
-            },
-            Self::Rename { desired, before } => Self::Rename {
-                desired: before,
-                before: desired,
-            },
+            Self::Add(tunnel) => Self::Del { name: tunnel.name, mark: None, group: tunnel.group },
+            Self::Mark { name, alias } => Self::Del { name, mark: Some(alias), group: 0 },
+            Self::BridgeMtu { name, bridge, mtu, before } => {
+                Self::BridgeMtu { name, bridge, mtu: before, before: mtu }
+            }
+            Self::SetRemote { name, kind, remote, before } => {
+                Self::SetRemote { name, kind, remote: before, before: remote }
+            }
+            Self::Rename { desired, before } => Self::Rename { desired: before, before: desired },
             Self::AddRoute { name, to } => Self::DelRoute { name, to },
             Self::DelRoute { name, to } => Self::AddRoute { name, to },
             Self::AddPeer { name, host } => Self::DelPeer { name, host },
@@ -155,34 +128,21 @@ impl TunnelStep {
     pub fn to_shell_command(&self) -> String {
         match self {
             Self::Add(tunnel) => format_ip_link_add_command(tunnel),
-            Self::Mark { name, alias } => command!("ip link set", name, "group 0 alias")
-                .quoted(alias)
-                .into(),
+            Self::Mark { name, alias } => {
+                command!("ip link set", name, "group 0 alias").quoted(alias).into()
+            }
             Self::Del { name, .. } => command!("ip link del", name).to_string(),
-            Self::SetRemote {
-                name,
-                kind: "vxlan",
-                remote,
-                before,
-            } => {
-                let keep_old_peer = Self::AddPeer {
-                    name: name.clone(),
-                    host: *before,
-                };
+            Self::SetRemote { name, kind: "vxlan", remote, before } => {
+                let keep_old_peer = Self::AddPeer { name: name.clone(), host: *before };
                 join_lines([
                     command!("ip link set", name, "type vxlan remote", remote).to_string(),
                     keep_old_peer.to_shell_command(),
                 ])
             }
-            Self::SetRemote {
-                name, kind, remote, ..
-            } => command!("ip link set", name, "type", kind, "remote", remote).to_string(),
-            Self::TakeOverPeer {
-                name,
-                kind,
-                from,
-                remote,
-            } => join_lines([
+            Self::SetRemote { name, kind, remote, .. } => {
+                command!("ip link set", name, "type", kind, "remote", remote).to_string()
+            }
+            Self::TakeOverPeer { name, kind, from, remote } => join_lines([
                 command!("ip link set", from, "type", kind, "local any"),
                 command!("ip link set", name, "type", kind, "remote", remote),
             ]),
@@ -197,9 +157,9 @@ impl TunnelStep {
             Self::BridgeMtu { bridge, mtu, .. } => {
                 command!("ip link set", bridge, "mtu", mtu).to_string()
             }
-            Self::AddRoute { name, to } => format_route_command("add", name, *to)
-                .literal("proto static")
-                .into(),
+            Self::AddRoute { name, to } => {
+                format_route_command("add", name, *to).literal("proto static").into()
+            }
             Self::DelRoute { name, to } => format_route_command("del", name, *to).into(),
             Self::AddPeer { name, host } => {
                 command!("bridge fdb append 00:00:00:00:00:00 dev", name, "dst", host).to_string()
@@ -216,9 +176,7 @@ fn format_route_command(verb: &str, name: &IfName, to: IpNetwork) -> ShellComman
 }
 
 fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
-    let NewTunnelLink {
-        name, encap, group, ..
-    } = tunnel;
+    let NewTunnelLink { name, encap, group, .. } = tunnel;
     let kind = encap.link_kind();
 
     let is_not_learning = encap.kind == TunnelKind::Vxlan && !encap.learning;

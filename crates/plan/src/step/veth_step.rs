@@ -24,17 +24,11 @@ pub enum VethStep {
     /// Creates the veth pair with both ends down, in one message.
     Add(TargetToTargetVeth),
     /// Runs a target-side step in the peer target instead.
-    InPeer {
-        enter: NsenterPrefix,
-        step: Box<Step>,
-    },
+    InPeer { enter: NsenterPrefix, step: Box<Step> },
     /// Waits until the peer's end has a carrier. The kernel reports the carrier a moment after the
     /// target's end comes up (net/core/link_watch.c). Until then, the peer's end has no routes for
     /// its IPv6 addresses.
-    AwaitCarrier {
-        enter: NsenterPrefix,
-        ifname: IfName,
-    },
+    AwaitCarrier { enter: NsenterPrefix, ifname: IfName },
 }
 
 impl VethStep {
@@ -82,8 +76,5 @@ impl VethStep {
 }
 
 pub fn step_in_peer_netns(enter: &NsenterPrefix, step: Step) -> Step {
-    Step::Veth(VethStep::InPeer {
-        enter: enter.clone(),
-        step: Box::new(step),
-    })
+    Step::Veth(VethStep::InPeer { enter: enter.clone(), step: Box::new(step) })
 }

@@ -41,23 +41,15 @@ pub enum VlanStep {
 
 impl VlanStep {
     pub fn new_enable_filtering(bridge: &IfName) -> Self {
-        Self::SetFiltering {
-            bridge: bridge.clone(),
-            on: true,
-            before: false,
-        }
+        Self::SetFiltering { bridge: bridge.clone(), on: true, before: false }
     }
 
     pub fn inverse(&self) -> Self {
         let mut undo = self.clone();
         match &mut undo {
             Self::SetFiltering { on, before, .. } => swap(on, before),
-            Self::SetProtocol {
-                protocol, before, ..
-            } => swap(protocol, before),
-            Self::SetPortVlans {
-                desired, before, ..
-            } => swap(desired, before),
+            Self::SetProtocol { protocol, before, .. } => swap(protocol, before),
+            Self::SetPortVlans { desired, before, .. } => swap(desired, before),
             Self::PinMac { .. } => {}
         }
         undo
@@ -65,26 +57,20 @@ impl VlanStep {
 
     pub fn to_shell_command(&self) -> String {
         match self {
-            Self::SetFiltering { bridge, on, .. } => command!(
-                "ip link set",
-                bridge,
-                "type bridge vlan_filtering",
-                u8::from(*on)
-            )
-            .to_string(),
-            Self::SetProtocol {
-                bridge, protocol, ..
-            } => command!("ip link set", bridge, "type bridge vlan_protocol", protocol).to_string(),
-            Self::SetPortVlans {
-                port,
-                is_bridge_itself,
-                desired,
-                before,
-            } => format_bridge_vlan_commands(
-                port,
-                *is_bridge_itself,
-                &PortVlanDiff::between(before, desired),
-            ),
+            Self::SetFiltering { bridge, on, .. } => {
+                command!("ip link set", bridge, "type bridge vlan_filtering", u8::from(*on))
+                    .to_string()
+            }
+            Self::SetProtocol { bridge, protocol, .. } => {
+                command!("ip link set", bridge, "type bridge vlan_protocol", protocol).to_string()
+            }
+            Self::SetPortVlans { port, is_bridge_itself, desired, before } => {
+                format_bridge_vlan_commands(
+                    port,
+                    *is_bridge_itself,
+                    &PortVlanDiff::between(before, desired),
+                )
+            }
             Self::PinMac { port, vlan, mac } => command!(
                 "bridge fdb replace",
                 mac,
@@ -128,10 +114,7 @@ impl PortVlanDiff {
 
         // Adding a VLAN sets all of its flags, so include the PVID flag where it applies.
         to_add.pvid = desired.pvid.filter(|pvid| to_add.contains(*pvid));
-        Self {
-            to_add,
-            to_remove: before.all_vlans().without(&desired.all_vlans()),
-        }
+        Self { to_add, to_remove: before.all_vlans().without(&desired.all_vlans()) }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -147,37 +130,21 @@ fn format_bridge_vlan_commands(
     let self_flag = is_bridge_itself.then_some("self");
     let mut lines = Vec::new();
 
-    for (ids, untagged) in [
-        (&changes.to_add.tagged, None),
-        (&changes.to_add.untagged, Some("untagged")),
-    ] {
+    for (ids, untagged) in
+        [(&changes.to_add.tagged, None), (&changes.to_add.untagged, Some("untagged"))]
+    {
         let pvid = changes.to_add.pvid.filter(|pvid| ids.contains(*pvid));
         let others = ids.without(&pvid.into_iter().collect());
         for range in others.range_strings() {
             lines.push(
-                command!(
-                    "bridge vlan add dev",
-                    port,
-                    "vid",
-                    range,
-                    ..untagged,
-                    ..self_flag
-                )
-                .to_string(),
+                command!("bridge vlan add dev", port, "vid", range, ..untagged, ..self_flag)
+                    .to_string(),
             );
         }
         if let Some(pvid) = pvid {
             lines.push(
-                command!(
-                    "bridge vlan add dev",
-                    port,
-                    "vid",
-                    pvid,
-                    "pvid",
-                    ..untagged,
-                    ..self_flag
-                )
-                .to_string(),
+                command!("bridge vlan add dev", port, "vid", pvid, "pvid", ..untagged, ..self_flag)
+                    .to_string(),
             );
         }
     }

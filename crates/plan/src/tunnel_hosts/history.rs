@@ -33,8 +33,7 @@ impl PeerHistory {
                 addresses.insert(host.address);
             }
             let latest = host.clone();
-            self.hosts
-                .insert(host.name.clone(), PastHost { latest, addresses });
+            self.hosts.insert(host.name.clone(), PastHost { latest, addresses });
         }
     }
 

@@ -62,10 +62,9 @@ impl HostFinder<'_> {
         }
 
         for peer in record.remotes().filter(|ip| record.host_at(*ip).is_none()) {
-            located.extend(self.identify(peer).map(|host| LocatedHost {
-                recorded_peer: Some(peer),
-                host,
-            }));
+            located.extend(
+                self.identify(peer).map(|host| LocatedHost { recorded_peer: Some(peer), host }),
+            );
         }
         located
     }
@@ -111,14 +110,12 @@ impl HostFinder<'_> {
             host.has_left(address)
                 && (host.at_removal.contains(&address) || self.counterparts(host).any(led_here))
         };
-        self.find_only_host(address, was_there)
-            .map(TunnelHost::into_absent)
+        self.find_only_host(address, was_there).map(TunnelHost::into_absent)
     }
 
     fn find_counterpart_at(&self, address: IpAddr) -> Option<TunnelHost> {
         self.find_only_host(address, |host| {
-            self.counterparts(host)
-                .any(|tunnel| tunnel.local == Some(address))
+            self.counterparts(host).any(|tunnel| tunnel.local == Some(address))
         })
     }
 
@@ -156,11 +153,7 @@ impl HostFinder<'_> {
             },
         };
         // This host has taken the address, and the other one has yet to report its new one.
-        if self.own_addresses.contains(&host.address) {
-            host.into_absent()
-        } else {
-            host
-        }
+        if self.own_addresses.contains(&host.address) { host.into_absent() } else { host }
     }
 
     /// Returns `None` if nothing shows where an absent host is.
@@ -168,9 +161,7 @@ impl HostFinder<'_> {
         let has_same_family = |ip: &IpAddr| ip.is_ipv6() == known.address.is_ipv6();
         let mut tunnels = host.tunnels.iter();
         let tunnel = tunnels.find(|tunnel| Some(&tunnel.name) == known.tunnel.as_ref());
-        let of_tunnel = tunnel
-            .and_then(|tunnel| tunnel.local)
-            .filter(has_same_family);
+        let of_tunnel = tunnel.and_then(|tunnel| tunnel.local).filter(has_same_family);
         let fabric = host.fabric.as_ref().filter(|fabric| {
             known.in_fabric
                 && has_same_family(&fabric.address)
@@ -179,10 +170,7 @@ impl HostFinder<'_> {
         let in_fabric = fabric.map(|fabric| fabric.address);
 
         // Either record may lag behind the other, so the one that has changed counts.
-        let moved = of_tunnel
-            .into_iter()
-            .chain(in_fabric)
-            .find(|ip| *ip != known.address);
+        let moved = of_tunnel.into_iter().chain(in_fabric).find(|ip| *ip != known.address);
         if moved.is_some() {
             moved
         } else if !known.absent || host.addresses().any(|ip| ip == known.address) {
@@ -227,19 +215,11 @@ fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 pub fn with_located_hosts(record: &TunnelRecord, located: &[LocatedHost]) -> TunnelRecord {
     let mut moves = Vec::new();
     for old in record.remotes() {
-        let hosts = Vec::from_iter(
-            located
-                .iter()
-                .filter(|found| found.recorded_peer == Some(old)),
-        );
+        let hosts = Vec::from_iter(located.iter().filter(|found| found.recorded_peer == Some(old)));
         if hosts.is_empty() {
             moves.push((Some(old), old));
         }
-        moves.extend(
-            hosts
-                .iter()
-                .filter_map(|found| Some((Some(old), found.host.peer()?))),
-        );
+        moves.extend(hosts.iter().filter_map(|found| Some((Some(old), found.host.peer()?))));
     }
     let returned = located.iter().filter(|found| found.recorded_peer.is_none());
     moves.extend(returned.filter_map(|found| Some((None, found.host.peer()?))));
@@ -251,9 +231,7 @@ pub fn with_located_hosts(record: &TunnelRecord, located: &[LocatedHost]) -> Tun
         if !remotes.contains(&peer) {
             remotes.push(peer);
             let path = old.and_then(|old| record.path_to(old)).cloned();
-            after
-                .paths
-                .extend(path.map(|path| PeerPath { peer, ..path }));
+            after.paths.extend(path.map(|path| PeerPath { peer, ..path }));
         }
     }
     let mut remotes = remotes.into_iter();

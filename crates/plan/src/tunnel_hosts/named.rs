@@ -27,9 +27,7 @@ impl NamedPeer {
 
     /// Returns the address to send to, or `None` while the host is absent.
     pub fn peer(&self) -> Option<IpAddr> {
-        self.host
-            .as_ref()
-            .map_or(Some(self.named), TunnelHost::peer)
+        self.host.as_ref().map_or(Some(self.named), TunnelHost::peer)
     }
 }
 
@@ -46,10 +44,7 @@ impl HostFinder<'_> {
             let free = hosts.iter().find(|host| !taken.contains(&&host.name));
             let host = free.or(hosts.last());
             taken.extend(host.map(|host| &host.name));
-            peers.push(NamedPeer {
-                named,
-                host: host.cloned(),
-            });
+            peers.push(NamedPeer { named, host: host.cloned() });
         }
         peers
     }
@@ -57,18 +52,12 @@ impl HostFinder<'_> {
     /// Lists the hosts that have had `address`, with the one that still has it last.
     fn list_candidates(&self, record: Option<&TunnelRecord>, address: IpAddr) -> Vec<TunnelHost> {
         let recorded = record.map_or(&[][..], |record| &record.hosts);
-        let mut hosts = Vec::from_iter(
-            recorded
-                .iter()
-                .filter(|host| host.address == address)
-                .cloned(),
-        );
+        let mut hosts =
+            Vec::from_iter(recorded.iter().filter(|host| host.address == address).cloned());
         for past in self.history.hosts_once_at(address) {
             let host = match recorded.iter().find(|host| host.name == past.name) {
                 Some(host) => host.clone(),
-                None => self
-                    .find_successor(past)
-                    .unwrap_or_else(|| self.locate(past)),
+                None => self.find_successor(past).unwrap_or_else(|| self.locate(past)),
             };
             if hosts.iter().all(|other| other.name != host.name) {
                 hosts.push(host);

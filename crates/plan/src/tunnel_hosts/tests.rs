@@ -149,11 +149,7 @@ mod properties {
             let mut places = BTreeMap::from([("h2", 2), ("h3", 3), ("h4", 4)]);
             for round in 0..8 {
                 for (host, last) in &places {
-                    site.place(
-                        host,
-                        has_fabric.then_some(*last),
-                        has_tunnels.then_some(*last),
-                    );
+                    site.place(host, has_fabric.then_some(*last), has_tunnels.then_some(*last));
                 }
                 // A host that is off misses rounds.
                 if round == 0 || generator.gen_bool() {
@@ -166,10 +162,7 @@ mod properties {
                     assert_eq!(site.follow(), expected);
                     assert_eq!(site.follow(), expected);
                     for record in [Some(&site.record), None] {
-                        assert!(
-                            site.resolve(record, &[2, 3, 4, FOREIGN])
-                                .is_subset(&expected)
-                        );
+                        assert!(site.resolve(record, &[2, 3, 4, FOREIGN]).is_subset(&expected));
                     }
                 }
 

@@ -45,11 +45,7 @@ pub fn address_update_steps(
     if changes.deletes_ipv4() {
         steps = with_promotion_enabled(steps, dev, netns_state);
     }
-    AddressUpdateSteps {
-        add_placeholders,
-        changes: steps,
-        delete_placeholders,
-    }
+    AddressUpdateSteps { add_placeholders, changes: steps, delete_placeholders }
 }
 
 /// What happens to each of a link's addresses in a change.
@@ -80,23 +76,14 @@ impl<'a> AddressChanges<'a> {
         missing: &'a [IpNetwork],
         netns_state: &NetnsSnapshot,
     ) -> Self {
-        let dropped = before
-            .addresses
-            .iter()
-            .filter(|ip| !after.addresses.contains(ip));
+        let dropped = before.addresses.iter().filter(|ip| !after.addresses.contains(ip));
         let (resized, removed): (Vec<IpNetwork>, Vec<IpNetwork>) =
             dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
         let demoted = find_addresses_to_reorder(before, after, missing, netns_state);
         let routes_losing_source =
             find_routes_losing_source(&after.owner.ifname, &resized, netns_state);
-        Self {
-            missing,
-            resized,
-            removed,
-            demoted,
-            routes_losing_source,
-        }
+        Self { missing, resized, removed, demoted, routes_losing_source }
     }
 
     /// Collects placeholders for the addresses and routes that are missing for a moment.
@@ -133,12 +120,8 @@ impl<'a> AddressChanges<'a> {
         let add_step = |ip: &IpNetwork| Step::new_add_address(NetnsSide::Target, dev, *ip);
         let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
 
-        let mut steps = Vec::from_iter(
-            self.routes_losing_source
-                .iter()
-                .cloned()
-                .map(Step::DelRoute),
-        );
+        let mut steps =
+            Vec::from_iter(self.routes_losing_source.iter().cloned().map(Step::DelRoute));
         steps.extend(self.resized.iter().map(delete_step));
         steps.extend(self.missing.iter().map(add_step));
         steps.extend(self.removed.iter().map(delete_step));
@@ -147,20 +130,12 @@ impl<'a> AddressChanges<'a> {
         for ip in &self.demoted {
             steps.extend([delete_step(ip), add_step(ip)]);
         }
-        steps.extend(
-            self.routes_losing_source
-                .iter()
-                .cloned()
-                .map(Step::AddRoute),
-        );
+        steps.extend(self.routes_losing_source.iter().cloned().map(Step::AddRoute));
         steps
     }
 
     fn deletes_ipv4(&self) -> bool {
-        self.removed
-            .iter()
-            .chain(&self.demoted)
-            .any(IpNetwork::is_ipv4)
+        self.removed.iter().chain(&self.demoted).any(IpNetwork::is_ipv4)
     }
 }
 
@@ -171,10 +146,7 @@ fn with_promotion_enabled(
     netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
     let key = promote_secondaries_sysctl_key(dev.as_str());
-    let is_promotion_off = netns_state
-        .sysctls
-        .get(&key)
-        .is_some_and(|value| value == "0");
+    let is_promotion_off = netns_state.sysctls.get(&key).is_some_and(|value| value == "0");
     if !is_promotion_off {
         return steps;
     }
@@ -198,9 +170,7 @@ fn find_routes_losing_source(
 
     let mut routes = Vec::new();
     for route in &netns_state.routes {
-        let has_resized_source = resized
-            .iter()
-            .any(|address| Some(address.ip()) == route.source);
+        let has_resized_source = resized.iter().any(|address| Some(address.ip()) == route.source);
         let keeps_source_through_placeholder =
             has_placeholder && Some(route.link) != changed_link_index;
         // Leave alone a route with several next hops, one that the kernel derived, and a
@@ -215,10 +185,7 @@ fn find_routes_losing_source(
         if let Some(name) = netns_state.link_name(route.link)
             && let Ok(dev) = name.parse()
         {
-            routes.push(RouteWithIfName {
-                dev,
-                route: route.clone(),
-            });
+            routes.push(RouteWithIfName { dev, route: route.clone() });
         }
     }
     routes
@@ -305,9 +272,7 @@ fn find_addresses_to_reorder(
         return Vec::new();
     };
 
-    let current = netns_state
-        .addresses_on_link(link.index)
-        .map(|address| address.ip);
+    let current = netns_state.addresses_on_link(link.index).map(|address| address.ip);
     // The kernel appends new addresses, so this is the order that the link would end up with. The
     // first address of each subnet in `after` should be its primary.
     let resulting_order = Vec::from_iter(current.chain(missing.iter().copied()));

@@ -54,10 +54,7 @@ pub fn host_side_update_steps(
         }
     }
 
-    steps.extend(teardown::delete_host_route_steps(
-        before,
-        &find_freed_addresses(before, after),
-    )?);
+    steps.extend(teardown::delete_host_route_steps(before, &find_freed_addresses(before, after))?);
     Ok(steps)
 }
 
@@ -99,9 +96,7 @@ pub fn router_port_update_steps(
     let mut steps = RouterPortUpdateSteps::default();
     // Whatever is new is added once the access lists cover it.
     for object in &new_objects - &old_objects {
-        steps
-            .after_lists
-            .push(router_netns.wrap_step(RouterStep::Add(object)));
+        steps.after_lists.push(router_netns.wrap_step(RouterStep::Add(object)));
     }
     for object in &old_objects - &new_objects {
         // Delete a route to an old address before the access lists are updated, and an old gateway
@@ -123,9 +118,7 @@ pub fn default_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
     }
     let metrics = default_routes::metrics_for_attachment(record);
     let defaults = default_routes::list_in_attachment_record(record).into_iter();
-    defaults
-        .flat_map(|next_hop| next_hop.to_route(metrics))
-        .collect()
+    defaults.flat_map(|next_hop| next_hop.to_route(metrics)).collect()
 }
 
 fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
@@ -184,10 +177,7 @@ mod tests {
         let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth1","state":"active","boot_id":"b",
             "netns_cookie":1,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:02","mtu":1500}"#;
         let mut record: AttachmentRecord = serde_json::from_str(text).unwrap();
-        record.addresses = addresses
-            .split(' ')
-            .map(|address| address.parse().unwrap())
-            .collect();
+        record.addresses = addresses.split(' ').map(|address| address.parse().unwrap()).collect();
         record
     }
 
@@ -222,16 +212,8 @@ mod tests {
             ("10.0.0.5/24", "10.0.0.7/24", ""),
             ("10.0.0.5/24", "10.0.0.5/23", ""),
             ("10.0.0.5/24 10.0.0.7/24", "10.0.0.5/24", ""),
-            (
-                "10.0.0.5/24 10.0.0.7/24",
-                "10.0.0.7/24",
-                "eth1 10.0.0.7, 10.0.0.0/24",
-            ),
-            (
-                "10.0.0.5/24",
-                "10.0.0.7/24 10.0.0.5/24",
-                "eth1 10.0.0.5, 10.0.0.0/24",
-            ),
+            ("10.0.0.5/24 10.0.0.7/24", "10.0.0.7/24", "eth1 10.0.0.7, 10.0.0.0/24"),
+            ("10.0.0.5/24", "10.0.0.7/24 10.0.0.5/24", "eth1 10.0.0.5, 10.0.0.0/24"),
             ("fd00::5/64", "fd00::5/60", "lo fd00::5, fd00::/64"),
             ("fd00::5/60", "fd00::5/64", "lo fd00::5, fd00::/64"),
         ] {
@@ -255,18 +237,9 @@ mod tests {
     fn a_foreign_route_is_stale_only_if_it_loses_its_gateway_or_source() {
         let before = build_record("10.0.0.5/24");
         let mut netns_state = build_netns_snapshot(&before);
-        let route = Route::new(
-            "10.7.0.0/24".parse().unwrap(),
-            "10.0.0.1".parse().ok(),
-            2,
-            None,
-        );
+        let route = Route::new("10.7.0.0/24".parse().unwrap(), "10.0.0.1".parse().ok(), 2, None);
         netns_state.routes.push(route.clone());
-        netns_state.routes.push(Route {
-            source: "10.0.0.5".parse().ok(),
-            metric: 1,
-            ..route
-        });
+        netns_state.routes.push(Route { source: "10.0.0.5".parse().ok(), metric: 1, ..route });
 
         for (new, count) in [("10.0.0.5/23", 0), ("10.0.0.7/24", 1), ("10.1.0.5/24", 2)] {
             assert_eq!(
@@ -286,10 +259,7 @@ mod tests {
             route: Route::new("0.0.0.0/0".parse().unwrap(), None, 3, None),
         });
 
-        assert_eq!(
-            routes_and_sysctls_still_displaced(&before, &before),
-            before.saved
-        );
+        assert_eq!(routes_and_sysctls_still_displaced(&before, &before), before.saved);
         assert_eq!(
             routes_and_sysctls_still_displaced(&before, &build_record("10.0.0.5/24")),
             SavedRoutesAndSysctls::default()

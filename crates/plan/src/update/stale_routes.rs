@@ -32,10 +32,7 @@ pub fn find_routes_to_delete_first(
         let can_delete_and_readd =
             Some(route.link) == link_index && !route.is_proto_kernel() && !route.multipath;
         if can_delete_and_readd && losses.affects(route) {
-            stale.push(RouteWithIfName {
-                dev: dev.clone(),
-                route: route.clone(),
-            });
+            stale.push(RouteWithIfName { dev: dev.clone(), route: route.clone() });
         }
     }
     // `false` sorts first, so routes with a gateway go before the on-link routes that they may
@@ -74,13 +71,9 @@ impl LinkLosses {
     fn affects(&self, route: &Route) -> bool {
         let is_in = |routes: &[Route]| routes.iter().any(|entry| entry.is_same_as(route));
         let is_dropped = is_in(&self.old_routes) && !is_in(&self.new_routes);
-        let loses_gateway = route
-            .gateway
-            .is_some_and(|gateway| self.loses_subnet_of(gateway));
-        let loses_source = self
-            .freed_addresses
-            .iter()
-            .any(|address| Some(address.ip()) == route.source);
+        let loses_gateway = route.gateway.is_some_and(|gateway| self.loses_subnet_of(gateway));
+        let loses_source =
+            self.freed_addresses.iter().any(|address| Some(address.ip()) == route.source);
         let loses_family =
             route.destination.is_ipv4() && self.loses_last_address(IpNetwork::is_ipv4);
         is_dropped || loses_gateway || loses_source || loses_family

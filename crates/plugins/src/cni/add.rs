@@ -93,15 +93,10 @@ impl AddOperation<'_> {
         let config = self.config;
         let prev_result = CniResult::parse_prev_result(config)?;
         for key in &self.network_options.keys.ineffective_keys {
-            ctx.warn(format!(
-                "`{key}` has no effect: it applies only to a bridge"
-            ));
+            ctx.warn(format!("`{key}` has no effect: it applies only to a bridge"));
         }
 
-        let Connection {
-            record,
-            ipam_result,
-        } = self.connect()?;
+        let Connection { record, ipam_result } = self.connect()?;
         let bridge = match record.kind {
             LinkKind::Bridge => links::find(&mut ctx.open_host_netlink()?, &record.link)?,
             _ => None,
@@ -151,10 +146,8 @@ impl AddOperation<'_> {
         let (labels, identity) = labels::read_container_labels(self.cni_env, self.config, &warn)?;
         let mut attach_args = self.network_options.build_attach_args(ctx, labels.lists?)?;
 
-        let Addressing {
-            plan: address_plan,
-            netns_state,
-        } = self.choose_addresses(&target, &mut attach_args)?;
+        let Addressing { plan: address_plan, netns_state } =
+            self.choose_addresses(&target, &mut attach_args)?;
         let mut ipam_result = address_plan.ipam_result;
         reject_port_security_without_addresses(&attach_args)?;
 
@@ -192,10 +185,7 @@ impl AddOperation<'_> {
         let mut record = self.attach_with_services(request, &network.spec, services_and_ports)?;
         drop(nat_lock);
         save_compose_identity(ctx, &mut record, identity.compose);
-        Ok(Connection {
-            record,
-            ipam_result,
-        })
+        Ok(Connection { record, ipam_result })
     }
 
     fn choose_addresses(
@@ -205,18 +195,12 @@ impl AddOperation<'_> {
     ) -> Result<Addressing, CniError> {
         if self.delegate.is_none() {
             let plan = self.network_options.fill_address_args(self.ctx, args)?;
-            return Ok(Addressing {
-                plan,
-                netns_state: None,
-            });
+            return Ok(Addressing { plan, netns_state: None });
         }
 
         let netns_state = engine_network::read_container_netns_snapshot(self.ctx, target)?;
         let plan = self.allocate_from_ipam_plugin(&netns_state, args)?;
-        Ok(Addressing {
-            plan,
-            netns_state: Some(netns_state),
-        })
+        Ok(Addressing { plan, netns_state: Some(netns_state) })
     }
 
     /// Builds the attach request, with the routes of `ipam_result` and the default routes.
@@ -363,14 +347,9 @@ impl AddOperation<'_> {
     }
 
     fn resolve_network(&self, args: &AttachLinkArgs) -> Result<ResolvedNetwork, CniError> {
-        let (link_request, name, spec) = self
-            .network_options
-            .resolve_link_and_network(self.ctx, args)?;
-        Ok(ResolvedNetwork {
-            name,
-            spec,
-            link_request,
-        })
+        let (link_request, name, spec) =
+            self.network_options.resolve_link_and_network(self.ctx, args)?;
+        Ok(ResolvedNetwork { name, spec, link_request })
     }
 
     /// Calls ADD on the IPAM plugin, and stores the allocated addresses in `args`. May first create
@@ -429,10 +408,7 @@ impl AddOperation<'_> {
             .iter()
             .map(|ip| ip_to_address_spec(ip.address))
             .collect::<Result<_>>()?;
-        Ok(CniAddressPlan {
-            ipam_result,
-            pool: None,
-        })
+        Ok(CniAddressPlan { ipam_result, pool: None })
     }
 
     /// Makes the host the gateway of the container's addresses. Returns whether forwarding was off.
@@ -494,16 +470,9 @@ impl AddOperation<'_> {
     fn require_host_gateways(&self, gateways: &[IpNetwork], hint: &str) -> Result<(), CniError> {
         let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
         for wanted in gateways {
-            if !host_addresses
-                .iter()
-                .any(|address| address.ip.ip() == wanted.ip())
-            {
+            if !host_addresses.iter().any(|address| address.ip.ip() == wanted.ip()) {
                 let configured_value = true;
-                return Err(CniError::unsupported_field(
-                    "isGateway",
-                    configured_value,
-                    hint,
-                ));
+                return Err(CniError::unsupported_field("isGateway", configured_value, hint));
             }
         }
         Ok(())
@@ -548,9 +517,7 @@ impl AddOperation<'_> {
 }
 
 fn has_no_addresses(args: &AttachLinkArgs) -> bool {
-    args.addresses
-        .iter()
-        .all(|address| *address == AddressSpec::None)
+    args.addresses.iter().all(|address| *address == AddressSpec::None)
 }
 
 fn reject_port_security_without_addresses(args: &AttachLinkArgs) -> Result<()> {

@@ -38,10 +38,7 @@ impl CniError {
     pub const OTHER_FAILURE: u32 = 100;
 
     pub fn incompatible_version(error: Error) -> Self {
-        Self {
-            code: Self::INCOMPATIBLE_VERSION,
-            error,
-        }
+        Self { code: Self::INCOMPATIBLE_VERSION, error }
     }
 
     /// Builds the error for an unsupported configuration key. The CNI specification requires the
@@ -49,39 +46,25 @@ impl CniError {
     pub fn unsupported_field(key: &str, value: impl std::fmt::Display, hint: &str) -> Self {
         let value = netpipe_spec::escape_and_truncate(&value.to_string());
         let error = Error::usage(format!("`{key}`: {value} is not supported")).with_hint(hint);
-        Self {
-            code: Self::UNSUPPORTED_FIELD,
-            error,
-        }
+        Self { code: Self::UNSUPPORTED_FIELD, error }
     }
 
     pub fn decode_failure(error: Error) -> Self {
-        Self {
-            code: Self::DECODE_FAILURE,
-            error,
-        }
+        Self { code: Self::DECODE_FAILURE, error }
     }
 
     pub fn invalid_environment(message: &str) -> Self {
         let error = Error::usage(message)
             .with_hint("this command is for container runtimes, which set the CNI_* variables");
-        Self {
-            code: Self::INVALID_ENVIRONMENT,
-            error,
-        }
+        Self { code: Self::INVALID_ENVIRONMENT, error }
     }
 
     pub fn invalid_config(error: Error) -> Self {
-        Self {
-            code: Self::INVALID_CONFIG,
-            error,
-        }
+        Self { code: Self::INVALID_CONFIG, error }
     }
 
     pub fn with_failed_undo_hint(self, leftover: &str, undo_error: &Self) -> Self {
-        let error = self
-            .error
-            .with_hint(format!("{leftover} until DEL: {}", undo_error.error));
+        let error = self.error.with_hint(format!("{leftover} until DEL: {}", undo_error.error));
         Self { error, ..self }
     }
 
@@ -164,9 +147,7 @@ impl CniEnvParameters {
         let read_var = |name: &str| match env::var(name) {
             Ok(value) => Ok(value),
             Err(env::VarError::NotPresent) => Ok(String::new()),
-            Err(_) => Err(CniError::invalid_environment(&format!(
-                "{name} is not valid UTF-8"
-            ))),
+            Err(_) => Err(CniError::invalid_environment(&format!("{name} is not valid UTF-8"))),
         };
 
         let args = read_var("CNI_ARGS")?;
@@ -176,9 +157,7 @@ impl CniEnvParameters {
             container: read_var("CNI_CONTAINERID")?,
             netns: read_var("CNI_NETNS")?,
             ifname: read_var("CNI_IFNAME")?,
-            args: args
-                .map(|(key, value)| (key.into(), value.into()))
-                .collect(),
+            args: args.map(|(key, value)| (key.into(), value.into())).collect(),
         })
     }
 
@@ -189,19 +168,14 @@ impl CniEnvParameters {
     }
 
     pub fn get_cni_arg(&self, name: &str) -> Option<&str> {
-        self.args
-            .get(name)
-            .map(String::as_str)
-            .filter(|value| !value.is_empty())
+        self.args.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
     /// Returns the container's name in netpipe's records: `<NAMESPACE>.<POD>` for a Kubernetes pod,
     /// otherwise the runtime's container ID. GC and STATUS use the placeholder `none` instead of an
     /// ID.
     pub fn container_target(&self) -> Result<Target, CniError> {
-        let pod = self
-            .get_cni_arg("K8S_POD_NAMESPACE")
-            .zip(self.get_cni_arg("K8S_POD_NAME"));
+        let pod = self.get_cni_arg("K8S_POD_NAMESPACE").zip(self.get_cni_arg("K8S_POD_NAME"));
         let name = match pod {
             Some((namespace, pod)) => format!("{namespace}.{pod}"),
             // GC and STATUS concern a whole network, so there is no container to name.
@@ -211,9 +185,7 @@ impl CniEnvParameters {
 
         match name.parse() {
             Ok(target @ Target::Container(_)) => Ok(target),
-            _ => Err(CniError::invalid_environment(
-                "CNI_CONTAINERID is not a valid container ID",
-            )),
+            _ => Err(CniError::invalid_environment("CNI_CONTAINERID is not a valid container ID")),
         }
     }
 
@@ -223,8 +195,6 @@ impl CniEnvParameters {
         {
             return Ok(sandbox);
         }
-        Err(CniError::invalid_environment(
-            "CNI_NETNS is not a valid path",
-        ))
+        Err(CniError::invalid_environment("CNI_NETNS is not a valid path"))
     }
 }

@@ -79,15 +79,11 @@ impl CniConfig {
     pub fn require_supported_version(&self) -> Result<&'static str, CniError> {
         // A configuration without a version counts as CNI 0.1.0, which netpipe does not support.
         let version = self.cni_version.as_deref().unwrap_or("0.1.0");
-        let supported = SUPPORTED_VERSIONS
-            .into_iter()
-            .find(|supported| *supported == version);
+        let supported = SUPPORTED_VERSIONS.into_iter().find(|supported| *supported == version);
 
         supported.ok_or_else(|| {
-            let message = format!(
-                "version {} of CNI is not supported",
-                escape_and_truncate(version)
-            );
+            let message =
+                format!("version {} of CNI is not supported", escape_and_truncate(version));
             let hint = format!("supported versions: {}", SUPPORTED_VERSIONS.join(", "));
             CniError::incompatible_version(Error::usage(message).with_hint(hint))
         })
@@ -222,12 +218,9 @@ struct GcValidAttachment {
 /// `null`, or an empty string that means unset.
 fn normalize_like_go_json(value: Value) -> Value {
     match value {
-        Value::Object(object) => Value::Object(
-            object
-                .into_iter()
-                .filter_map(normalize_json_entry)
-                .collect(),
-        ),
+        Value::Object(object) => {
+            Value::Object(object.into_iter().filter_map(normalize_json_entry).collect())
+        }
         Value::Array(items) => items.into_iter().map(normalize_like_go_json).collect(),
         value => value,
     }
@@ -235,9 +228,8 @@ fn normalize_like_go_json(value: Value) -> Value {
 
 /// Normalizes one entry of a JSON object. Returns `None` if the entry counts as unset.
 fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)> {
-    let known_key = GO_PLUGIN_KEYS
-        .split_whitespace()
-        .find(|known_key| known_key.eq_ignore_ascii_case(&key));
+    let known_key =
+        GO_PLUGIN_KEYS.split_whitespace().find(|known_key| known_key.eq_ignore_ascii_case(&key));
     // `master` names the parent NIC. Even if empty, it asks for a link on a NIC, so it is kept.
     let empty_means_unset = known_key.is_some_and(|key| key != "master");
     if value.is_null() || (empty_means_unset && value == "") {
@@ -250,10 +242,7 @@ fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)
 
 pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
     serde_json::from_value(value).map_err(|error| {
-        Error::usage(format!(
-            "`{key}`: {}",
-            escape_and_truncate(&error.to_string())
-        ))
+        Error::usage(format!("`{key}`: {}", escape_and_truncate(&error.to_string())))
     })
 }
 
@@ -261,10 +250,7 @@ pub fn take_typed_key<T: DeserializeOwned>(
     section: &mut CniConfigMap,
     key: &str,
 ) -> Result<Option<T>> {
-    section
-        .remove(key)
-        .map(|value| deserialize_json_value_of_key(key, value))
-        .transpose()
+    section.remove(key).map(|value| deserialize_json_value_of_key(key, value)).transpose()
 }
 
 fn without_ignored_keys(section: &CniConfigMap) -> CniConfigMap {
@@ -278,11 +264,7 @@ fn is_ignored_key(key: &str) -> bool {
     let is_dotted = key.contains('.');
     // JSON has no comments, so people write keys such as `_note`, `#` or `//`.
     let is_comment = key.starts_with(['_', '#', '/']);
-    is_dotted
-        || is_comment
-        || IGNORED_KEYS
-            .split_whitespace()
-            .any(|ignored| ignored == key)
+    is_dotted || is_comment || IGNORED_KEYS.split_whitespace().any(|ignored| ignored == key)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -294,11 +276,7 @@ enum Family {
 impl Family {
     /// Tells the family of an address that has not been validated yet.
     fn of_text(address: &str) -> Self {
-        if address.contains(':') {
-            Self::V6
-        } else {
-            Self::V4
-        }
+        if address.contains(':') { Self::V6 } else { Self::V4 }
     }
 }
 

@@ -75,9 +75,7 @@ impl HostLocalConfig {
 
         sets.retain(|set| !set.is_empty());
         if sets.iter().flatten().count() > MAX_RANGES {
-            return Err(Error::usage(format!(
-                "`ipam` has more than {MAX_RANGES} ranges"
-            )));
+            return Err(Error::usage(format!("`ipam` has more than {MAX_RANGES} ranges")));
         }
         for range in sets.iter().flatten() {
             range.validate()?;
@@ -121,10 +119,8 @@ impl HostLocalConfig {
         network: &NetworkSpec,
         requested_ips: &[IpAddr],
     ) -> Result<NetworkSpec> {
-        let empty_pool_with_exclusions = NetworkSpec {
-            exclude: self.read_existing_allocations(),
-            ..NetworkSpec::default()
-        };
+        let empty_pool_with_exclusions =
+            NetworkSpec { exclude: self.read_existing_allocations(), ..NetworkSpec::default() };
 
         let mut pool = empty_pool_with_exclusions.clone();
         for set in &self.sets {
@@ -140,10 +136,7 @@ impl HostLocalConfig {
         }
 
         // Check the chosen subnets by the rules for the subnets of one netpipe network.
-        let subnets_only = NetworkSpec {
-            subnets: pool.subnets.clone(),
-            ..NetworkSpec::default()
-        };
+        let subnets_only = NetworkSpec { subnets: pool.subnets.clone(), ..NetworkSpec::default() };
         subnets_only.validated()?;
         match requested_ips.iter().find(|ip| pool.gateways.contains(ip)) {
             Some(ip) => Err(Error::usage(format!("{ip} is the gateway's address"))),
@@ -210,8 +203,7 @@ impl IpamRange {
     }
 
     fn gateway(&self) -> IpAddr {
-        self.gateway
-            .unwrap_or(allocation::default_gateway_for_subnet(self.subnet))
+        self.gateway.unwrap_or(allocation::default_gateway_for_subnet(self.subnet))
     }
 
     fn validate(&self) -> Result<()> {
@@ -226,9 +218,7 @@ impl IpamRange {
         if self.gateway().is_ipv4() == subnet.is_ipv4() {
             Ok(())
         } else {
-            Err(Error::usage(format!(
-                "`gateway` has a different address family than {subnet}"
-            )))
+            Err(Error::usage(format!("`gateway` has a different address family than {subnet}")))
         }
     }
 }

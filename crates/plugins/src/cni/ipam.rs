@@ -40,10 +40,7 @@ pub fn run_ipam_command(
 
     let ctx = remaining_options
         .take_options::<HostGlobalOptions>()?
-        .build_context(
-            access_mode_for(&cni_env.command),
-            Interrupt::install_handlers()?,
-        )?;
+        .build_context(access_mode_for(&cni_env.command), Interrupt::install_handlers()?)?;
     let ipam_call = IpamCall {
         cni_env,
         config,
@@ -60,9 +57,7 @@ pub fn run_ipam_command(
         require_address_source(&host_local, configured_name.as_ref())?;
         host_local
     };
-    call::run_keeping_error_code(ctx, warn, |ctx| {
-        ipam_call.dispatch_command(ctx, &host_local)
-    })
+    call::run_keeping_error_code(ctx, warn, |ctx| ipam_call.dispatch_command(ctx, &host_local))
 }
 
 fn access_mode_for(command: &str) -> StoreAccessMode {
@@ -83,10 +78,7 @@ fn choose_network_name(
         return Ok(name.clone());
     }
     match main_plugin_link(config) {
-        Some(link) => Ok(NetworkName::default_for_link(
-            &link,
-            main_plugin_vlan(config),
-        )),
+        Some(link) => Ok(NetworkName::default_for_link(&link, main_plugin_vlan(config))),
         None => config.name.parse(),
     }
 }
@@ -107,9 +99,7 @@ fn reject_unknown_keys(mut options: DriverOptions) -> Result<()> {
 pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
     let program = env::args_os().next().unwrap_or_default();
     let program_name = Path::new(&program).file_name().unwrap_or_default();
-    config
-        .ipam_type()
-        .is_some_and(|ipam_type| program_name == ipam_type)
+    config.ipam_type().is_some_and(|ipam_type| program_name == ipam_type)
         && !config.uses_same_plugin_for_ipam()
 }
 
@@ -126,18 +116,14 @@ pub fn parse_requested_ips(cni_env: &CniEnvParameters, config: &CniConfig) -> Re
 fn main_plugin_link(config: &CniConfig) -> Option<IfName> {
     let keys = config.top_level_options();
     // The `bridge` plugin names its link in `bridge`, and plugins such as `macvlan` in `master`.
-    let configured = ["bridge", "master"]
-        .iter()
-        .find_map(|key| keys.get(*key)?.as_str());
+    let configured = ["bridge", "master"].iter().find_map(|key| keys.get(*key)?.as_str());
     let default = (config.kind == "bridge").then_some(DEFAULT_BRIDGE);
     configured.or(default)?.parse().ok()
 }
 
 fn main_plugin_vlan(config: &CniConfig) -> Option<VlanId> {
     let keys = config.top_level_options();
-    let id = ["vlan", "vlanId"]
-        .iter()
-        .find_map(|key| keys.get(*key)?.as_u64())?;
+    let id = ["vlan", "vlanId"].iter().find_map(|key| keys.get(*key)?.as_u64())?;
     VlanId::new(id.try_into().ok()?)
 }
 
@@ -225,9 +211,7 @@ impl IpamCall<'_> {
             &self.owner,
         )?;
         for ip in ips {
-            let gateway = host_local
-                .gateway_for(ip.ip())
-                .or(pool.default_gateway_for(ip));
+            let gateway = host_local.gateway_for(ip.ip()).or(pool.default_gateway_for(ip));
             result.ips.push(CniIpConfig::new(ip, gateway));
         }
         if result.dns.is_none() && !pool.dns.is_empty() {
@@ -271,9 +255,7 @@ fn require_address_source(
 ) -> Result<()> {
     if host_local.has_no_ranges() && network_name.is_none() {
         let hint = "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it";
-        return Err(
-            Error::usage("`ipam` specifies neither a network nor a subnet").with_hint(hint),
-        );
+        return Err(Error::usage("`ipam` specifies neither a network nor a subnet").with_hint(hint));
     }
     Ok(())
 }

@@ -41,15 +41,11 @@ pub(super) fn read_container_labels(
     warn: &dyn Fn(&str),
 ) -> Result<(ContainerLabels, CniContainerIdentity)> {
     // If the runtime is not Podman, `podman_container` is a placeholder without an ID or labels.
-    let podman_container = find_container_if_podman_calls(&cni_env.container, warn)
-        .transpose()?
-        .unwrap_or_default();
+    let podman_container =
+        find_container_if_podman_calls(&cni_env.container, warn).transpose()?.unwrap_or_default();
     let is_podman = !podman_container.id.is_empty();
-    let entry_point = if is_podman {
-        AttachEntryPointKind::Podman
-    } else {
-        AttachEntryPointKind::Cni
-    };
+    let entry_point =
+        if is_podman { AttachEntryPointKind::Podman } else { AttachEntryPointKind::Cni };
 
     let sources = collect_sources_by_precedence(cni_env, config, &podman_container.labels)?;
     // A mistake in an access list does not fail this function. The error is returned inside the
@@ -63,13 +59,8 @@ pub(super) fn read_container_labels(
         .compose_identity()
         .or_else(|| ComposeIdentity::parse(&labels, has_volume).map(Box::new));
     // Services and ports come from the merged labels, but the access lists were merged separately.
-    let parsed_labels = ContainerLabels {
-        lists,
-        ..ContainerLabels::parse(&labels)
-    };
-    let stateful = podman_container
-        .to_stateful()
-        .filter(|_| !declares_replicas(&labels));
+    let parsed_labels = ContainerLabels { lists, ..ContainerLabels::parse(&labels) };
+    let stateful = podman_container.to_stateful().filter(|_| !declares_replicas(&labels));
     Ok((parsed_labels, CniContainerIdentity { compose, stateful }))
 }
 
@@ -99,10 +90,7 @@ fn parse_config_args_labels(config: &CniConfig) -> Result<LabelMap> {
         return Ok(LabelMap::new());
     };
     let labels: Vec<Label> = deserialize_json_value_of_key("args.cni.labels", json)?;
-    Ok(labels
-        .into_iter()
-        .map(|label| (label.key, label.value))
-        .collect())
+    Ok(labels.into_iter().map(|label| (label.key, label.value)).collect())
 }
 
 fn env_args_as_labels(cni_env: &CniEnvParameters) -> LabelMap {

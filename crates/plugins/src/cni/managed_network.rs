@@ -135,9 +135,7 @@ fn warn_ports_not_published(ctx: &Context, name: &NetworkName, network: &Network
     if network.internal {
         // An internal network has no way to the outside. That is only worth a warning, because
         // another network of the container may publish the ports.
-        ctx.warn(format!(
-            "`portMappings`: network `{name}` is internal, so it publishes no ports"
-        ));
+        ctx.warn(format!("`portMappings`: network `{name}` is internal, so it publishes no ports"));
     } else {
         // A network without NAT is only worth a warning, because CNI's `portmap` plugin may follow
         // in the chain and publish the ports.
@@ -177,10 +175,7 @@ pub(super) fn check_link_supports_nat(
     }
     // The host can be the gateway on a bridge, but not on a link such as a macvlan. A kind of
     // `None` means that the user has given only the link's name.
-    if !matches!(
-        request.link.kind,
-        None | Some(LinkKind::Bridge | LinkKind::Ovs)
-    ) {
+    if !matches!(request.link.kind, None | Some(LinkKind::Bridge | LinkKind::Ovs)) {
         return Err(ip_masq_error("NAT requires a bridge: set it to false"));
     }
     if request.port_vlan().is_some() {
@@ -189,9 +184,7 @@ pub(super) fn check_link_supports_nat(
         ));
     }
     if request.no_register {
-        return Err(ip_masq_error(
-            "NAT needs the addresses in the registry: omit `no-register`",
-        ));
+        return Err(ip_masq_error("NAT needs the addresses in the registry: omit `no-register`"));
     }
     Ok(())
 }
@@ -232,9 +225,7 @@ fn may_host_take_gateway_ips(
         return Ok(true);
     }
     let host_addresses = links::list_addresses(&mut host)?;
-    Ok(gateways.iter().all(|gateway| {
-        host_addresses
-            .iter()
-            .any(|address| address.ip.ip() == gateway.ip())
-    }))
+    Ok(gateways
+        .iter()
+        .all(|gateway| host_addresses.iter().any(|address| address.ip.ip() == gateway.ip())))
 }

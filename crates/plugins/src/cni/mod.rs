@@ -45,10 +45,7 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     let config = CniConfig::read_from_stdin();
     // Even an error reply has to state a CNI version, so the version is read before anything can
     // fail.
-    let version = config
-        .as_ref()
-        .ok()
-        .and_then(|config| config.require_supported_version().ok());
+    let version = config.as_ref().ok().and_then(|config| config.require_supported_version().ok());
 
     let result = CniEnvParameters::from_env()
         .and_then(|cni_env| run_command(&cni_env, config, version, warn));
@@ -163,9 +160,7 @@ impl CniPlugin<'_> {
         access_mode: StoreAccessMode,
         container_netns: Option<Target>,
     ) -> Result<Context, CniError> {
-        let ctx = self
-            .global_options
-            .build_context(access_mode, Interrupt::install_handlers()?)?;
+        let ctx = self.global_options.build_context(access_mode, Interrupt::install_handlers()?)?;
         let target = self.cni_env.container_target()?;
         // Without a namespace, as for GC and STATUS, the context is that of an ordinary netpipe
         // command.
@@ -276,8 +271,7 @@ impl CniPlugin<'_> {
     fn handle_gc(&self) -> Result<(), CniError> {
         let ctx = self.context_without_netns(StoreAccessMode::RESTORE)?;
         let is_valid = |membership: &EngineNetworkMembership, ifname: &IfName| {
-            self.config
-                .is_in_valid_attachments(&membership.container, ifname.as_str())
+            self.config.is_in_valid_attachments(&membership.container, ifname.as_str())
         };
 
         // Every step runs even if an earlier one failed, and the first error is returned.

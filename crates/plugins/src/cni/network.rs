@@ -170,11 +170,7 @@ fn take_address_key(unparsed_keys: &mut CniConfigMap, config: &CniConfig) -> Res
         let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
         return Err(error.with_hint("use only one of them"));
     }
-    Ok(values
-        .iter()
-        .flat_map(|text| text.split(','))
-        .map(str::to_owned)
-        .collect())
+    Ok(values.iter().flat_map(|text| text.split(',')).map(str::to_owned).collect())
 }
 
 impl<'a> CniNetworkOptions<'a> {
@@ -193,14 +189,7 @@ impl<'a> CniNetworkOptions<'a> {
         let netpipe_options =
             PluginNetworkOptions::parse(unparsed_keys).map_err(CniError::invalid_config)?;
 
-        Ok(Self {
-            cni_env,
-            config,
-            netpipe_options,
-            keys,
-            host_local,
-            addresses,
-        })
+        Ok(Self { cni_env, config, netpipe_options, keys, host_local, addresses })
     }
 
     /// Returns the link to attach to: the named link, a device's interface, or a macvlan or ipvlan
@@ -232,10 +221,7 @@ impl<'a> CniNetworkOptions<'a> {
         // is used.
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         let addresses = Vec::new();
-        Ok(self
-            .netpipe_options
-            .build_attach_args(addresses, hint)?
-            .link)
+        Ok(self.netpipe_options.build_attach_args(addresses, hint)?.link)
     }
 
     fn has_empty_ipam(&self) -> bool {
@@ -266,11 +252,7 @@ impl<'a> CniNetworkOptions<'a> {
 
         let link = self.resolve_link(ctx)?;
         let addresses = Vec::new();
-        Ok(AttachLinkArgs {
-            link,
-            addresses,
-            options,
-        })
+        Ok(AttachLinkArgs { link, addresses, options })
     }
 
     /// Lets the kernel accept IPv6 router advertisements, as CNI's reference plugins do, if the
@@ -282,10 +264,7 @@ impl<'a> CniNetworkOptions<'a> {
         let accept_ra_key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
         let is_on_lan = self.keys.is_on_lan || self.has_empty_ipam();
         let is_configured = self.addresses.iter().any(|text| text == "slaac")
-            || options
-                .sysctls
-                .iter()
-                .any(|setting| setting.key == accept_ra_key);
+            || options.sysctls.iter().any(|setting| setting.key == accept_ra_key);
         if !is_on_lan || is_configured {
             return;
         }
@@ -333,23 +312,15 @@ impl<'a> CniNetworkOptions<'a> {
     ) -> Result<CniAddressPlan, CniError> {
         let runtime_requested_texts = self.config.requested_ips(self.cni_env);
         let has_requested_ips = !runtime_requested_texts.is_empty();
-        let address_texts = if has_requested_ips {
-            &runtime_requested_texts
-        } else {
-            &self.addresses
-        };
+        let address_texts =
+            if has_requested_ips { &runtime_requested_texts } else { &self.addresses };
 
         let source = self.load_address_source(ctx, args, address_texts)?;
         // Parse the given addresses. The network supplies the prefix length of one that has none.
         for text in address_texts {
-            args.addresses
-                .push(self.parse_address(text, &source.name, &source.network)?);
+            args.addresses.push(self.parse_address(text, &source.name, &source.network)?);
         }
-        let static_ips: Vec<_> = args
-            .addresses
-            .iter()
-            .filter_map(ip_if_static_address)
-            .collect();
+        let static_ips: Vec<_> = args.addresses.iter().filter_map(ip_if_static_address).collect();
 
         // If the runtime requests addresses, add `auto` to allocate in the inline subnets that
         // contain none of them. No `auto` is added to the entries of the `address` key.
@@ -395,8 +366,7 @@ impl<'a> CniNetworkOptions<'a> {
             NetworkSpec::default()
         } else {
             let requested_ips = parse_requested_ips(self.cni_env, self.config)?;
-            self.host_local
-                .build_address_pool(ctx, &name, &network, &requested_ips)?
+            self.host_local.build_address_pool(ctx, &name, &network, &requested_ips)?
         };
         // Inline subnets come from the `host-local` keys, and from netpipe's own `subnet` option.
         inline_pool.subnets.append(&mut args.options.subnets);
@@ -404,12 +374,7 @@ impl<'a> CniNetworkOptions<'a> {
             network = network.with_pool(&inline_pool);
         }
 
-        Ok(AddressSource {
-            name,
-            network,
-            inline_pool,
-            is_named: request.network.is_some(),
-        })
+        Ok(AddressSource { name, network, inline_pool, is_named: request.network.is_some() })
     }
 
     fn choose_auto_or_none(&self, ctx: &Context, source: &AddressSource) -> AddressSpec {
@@ -457,10 +422,7 @@ impl<'a> CniNetworkOptions<'a> {
         }
 
         let has_subnets = !pool.subnets.is_empty();
-        Ok(CniAddressPlan {
-            ipam_result,
-            pool: has_subnets.then_some(pool),
-        })
+        Ok(CniAddressPlan { ipam_result, pool: has_subnets.then_some(pool) })
     }
 
     /// Builds a request that serves only to look up the network. If a bridge carries several
@@ -504,10 +466,7 @@ impl<'a> CniNetworkOptions<'a> {
     }
 
     fn choose_gateway(&self, ip: IpNetwork, network: &NetworkSpec) -> Option<IpAddr> {
-        let configured = self
-            .host_local
-            .gateway_for(ip.ip())
-            .or(network.default_gateway_for(ip));
+        let configured = self.host_local.gateway_for(ip.ip()).or(network.default_gateway_for(ip));
         if configured.is_none() && self.keys.gateway.is_some() {
             return Some(allocation::default_gateway_for_subnet(ip));
         }
@@ -517,17 +476,10 @@ impl<'a> CniNetworkOptions<'a> {
     /// Returns the subnets of `network` plus those of the `address` key, which also supply the
     /// prefix length for a requested address.
     fn with_static_address_subnets(&self, network: &NetworkSpec) -> NetworkSpec {
-        let static_subnets = self
-            .addresses
-            .iter()
-            .filter_map(|text| ip_if_static_address(&text.parse().ok()?));
+        let static_subnets =
+            self.addresses.iter().filter_map(|text| ip_if_static_address(&text.parse().ok()?));
         NetworkSpec {
-            subnets: network
-                .subnets
-                .iter()
-                .copied()
-                .chain(static_subnets)
-                .collect(),
+            subnets: network.subnets.iter().copied().chain(static_subnets).collect(),
             ..NetworkSpec::default()
         }
     }

@@ -41,12 +41,8 @@ const INCOMPATIBLE_VERSION: i32 = 1;
 const UNSUPPORTED_FIELD: i32 = 2;
 const DECODE_FAILURE: i32 = 6;
 const INVALID_CONFIG: i32 = 7;
-const BAD_INPUT_CODES: [i32; 4] = [
-    INCOMPATIBLE_VERSION,
-    UNSUPPORTED_FIELD,
-    DECODE_FAILURE,
-    INVALID_CONFIG,
-];
+const BAD_INPUT_CODES: [i32; 4] =
+    [INCOMPATIBLE_VERSION, UNSUPPORTED_FIELD, DECODE_FAILURE, INVALID_CONFIG];
 
 const CONFIG_FUZZ_CASES: u32 = 400;
 const RESULT_FUZZ_CASES: u32 = 1500;
@@ -55,10 +51,7 @@ const RESULT_FUZZ_CASES: u32 = 1500;
 /// text.
 fn assert_bad_input_error(error: &CniError) {
     let json = error.to_json(None);
-    assert!(
-        BAD_INPUT_CODES.map(Value::from).contains(&json["code"]),
-        "{json}"
-    );
+    assert!(BAD_INPUT_CODES.map(Value::from).contains(&json["code"]), "{json}");
     assert_printable(&format!(
         "{} {}",
         json["msg"].as_str().unwrap(),
@@ -85,10 +78,7 @@ fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
 fn configs_parse_or_fail_as_bad_input() {
     let samples = SAMPLE_CONFIGS.map(Vec::<u8>::from);
     for sample in &samples {
-        assert_eq!(
-            parse_and_validate_config(sample).map_err(|error| error.to_json(None)),
-            Ok(())
-        );
+        assert_eq!(parse_and_validate_config(sample).map_err(|error| error.to_json(None)), Ok(()));
     }
 
     netpipe_fuzz::fuzz_bytes(CONFIG_FUZZ_CASES, &samples, &|text| {
@@ -151,9 +141,8 @@ fn assert_merged_routes_do_not_clash(result: &CniResult) {
         assert_eq!(route.to_string().parse::<RouteSpec>().unwrap(), *route);
 
         let has_max_metric = route.metric == Some(u32::MAX);
-        let clashes = all_routes[..index]
-            .iter()
-            .any(|earlier| route_key(earlier) == route_key(route));
+        let clashes =
+            all_routes[..index].iter().any(|earlier| route_key(earlier) == route_key(route));
         assert!(has_max_metric || !clashes);
     }
 }

@@ -45,10 +45,7 @@ const BRIDGE_FLAG_KEYS: [(&str, BridgeOrPortFlag); 3] = [
 
 /// Boolean keys that netpipe supports only as `false`, each with the hint for its error.
 const UNSUPPORTED_FLAG_KEYS: [(&str, &str); 2] = [
-    (
-        "disableContainerInterface",
-        "netpipe always brings the interface up: omit the key",
-    ),
+    ("disableContainerInterface", "netpipe always brings the interface up: omit the key"),
     ("linkInContainer", "specify a network interface of the host"),
 ];
 
@@ -241,11 +238,7 @@ impl ImpliedPlugin {
         let has_bridge_key = BRIDGE_PLUGIN_KEYS
             .iter()
             .any(|key| !key.starts_with("ipMasq") && section.contains_key(*key));
-        if has_bridge_key || section.contains_key("vlan") {
-            Self::Bridge
-        } else {
-            Self::Unknown
-        }
+        if has_bridge_key || section.contains_key("vlan") { Self::Bridge } else { Self::Unknown }
     }
 }
 
@@ -293,11 +286,7 @@ fn take_nic_link(
 ) -> Result<Option<String>> {
     let mut key_that_named_link = netpipe_key;
     let mut link = None;
-    for (key, prefix) in [
-        ("master", kind.as_str()),
-        ("device", "phys"),
-        ("hwaddr", "phys:mac"),
-    ] {
+    for (key, prefix) in [("master", kind.as_str()), ("device", "phys"), ("hwaddr", "phys:mac")] {
         let nic = take_typed_key::<String>(section, key)?.unwrap_or_default();
         // Like `host-device`, prefer `device` over `hwaddr`.
         let is_overridden_by_device = key == "hwaddr" && key_that_named_link == Some("device");
@@ -387,9 +376,7 @@ fn take_tagged_vlans(section: &mut CniConfigMap) -> Result<Vec<String>> {
             (Some(first), Some(last)) => tagged.push(format!("{first}-{last}")),
             (None, None) => {}
             _ => {
-                return Err(Error::usage(
-                    "`vlanTrunk` needs `minID` and `maxID` together",
-                ));
+                return Err(Error::usage("`vlanTrunk` needs `minID` and `maxID` together"));
             }
         }
     }
@@ -409,17 +396,13 @@ pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
 
     name.ok_or_else(|| {
         let device = escape_and_truncate(&device.to_string_lossy());
-        Error::not_found(format!(
-            "`{key}`: the device `{device}` has no network interface"
-        ))
-        .with_hint("netpipe moves only kernel interfaces, not DPDK devices")
+        Error::not_found(format!("`{key}`: the device `{device}` has no network interface"))
+            .with_hint("netpipe moves only kernel interfaces, not DPDK devices")
     })
 }
 
 fn first_ifname_in(device: &Path) -> Option<String> {
-    let entry = fs::read_dir(device.join("net"))
-        .ok()?
-        .find_map(|entry| entry.ok())?;
+    let entry = fs::read_dir(device.join("net")).ok()?.find_map(|entry| entry.ok())?;
     entry.file_name().into_string().ok()
 }
 
@@ -479,10 +462,7 @@ mod tests {
                 (Ok(_), Ok(expected)) => assert_eq!(serde_json::json!(section), expected, "{line}"),
                 (result, _) => {
                     let error = result.expect_err(line).to_json(None);
-                    assert!(
-                        error["msg"].as_str().unwrap().contains(expected),
-                        "{line}: {error}"
-                    );
+                    assert!(error["msg"].as_str().unwrap().contains(expected), "{line}: {error}");
                 }
             }
         }

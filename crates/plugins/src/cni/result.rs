@@ -56,11 +56,7 @@ pub struct CniRoute {
 
 impl CniRoute {
     pub fn default_via(gateway: IpAddr) -> Self {
-        Self {
-            dst: default_route_prefix(gateway),
-            gw: Some(gateway),
-            others: Map::new(),
-        }
+        Self { dst: default_route_prefix(gateway), gw: Some(gateway), others: Map::new() }
     }
 
     fn from_spec(spec: &RouteSpec) -> Self {
@@ -86,12 +82,7 @@ impl CniRoute {
 
 impl CniIpConfig {
     pub fn new(address: IpNetwork, gateway: Option<IpAddr>) -> Self {
-        Self {
-            version: None,
-            address,
-            gateway,
-            interface: None,
-        }
+        Self { version: None, address, gateway, interface: None }
     }
 }
 
@@ -120,30 +111,22 @@ impl CniResult {
         );
 
         let gateways = || record.gateways.iter().copied();
-        let ips = record
-            .static_and_leased_addresses()
-            .into_iter()
-            .map(|ip| CniIpConfig {
-                interface: Some(container_index),
-                ..CniIpConfig::new(ip, gateways().find(|gateway| ip.contains(*gateway)))
-            });
+        let ips = record.static_and_leased_addresses().into_iter().map(|ip| CniIpConfig {
+            interface: Some(container_index),
+            ..CniIpConfig::new(ip, gateways().find(|gateway| ip.contains(*gateway)))
+        });
         let default_routes = gateways().map(CniRoute::default_via);
 
         Self {
             interfaces,
             ips: ips.collect(),
-            routes: default_routes
-                .chain(record.routes.iter().map(CniRoute::from_spec))
-                .collect(),
+            routes: default_routes.chain(record.routes.iter().map(CniRoute::from_spec)).collect(),
             dns: None,
         }
     }
 
     pub fn gateway_for_family(&self, is_ipv4: bool) -> Option<IpAddr> {
-        self.ips
-            .iter()
-            .filter_map(|ip| ip.gateway)
-            .find(|gateway| gateway.is_ipv4() == is_ipv4)
+        self.ips.iter().filter_map(|ip| ip.gateway).find(|gateway| gateway.is_ipv4() == is_ipv4)
     }
 
     /// Returns the gateways, each with the prefix length of the address that it belongs to.
@@ -190,9 +173,7 @@ impl CniResult {
         if let Some(entry) = self.ips.iter().find(|entry| entry.address == address) {
             return Some(entry);
         }
-        self.ips
-            .iter()
-            .find(|entry| entry.address.contains(address.ip()))
+        self.ips.iter().find(|entry| entry.address.contains(address.ip()))
     }
 
     /// Returns the addresses of the container interface `ifname`, and the destinations of all
@@ -207,12 +188,7 @@ impl CniResult {
             })
         };
         CniPrevResult {
-            addresses: self
-                .ips
-                .iter()
-                .filter(is_on_interface)
-                .map(|ip| ip.address)
-                .collect(),
+            addresses: self.ips.iter().filter(is_on_interface).map(|ip| ip.address).collect(),
             routes: self.routes.iter().map(|route| route.dst).collect(),
         }
     }
@@ -227,9 +203,8 @@ impl CniResult {
         // Drop the result of the `loopback` plugin. Later plugins would mistake `lo` for the
         // bridge, and 127.0.0.1 for the container's address.
         let is_loopback = |result: &Self| matches!(&result.interfaces[..], [sole_interface] if sole_interface["name"] == "lo");
-        let mut merged = prev_result
-            .filter(|prev_result| !is_loopback(prev_result))
-            .unwrap_or_default();
+        let mut merged =
+            prev_result.filter(|prev_result| !is_loopback(prev_result)).unwrap_or_default();
 
         // Addresses refer to interfaces by index, so shift the indexes past the earlier interfaces.
         let index_offset = merged.interfaces.len();
@@ -270,16 +245,8 @@ impl CniResult {
     /// Parses `prevResult`: the result of the preceding plugins, or of the whole chain for CHECK.
     /// Returns `None` if the configuration has no such key.
     pub fn parse_prev_result(config: &CniConfig) -> Result<Option<Self>, CniError> {
-        config
-            .prev_result
-            .clone()
-            .map(serde_json::from_value)
-            .transpose()
-            .map_err(|error| {
-                CniError::from_other_plugin(
-                    CniError::DECODE_FAILURE,
-                    &format!("`prevResult`: {error}"),
-                )
-            })
+        config.prev_result.clone().map(serde_json::from_value).transpose().map_err(|error| {
+            CniError::from_other_plugin(CniError::DECODE_FAILURE, &format!("`prevResult`: {error}"))
+        })
     }
 }

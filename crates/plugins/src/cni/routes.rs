@@ -80,10 +80,7 @@ pub fn merge_ipam_routes_into_options(
         {
             let route_key = RouteKey::from_spec(spec);
             let metric = options.metric.unwrap_or(route_key.metric);
-            used_keys.push(RouteKey {
-                metric,
-                ..route_key
-            });
+            used_keys.push(RouteKey { metric, ..route_key });
             options.gateways.push(via);
             continue;
         }
@@ -119,10 +116,8 @@ fn fits_gateway_option(
 
     let is_first_default_route = highest_competing_metric(spec, used_keys).is_none();
     let options_set_priority = options.default_route || options.metric.is_some();
-    let family_has_gateway = options
-        .gateways
-        .iter()
-        .any(|ip| ip.is_ipv4() == spec.destination.is_ipv4());
+    let family_has_gateway =
+        options.gateways.iter().any(|ip| ip.is_ipv4() == spec.destination.is_ipv4());
     is_first_default_route || (options_set_priority && !family_has_gateway)
 }
 
@@ -160,11 +155,7 @@ fn list_existing_route_keys(netns_state: &NetnsSnapshot) -> Vec<RouteKey> {
     let mut keys = Vec::new();
     // `routes` is the main table, and `policy.routes` has the other tables.
     for route in &netns_state.routes {
-        keys.push(RouteKey {
-            table: None,
-            destination: route.destination,
-            metric: route.metric,
-        });
+        keys.push(RouteKey { table: None, destination: route.destination, metric: route.metric });
     }
     for entry in &netns_state.policy.routes {
         keys.push(RouteKey {
@@ -182,11 +173,7 @@ fn list_upcoming_route_keys(ipam_result: &CniResult, options: &AttachLinkOptions
     // The kernel adds a route to the subnet of each address.
     for ip in &ipam_result.ips {
         if let Ok(subnet) = IpNetwork::new(ip.address.network(), ip.address.prefix()) {
-            keys.push(RouteKey {
-                table: None,
-                destination: subnet,
-                metric: 0,
-            });
+            keys.push(RouteKey { table: None, destination: subnet, metric: 0 });
         }
     }
 
@@ -214,11 +201,7 @@ fn cni_route_to_spec(
     let advmss = take_number(&mut attributes, "advmss")?;
     if let Some((key, value)) = attributes.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
-        return Err(CniError::unsupported_field(
-            &escape_and_truncate(key),
-            value,
-            hint,
-        ));
+        return Err(CniError::unsupported_field(&escape_and_truncate(key), value, hint));
     }
 
     // Build the `RouteSpec` by parsing its text form. The parser validates the route, and will do
@@ -299,9 +282,7 @@ mod tests {
             };
             let existing = existing.split_whitespace();
             let netns_state = NetnsSnapshot {
-                routes: existing
-                    .map(|text| text.parse::<RouteSpec>().unwrap().into())
-                    .collect(),
+                routes: existing.map(|text| text.parse::<RouteSpec>().unwrap().into()).collect(),
                 ..NetnsSnapshot::default()
             };
             let ips = r#"[{"address": "10.0.0.5/24", "gateway": "10.0.0.1"}]"#;
@@ -315,11 +296,7 @@ mod tests {
             ) {
                 Ok(defaults) => {
                     let gateways = options.gateways.iter().map(ToString::to_string);
-                    let routes = options
-                        .routes
-                        .iter()
-                        .chain(&defaults)
-                        .map(ToString::to_string);
+                    let routes = options.routes.iter().chain(&defaults).map(ToString::to_string);
                     gateways.chain(routes).collect::<Vec<_>>().join(" ")
                 }
                 Err(error) => error.to_json(None)["msg"].as_str().unwrap().to_owned(),

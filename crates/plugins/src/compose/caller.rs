@@ -19,9 +19,7 @@ pub fn is_dry_run() -> bool {
     let ancestors = process::list_ancestor_arguments();
     // A wrapper may stand between Compose and netpipe, and Compose may have any name.
     let is_compose = |arguments: &&Vec<String>| {
-        let name = arguments
-            .first()
-            .and_then(|path| Path::new(path).file_name()?.to_str());
+        let name = arguments.first().and_then(|path| Path::new(path).file_name()?.to_str());
         name.is_some_and(|name| name.contains("compose"))
     };
     let caller = ancestors.iter().find(is_compose).or(ancestors.first());

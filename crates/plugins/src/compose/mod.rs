@@ -38,11 +38,7 @@ impl ProviderMessage {
     }
 
     pub fn describe_each(verb: &str, items: impl IntoIterator<Item = impl Display>) -> Vec<Self> {
-        Vec::from_iter(
-            items
-                .into_iter()
-                .map(|item| Self::Info(format!("{verb} {item}"))),
-        )
+        Vec::from_iter(items.into_iter().map(|item| Self::Info(format!("{verb} {item}"))))
     }
 
     /// Formats an error and its hints as one line, because Compose shows only one.
@@ -106,9 +102,7 @@ pub fn list_env_messages(
 
 fn build_resource_env_messages(declared: &DeclaredNetworkResources) -> Vec<ProviderMessage> {
     let mut messages = Vec::new();
-    let bridge = declared
-        .bridge_name()
-        .or_else(|| declared.network.as_ref()?.1.bridge.as_ref());
+    let bridge = declared.bridge_name().or_else(|| declared.network.as_ref()?.1.bridge.as_ref());
     if let Some(bridge) = &bridge {
         messages.push(ProviderMessage::set_env("BRIDGE", bridge));
     }
@@ -156,19 +150,14 @@ pub fn handle_down(
         let _lock = lock_all_claims_on_host(ctx)?;
         let record = compose_provider::find_service_or_reject_other_netns(ctx, project, service)?;
         ctx.interrupt.fail_if_interrupted()?;
-        record
-            .map(|record| release::take_down(ctx, record))
-            .transpose()
+        record.map(|record| release::take_down(ctx, record)).transpose()
     })?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
     let outcome = outcome.unwrap_or_default();
     let mut messages = ProviderMessage::describe_each("removed", outcome.removed);
     messages.extend(ProviderMessage::describe_each("left", outcome.handed_over));
-    messages.extend(ProviderMessage::describe_each(
-        "goes later:",
-        outcome.still_in_use,
-    ));
+    messages.extend(ProviderMessage::describe_each("goes later:", outcome.still_in_use));
     Ok(messages)
 }
 

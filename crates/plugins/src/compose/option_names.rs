@@ -34,11 +34,7 @@ impl OptionOverride {
         compose_name: &'static str,
         help: &'static str,
     ) -> Self {
-        Self {
-            cli_name,
-            compose_name,
-            help,
-        }
+        Self { cli_name, compose_name, help }
     }
 
     const fn new_help(name: &'static str, help: &'static str) -> Self {
@@ -110,15 +106,9 @@ struct OfferedOption {
 
 fn list_offered_options<T: CliToComposeOptionRenames>() -> Vec<OfferedOption> {
     let command = T::augment_args(Command::new("up"));
-    let is_omitted = |arg: &Arg| {
-        T::OMITTED_OPTIONS
-            .split(' ')
-            .any(|key| arg.get_long() == Some(key))
-    };
-    let mut cli_args: Vec<_> = command
-        .get_arguments()
-        .filter(|arg| !is_omitted(arg))
-        .collect();
+    let is_omitted =
+        |arg: &Arg| T::OMITTED_OPTIONS.split(' ').any(|key| arg.get_long() == Some(key));
+    let mut cli_args: Vec<_> = command.get_arguments().filter(|arg| !is_omitted(arg)).collect();
 
     cli_args.sort_by_key(|arg| find_override_index::<T>(arg).unwrap_or(usize::MAX));
     cli_args
@@ -131,18 +121,14 @@ fn list_offered_options<T: CliToComposeOptionRenames>() -> Vec<OfferedOption> {
 }
 
 fn find_override_index<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Option<usize> {
-    T::OVERRIDES
-        .iter()
-        .position(|entry| cli_arg.get_long() == Some(entry.cli_name))
+    T::OVERRIDES.iter().position(|entry| cli_arg.get_long() == Some(entry.cli_name))
 }
 
 fn build_compose_arg<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Arg {
     // Drop the position that the option has in the help of its own command.
     let mut arg = cli_arg.clone().display_order(None);
     if let Some(index) = find_override_index::<T>(cli_arg) {
-        let OptionOverride {
-            compose_name, help, ..
-        } = T::OVERRIDES[index];
+        let OptionOverride { compose_name, help, .. } = T::OVERRIDES[index];
         arg = arg.id(compose_name).long(compose_name).help(help);
     }
 
@@ -177,10 +163,7 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
             .take_options::<T>()
             .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
         let option_pairs = format_option_pairs(&options, &given.compose_names);
-        Ok(Self {
-            options,
-            option_pairs,
-        })
+        Ok(Self { options, option_pairs })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -199,11 +182,7 @@ struct GivenOptions<'a> {
 impl<'a> GivenOptions<'a> {
     fn collect(offered: &'a [OfferedOption], matches: &ArgMatches) -> Self {
         let mut given = Self::default();
-        for OfferedOption {
-            cli_arg,
-            compose_arg,
-        } in offered
-        {
+        for OfferedOption { cli_arg, compose_arg } in offered {
             let id = compose_arg.get_id().as_str();
             let Some(texts) = matches.get_raw(id) else {
                 continue;

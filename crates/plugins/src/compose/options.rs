@@ -92,10 +92,8 @@ impl ProviderOptions {
         if let Some(name) = &self.network {
             request = request.with_vlan_defaults(name, None)?;
         }
-        let bridge = self.bridge.map(|link| ProviderBridge {
-            link,
-            options: self.bridge_args.options,
-        });
+        let bridge =
+            self.bridge.map(|link| ProviderBridge { link, options: self.bridge_args.options });
 
         Ok(DeclaredNetworkResources {
             bridge,
@@ -114,16 +112,8 @@ impl ProviderOptions {
     /// Returns `None` if the service declares no tunnel.
     fn build_tunnel_without_vlans(&self) -> Option<TunnelSpec> {
         let name = self.tunnel.clone()?;
-        let encap_spec = self
-            .tunnel_encap_args
-            .options
-            .clone()
-            .into_spec(self.kind, name);
-        let mut tunnel = self
-            .tunnel_link_args
-            .options
-            .clone()
-            .merge_into_spec(encap_spec);
+        let encap_spec = self.tunnel_encap_args.options.clone().into_spec(self.kind, name);
+        let mut tunnel = self.tunnel_link_args.options.clone().merge_into_spec(encap_spec);
 
         // The record has these defaults too, and an edit compares the two.
         tunnel.ttl.get_or_insert(TunnelTtl::DEFAULT.0);
@@ -170,11 +160,9 @@ impl ProviderOptions {
 
     /// Returns the tunnel's options that were set, as `name=value`, without the tunnel's name.
     fn tunnel_option_pairs(&self) -> Vec<String> {
-        let mut pairs = [
-            &self.tunnel_encap_args.option_pairs[..],
-            &self.tunnel_link_args.option_pairs,
-        ]
-        .concat();
+        let mut pairs =
+            [&self.tunnel_encap_args.option_pairs[..], &self.tunnel_link_args.option_pairs]
+                .concat();
         pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
         pairs.extend(format_name_value_pairs("learning", self.learning));
 
@@ -243,13 +231,7 @@ pub fn format_add_commands(
             trunk: tunnel.vlans.as_trunk(),
             ..service.tunnel_link_args.options.clone()
         });
-        let command = command!(
-            "netpipe tunnel add",
-            kind,
-            name,
-            ..encap_options,
-            ..link_options
-        );
+        let command = command!("netpipe tunnel add", kind, name, ..encap_options, ..link_options);
         commands.push((Tunnel(name.clone()), command));
     }
     commands

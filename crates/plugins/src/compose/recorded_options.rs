@@ -18,9 +18,8 @@ struct RecordedOptions {
 pub fn parse_recorded_options(option_pairs: &[String]) -> Result<DeclaredNetworkResources> {
     // `ttl` and `tos` are recorded as the kernel's numeric values, some of which the option
     // parsers reject.
-    let (numeric_pairs, other_pairs): (Vec<_>, Vec<_>) = option_pairs
-        .iter()
-        .partition(|pair| pair.starts_with("ttl=") || pair.starts_with("tos="));
+    let (numeric_pairs, other_pairs): (Vec<_>, Vec<_>) =
+        option_pairs.iter().partition(|pair| pair.starts_with("ttl=") || pair.starts_with("tos="));
     let parsed =
         RecordedOptions::try_parse_from(other_pairs.iter().map(|pair| format!("--{pair}")));
     let parsed = parsed.map_err(|error| {
@@ -38,9 +37,7 @@ pub fn parse_recorded_options(option_pairs: &[String]) -> Result<DeclaredNetwork
 
 fn restore_ttl_and_tos(tunnel: &mut TunnelSpec, numeric_pairs: &[&String]) -> Result<()> {
     for (name, text) in numeric_pairs.iter().filter_map(|pair| pair.split_once('=')) {
-        let number = text
-            .parse::<u8>()
-            .or_fail_with(|| UNREADABLE_OPTIONS.into())?;
+        let number = text.parse::<u8>().or_fail_with(|| UNREADABLE_OPTIONS.into())?;
         if name == "ttl" {
             tunnel.ttl = Some(number);
         } else {

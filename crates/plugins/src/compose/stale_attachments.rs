@@ -12,9 +12,7 @@ use netpipe_registry::query::AttachmentFilter;
 /// must hold no lock.
 pub fn free_attachments_of_deleted_containers(ctx: &Context, service: &ComposeServiceRecord) {
     if let Err(error) = try_free_attachments(ctx, service) {
-        ctx.warn(format!(
-            "cannot release the attachments of removed containers: {error}"
-        ));
+        ctx.warn(format!("cannot release the attachments of removed containers: {error}"));
     }
 }
 

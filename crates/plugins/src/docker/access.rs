@@ -28,10 +28,8 @@ use netpipe_tenants::access::container_guard;
 
 /// Lists that allow nothing in either direction. `AccessList::NONE` denies everything, whereas the
 /// value `None` would mean that no list is set.
-const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
-    inbound: Some(AccessList::NONE),
-    outbound: Some(AccessList::NONE),
-};
+const DENY_ALL_ACCESS_LISTS: AccessLists =
+    AccessLists { inbound: Some(AccessList::NONE), outbound: Some(AccessList::NONE) };
 
 /// Returns the lists that block a link as far as its network can. Without a port in the router, the
 /// link takes no inbound list, and an outbound one only under the conditions for an image's.
@@ -41,10 +39,7 @@ fn build_blocking_lists(record: &AttachmentRecord, network: &NetworkSpec) -> Acc
     }
     let lists = AccessLists {
         inbound: None,
-        outbound: Some(AccessList {
-            only_narrows: true,
-            ..AccessList::NONE
-        }),
+        outbound: Some(AccessList { only_narrows: true, ..AccessList::NONE }),
     };
     record.applicable_lists(lists, Some(network))
 }
@@ -280,8 +275,7 @@ impl JoinCall<'_> {
                 return Err(error);
             }
             let name = escape_and_truncate(&starting.container.name);
-            self.ctx
-                .warn(format!("cannot record the DNS names of `{name}`: {error}"));
+            self.ctx.warn(format!("cannot record the DNS names of `{name}`: {error}"));
         }
         Ok(())
     }
@@ -302,10 +296,8 @@ impl JoinCall<'_> {
             Some(container.name.as_str()),
             container.hostname.as_deref(),
         ];
-        let candidates = container_names
-            .into_iter()
-            .flatten()
-            .chain(aliases.iter().map(String::as_str));
+        let candidates =
+            container_names.into_iter().flatten().chain(aliases.iter().map(String::as_str));
 
         let mut names = Vec::new();
         for text in candidates {
@@ -329,9 +321,7 @@ impl JoinCall<'_> {
         else {
             return None;
         };
-        let network = networks
-            .into_iter()
-            .find(|network| network.id == self.network_id)?;
+        let network = networks.into_iter().find(|network| network.id == self.network_id)?;
         Some(network.name)
     }
 }
@@ -347,13 +337,10 @@ fn read_labels_if_old_docker(
 ) -> Option<Vec<Result<EngineLabels>>> {
     let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     let mut cache = lock_ignoring_poison(&driver.data_root);
-    let is_cached = cache
-        .as_ref()
-        .is_some_and(|cached| cached.daemon_pid == daemon_pid);
+    let is_cached = cache.as_ref().is_some_and(|cached| cached.daemon_pid == daemon_pid);
     if !is_cached {
-        *cache = query_old_docker_data_root(ctx)
-            .ok()
-            .map(|path| CachedDataRoot { daemon_pid, path });
+        *cache =
+            query_old_docker_data_root(ctx).ok().map(|path| CachedDataRoot { daemon_pid, path });
     }
 
     // There is no path if the query failed, or if Docker is version 28 or later.
@@ -373,9 +360,7 @@ fn query_old_docker_data_root(ctx: &Context) -> Result<Option<PathBuf>> {
 fn may_container_have_lists(ctx: &Context) -> Result<bool> {
     let mut engine = ctx.connect_engine()?;
     let containers = engine.list_containers(&[], &ctx.interrupt)?;
-    let has_lists = containers
-        .iter()
-        .any(|container| container.labels.has_access_lists());
+    let has_lists = containers.iter().any(|container| container.labels.has_access_lists());
     Ok(has_lists && engine.creates_process_before_networks(&ctx.interrupt)?)
 }
 
@@ -391,9 +376,7 @@ pub(super) fn apply_access_lists_after_start(
     // `Join` records DNS names only for a container that it has identified.
     let was_identified = !record.awaits_engine_move() || record.dns.is_some();
     // A container that runs a Compose `pre_start` hook takes the labels of its service's container.
-    let hook_service_lookup = container
-        .labels
-        .find_hook_service_container(&container.volumes_from);
+    let hook_service_lookup = container.labels.find_hook_service_container(&container.volumes_from);
     let may_be_compose_hook = !matches!(hook_service_lookup, Ok(None));
     let may_have_lists = container.labels.has_access_lists() || may_be_compose_hook;
     // A container without lists of its own still needs an update if `Join` has given its link
@@ -414,9 +397,7 @@ pub(super) fn apply_access_lists_after_start(
     // determined, that error takes the place of the lists.
     let (lists, compose_identity) = match hook_service_lookup {
         Ok(_) => {
-            let labels = ctx
-                .connect_engine()?
-                .read_effective_labels(container, &ctx.interrupt)?;
+            let labels = ctx.connect_engine()?.read_effective_labels(container, &ctx.interrupt)?;
             let compose_identity = container.with_labels(labels.clone()).compose_identity();
             (labels.parse().lists, compose_identity)
         }
@@ -424,9 +405,7 @@ pub(super) fn apply_access_lists_after_start(
     };
     let lists = lists.unwrap_or_else(|error| {
         let message = format_error_line(&error);
-        ctx.warn(format!(
-            "all connections to and from container `{name}` are blocked: {message}"
-        ));
+        ctx.warn(format!("all connections to and from container `{name}` are blocked: {message}"));
         build_blocking_lists(record, &network)
     });
     // A refused inbound list must not take the outbound one with it. The agent reports the label.

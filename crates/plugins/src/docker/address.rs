@@ -113,9 +113,8 @@ fn allocate_gateway(
     // Docker asks for a gateway even if the user has not chosen one. Answer such a request with a
     // placeholder address, which is not recorded as the network's gateway.
     if ip.is_none()
-        && let Some(placeholder) = driver
-            .placeholder_gateways
-            .allocate_for_subnet(pool.subnet, Instant::now())
+        && let Some(placeholder) =
+            driver.placeholder_gateways.allocate_for_subnet(pool.subnet, Instant::now())
     {
         return Ok(placeholder);
     }
@@ -176,11 +175,8 @@ fn allocate_container_address(
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
         let new_holder = build_holder_for_request(driver, ctx, pool, &reservations, requester);
 
-        let earlier_attempt = if is_retry {
-            find_earlier_attempt(ctx, &reservations, requester)
-        } else {
-            None
-        };
+        let earlier_attempt =
+            if is_retry { find_earlier_attempt(ctx, &reservations, requester) } else { None };
         let reusable = earlier_attempt
             .or_else(|| find_ip_retained_for_container(&reservations, &new_holder, requester));
         let Some(reusable) = reusable else {
@@ -245,10 +241,7 @@ fn find_earlier_attempt<'a>(
     let reservation = reservations
         .iter()
         .find(|reservation| is_from_earlier_attempt(ctx, reservation, requester))?;
-    Some(ReusableReservation {
-        reservation,
-        new_holder: reservation.holder.clone(),
-    })
+    Some(ReusableReservation { reservation, new_holder: reservation.holder.clone() })
 }
 
 /// Returns whether an earlier attempt at the same request made `reservation`.
@@ -260,11 +253,7 @@ fn is_from_earlier_attempt(
     reservation: &ContainerIpReservation,
     requester: &RequestingContainer<'_>,
 ) -> bool {
-    let ContainerIpReservation {
-        network,
-        ip,
-        holder,
-    } = reservation;
+    let ContainerIpReservation { network, ip, holder } = reservation;
     let is_same_container =
         holder.mac == requester.mac && requester.name.is_none_or(|name| holder.name == name);
     if !is_same_container {

@@ -49,8 +49,7 @@ impl ContainerIpReservation {
     /// Keeps the address for its container's next start, or frees it if the container is unknown.
     pub fn retain_for_restart_or_free(&self, ctx: &Context) -> Result<()> {
         if self.holder.has_id_or_name() {
-            self.transfer_to_owner(ctx, &self.holder.with_in_use(false))
-                .map(drop)
+            self.transfer_to_owner(ctx, &self.holder.with_in_use(false)).map(drop)
         } else {
             self.free(ctx)
         }
@@ -59,9 +58,7 @@ impl ContainerIpReservation {
     pub(super) fn free(&self, ctx: &Context) -> Result<()> {
         let registry = ctx.registry()?;
         let note = self.holder.to_note(&ctx.host);
-        registry
-            .free_reservation_with_note(&self.network, self.ip, &note)
-            .map(drop)
+        registry.free_reservation_with_note(&self.network, self.ip, &note).map(drop)
     }
 
     fn is_used_by_any_container(&self, containers: &[ListedContainer]) -> bool {
@@ -104,10 +101,7 @@ impl ContainerIpReservation {
         }
 
         let holder = &self.holder;
-        if docker_containers
-            .iter()
-            .any(|container| self.belongs_to_container(&container.id))
-        {
+        if docker_containers.iter().any(|container| self.belongs_to_container(&container.id)) {
             // The container exists, but does not have the address. That is normal if the address is
             // being kept for the container's next start, or if the container is just starting.
             let has_stopped = holder.in_use && !starting_ids.contains(&holder.id);
@@ -115,9 +109,7 @@ impl ContainerIpReservation {
         }
         // The container was removed. A new container with the same name may still inherit the
         // address.
-        let has_namesake = docker_containers
-            .iter()
-            .any(|container| container.name == holder.name);
+        let has_namesake = docker_containers.iter().any(|container| container.name == holder.name);
         (!has_namesake).then_some(Staleness::ContainerDeleted)
     }
 }
@@ -139,11 +131,7 @@ fn list_reservations_in_networks(
         for name in networks {
             for (ip, note) in addresses.own_reservations(name) {
                 if let Some(holder) = DockerContainerReservation::from_note(&ctx.host, note) {
-                    reservations.push(ContainerIpReservation {
-                        network: name.clone(),
-                        ip,
-                        holder,
-                    });
+                    reservations.push(ContainerIpReservation { network: name.clone(), ip, holder });
                 }
             }
         }
@@ -378,10 +366,7 @@ fn list_possible_users(
     ctx: &Context,
     reservations: &[ContainerIpReservation],
 ) -> Result<Vec<ListedContainer>> {
-    if reservations
-        .iter()
-        .any(|reservation| reservation.holder.in_use)
-    {
+    if reservations.iter().any(|reservation| reservation.holder.in_use) {
         return list_all_containers(ctx);
     }
 
@@ -475,11 +460,7 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     // start.
     let filters = [];
     let docker_containers = engine.list_containers(&filters, &ctx.interrupt)?;
-    ids.retain(|id| {
-        !docker_containers
-            .iter()
-            .any(|container| container.id.starts_with(id))
-    });
+    ids.retain(|id| !docker_containers.iter().any(|container| container.id.starts_with(id)));
     free_addresses_of_containers(ctx, ids, report)
 }
 

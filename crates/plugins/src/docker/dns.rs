@@ -57,18 +57,12 @@ pub fn set_up_after_join(
     // Save the link's record and DNS settings under the endpoint's ID, which the request below
     // names.
     let endpoint = records::endpoint_id_of_attachment(record);
-    let dns_settings = container_using_netpipe_dns
-        .as_ref()
-        .map(initial_dns_settings);
-    driver
-        .sandboxes
-        .write_attachment(endpoint, record, dns_settings);
+    let dns_settings = container_using_netpipe_dns.as_ref().map(initial_dns_settings);
+    driver.sandboxes.write_attachment(endpoint, record, dns_settings);
 
     let lacks_own_servers = |container: &Container| container.dns.is_empty();
     if !record.network_dns_servers().is_empty()
-        && container_using_netpipe_dns
-            .as_ref()
-            .is_some_and(lacks_own_servers)
+        && container_using_netpipe_dns.as_ref().is_some_and(lacks_own_servers)
         && !is_dns_enabled_on_host(ctx)
     {
         let reason = "a Docker network needs netpipe's server for that, which is off";
@@ -100,13 +94,11 @@ pub(super) fn collect_container_names_and_servers(
     container: &Container,
     endpoint: &ContainerEndpoint,
 ) -> ContainerDnsNamesAndServers {
-    let mut names: Vec<_> = [
-        container.id.get(..runc_init::SHORT_ID_LEN),
-        container.hostname.as_deref(),
-    ]
-    .into_iter()
-    .filter_map(|name| name?.parse().ok())
-    .collect();
+    let mut names: Vec<_> =
+        [container.id.get(..runc_init::SHORT_ID_LEN), container.hostname.as_deref()]
+            .into_iter()
+            .filter_map(|name| name?.parse().ok())
+            .collect();
     names.dedup();
     // The name of the Compose service counts only if Compose has made it an alias in this network.
     let service = container.labels.get(labels::COMPOSE_SERVICE_LABEL);
@@ -124,10 +116,7 @@ pub(super) fn collect_container_names_and_servers(
 }
 
 fn is_server_in_attached_subnet(record: &AttachmentRecord, server: IpAddr) -> bool {
-    record
-        .static_and_leased_addresses()
-        .iter()
-        .any(|address| address.contains(server))
+    record.static_and_leased_addresses().iter().any(|address| address.contains(server))
 }
 
 /// Returns whether the interface is a Docker endpoint that can query netpipe's DNS server at its
@@ -202,10 +191,7 @@ fn list_netpipe_in_resolv_conf(
 }
 
 fn set_netpipe_nameserver(conf: &mut ResolvConf, server: Option<IpAddr>) {
-    conf.netpipe_server = server.map(|server| NetpipeNameserver {
-        server,
-        process: None,
-    });
+    conf.netpipe_server = server.map(|server| NetpipeNameserver { server, process: None });
 }
 
 /// Whether netpipe's DNS server answers in a container at the address of Docker's embedded server.
@@ -277,21 +263,17 @@ pub fn refresh_container_nameserver(
         return Ok(());
     }
 
-    let container = ctx
-        .connect_engine()?
-        .inspect_container(container_id_or_name, &ctx.interrupt)?;
+    let container =
+        ctx.connect_engine()?.inspect_container(container_id_or_name, &ctx.interrupt)?;
     if is_disabled_by_label(&container.labels) {
         return Ok(());
     }
 
-    let records = ctx
-        .registry()?
-        .attachments_of_target(&Target::Container(container.name))?;
+    let records = ctx.registry()?.attachments_of_target(&Target::Container(container.name))?;
     // The links share one namespace, so it is enough if netpipe's server takes over Docker's DNS
     // address through any of them.
-    let takes_over_docker_dns = records
-        .iter()
-        .any(|record| take_over_docker_dns(ctx, record) != DnsTakeover::Impossible);
+    let takes_over_docker_dns =
+        records.iter().any(|record| take_over_docker_dns(ctx, record) != DnsTakeover::Impossible);
 
     if !container.dns.is_empty() {
         return Ok(());
@@ -304,8 +286,7 @@ pub fn refresh_container_nameserver(
         if takes_over_docker_dns {
             // netpipe's line is not needed now. But keep a line with a PID, written for a CDI device
             // or by `netpipe attach`: netpipe finds the container through that PID.
-            conf.netpipe_server
-                .take_if(|listed| listed.process.is_none());
+            conf.netpipe_server.take_if(|listed| listed.process.is_none());
         } else if needs_new_nameserver(conf, &records, has_new_link) {
             set_netpipe_nameserver(conf, find_gateway_nameserver(ctx, &records));
         }
@@ -314,11 +295,7 @@ pub fn refresh_container_nameserver(
 
 fn take_over_docker_dns(ctx: &Context, record: &AttachmentRecord) -> DnsTakeover {
     let cookie = record.netns_cookie;
-    let sandbox = record
-        .sandbox
-        .as_ref()
-        .and_then(Target::netns_path)
-        .unwrap_or_default();
+    let sandbox = record.sandbox.as_ref().and_then(Target::netns_path).unwrap_or_default();
     start_dns_or_block_docker_dns(ctx, &DnsControlRequest::Follow(cookie), cookie, &sandbox)
 }
 
@@ -334,9 +311,9 @@ fn needs_new_nameserver(
         return false;
     }
     match &conf.netpipe_server {
-        Some(listed) => !records
-            .iter()
-            .any(|record| is_server_in_attached_subnet(record, listed.server)),
+        Some(listed) => {
+            !records.iter().any(|record| is_server_in_attached_subnet(record, listed.server))
+        }
         None => has_new_link,
     }
 }

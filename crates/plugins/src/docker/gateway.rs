@@ -47,10 +47,8 @@ struct NetworkCreation {
 impl PlaceholderGateways {
     /// Starts tracking a network whose creation began at `began`. `None` stops tracking.
     pub fn reset(&self, began: Option<Instant>) {
-        *lock_ignoring_poison(&self.creation) = began.map(|began| NetworkCreation {
-            began,
-            placeholders: Vec::new(),
-        });
+        *lock_ignoring_poison(&self.creation) =
+            began.map(|began| NetworkCreation { began, placeholders: Vec::new() });
     }
 
     /// Returns a placeholder gateway for `subnet`, if Docker requests a gateway only to keep the
@@ -119,14 +117,8 @@ struct NeededGateways {
 }
 
 impl NeededGateways {
-    const BOTH: Self = Self {
-        ipv4: true,
-        ipv6: true,
-    };
-    const NONE: Self = Self {
-        ipv4: false,
-        ipv6: false,
-    };
+    const BOTH: Self = Self { ipv4: true, ipv6: true };
+    const NONE: Self = Self { ipv4: false, ipv6: false };
 
     fn to_response(self) -> Value {
         json!({ "SkipIPv4": !self.ipv4, "SkipIPv6": !self.ipv6 })
@@ -216,10 +208,8 @@ fn infer_first_subnet_ip_usage(
     addresses.retain(|address| {
         address.link == link.index && !address.link_scope && Family::of(address.ip.ip()) == family
     });
-    let first_ips: Vec<_> = addresses
-        .iter()
-        .filter_map(|address| first_usable_ip_of_subnet(address.ip))
-        .collect();
+    let first_ips: Vec<_> =
+        addresses.iter().filter_map(|address| first_usable_ip_of_subnet(address.ip)).collect();
 
     // Without an explicit kind, any link other than a bridge counts as a NIC.
     let is_nic = match resolved_link.link.kind {
@@ -238,9 +228,7 @@ fn infer_first_subnet_ip_usage(
 }
 
 fn is_first_ip_of_any_subnet(ip: IpAddr, subnets: &[IpNetwork]) -> bool {
-    subnets
-        .iter()
-        .any(|subnet| first_usable_ip_of_subnet(*subnet) == Some(ip))
+    subnets.iter().any(|subnet| first_usable_ip_of_subnet(*subnet) == Some(ip))
 }
 
 /// Returns whether a machine on the link uses the first address of its subnet. If the host cannot
@@ -397,10 +385,7 @@ mod tests {
             placeholder_gateways.allocate_for_subnet(subnet, now + NETWORK_CREATION_TIMEOUT),
             None
         );
-        assert_eq!(
-            placeholder_gateways.allocate_for_subnet(subnet, now),
-            Some(first)
-        );
+        assert_eq!(placeholder_gateways.allocate_for_subnet(subnet, now), Some(first));
 
         // Releasing another subnet changes nothing. Creating the network ends the tracking.
         placeholder_gateways.clear_for_released_subnet(other);
@@ -411,10 +396,7 @@ mod tests {
 
         // Releasing the placeholder's own subnet ends the tracking too.
         placeholder_gateways.reset(Some(now));
-        assert_eq!(
-            placeholder_gateways.allocate_for_subnet(subnet, now),
-            Some(first)
-        );
+        assert_eq!(placeholder_gateways.allocate_for_subnet(subnet, now), Some(first));
         placeholder_gateways.clear_for_released_subnet(subnet);
         assert_eq!(placeholder_gateways.allocate_for_subnet(other, now), None);
     }

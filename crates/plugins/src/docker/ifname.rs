@@ -138,16 +138,11 @@ fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Op
     let (prefix, last_char) = name.split_at_checked(name.len().checked_sub(1)?)?;
     // Docker does not count a link that netpipe has renamed. Such a link has its temporary name as
     // an alternative name.
-    let is_renamed = |link: &Link| {
-        link.altnames
-            .iter()
-            .any(|other| other.starts_with(TEMPORARY_NAME_PREFIX))
-    };
+    let is_renamed =
+        |link: &Link| link.altnames.iter().any(|other| other.starts_with(TEMPORARY_NAME_PREFIX));
     let is_named_by_docker = |number: u8| {
         let numbered_name = format!("{prefix}{number}");
-        existing_links
-            .iter()
-            .any(|link| link.name == numbered_name && !is_renamed(link))
+        existing_links.iter().any(|link| link.name == numbered_name && !is_renamed(link))
     };
 
     // Docker appends the lowest free number, so all lower numbers must be taken.
@@ -158,10 +153,8 @@ fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Op
 /// Renames the link if a rename is pending. Docker's name stays as an alternative name, so Docker
 /// still finds the link.
 pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> {
-    let Some(RequestedName {
-        name,
-        rename_in_sandbox: Some(sandbox),
-    }) = load_requested_name(ctx, endpoint)
+    let Some(RequestedName { name, rename_in_sandbox: Some(sandbox) }) =
+        load_requested_name(ctx, endpoint)
     else {
         return Ok(());
     };
@@ -174,10 +167,7 @@ pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> 
         return Ok(());
     }
 
-    let rename = Step::Rename {
-        name,
-        before: temporary_name,
-    };
+    let rename = Step::Rename { name, before: temporary_name };
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&[rename]))
 }
 
@@ -195,14 +185,8 @@ mod tests {
         let existing = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];
 
         assert_eq!(docker_prefix_yielding_name("lan0", &existing), Some("lan"));
-        assert_eq!(
-            docker_prefix_yielding_name("eth10", &existing),
-            Some("eth1")
-        );
-        assert_eq!(
-            docker_prefix_yielding_name("eth1", &existing[..1]),
-            Some("eth")
-        );
+        assert_eq!(docker_prefix_yielding_name("eth10", &existing), Some("eth1"));
+        assert_eq!(docker_prefix_yielding_name("eth1", &existing[..1]), Some("eth"));
         for name in ["eth2", "lan1", "wan"] {
             assert_eq!(docker_prefix_yielding_name(name, &existing), None, "{name}");
         }
@@ -210,14 +194,7 @@ mod tests {
 
     #[test]
     fn old_kernels_rename_no_link_that_is_up() {
-        let releases = [
-            "",
-            "5.15.0-91",
-            "6.1.0-18-amd64",
-            "6.2-rc1",
-            "6.12.9",
-            "7.0",
-        ];
+        let releases = ["", "5.15.0-91", "6.1.0-18-amd64", "6.2-rc1", "6.12.9", "7.0"];
         let expected = [false, false, false, true, true, true];
         assert_eq!(releases.map(can_rename_up_links), expected);
     }

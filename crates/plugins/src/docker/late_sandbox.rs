@@ -51,10 +51,7 @@ pub(super) fn spawn_dns_setup_if_needed(
 ) -> Result<()> {
     // If the container's namespace did not exist at `Join`, the endpoint has no usable namespace
     // path.
-    let is_late = driver
-        .sandboxes
-        .read_netns_path(&request.endpoint)
-        .is_none();
+    let is_late = driver.sandboxes.read_netns_path(&request.endpoint).is_none();
     if !is_late {
         return Ok(());
     }
@@ -92,9 +89,7 @@ fn await_sandbox_and_set_up(
     request: &NetworkOrEndpointRequest,
     record: &AttachmentRecord,
 ) {
-    let ctx = driver
-        .settings
-        .build_context(StoreAccessMode::Report, Interrupt::default());
+    let ctx = driver.settings.build_context(StoreAccessMode::Report, Interrupt::default());
     let sandbox = wait_for_sandbox(driver, &request.sandbox_key);
     let is_in_sandbox = |link: &mut WaitingLink| link.sandbox_key == request.sandbox_key;
     let links = Vec::from_iter(lock_ignoring_poison(&WAITING_LINKS).extract_if(.., is_in_sandbox));
@@ -102,9 +97,7 @@ fn await_sandbox_and_set_up(
         return;
     };
 
-    let attachments = links
-        .iter()
-        .map(|link| (&link.record, link.network.as_ref()));
+    let attachments = links.iter().map(|link| (&link.record, link.network.as_ref()));
     let _ = container_guard::sync_guard(&ctx, &Vec::from_iter(attachments), &sandbox.netns);
 
     if !FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active() {
@@ -123,9 +116,7 @@ fn await_sandbox_and_set_up(
     // Block Docker's DNS server first, so that the container cannot query it during the setup.
     let dns_blocks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     dns_blocks.block_docker_dns(cookie, sandbox.path.as_ref());
-    driver
-        .sandboxes
-        .write_netns_path(&request.endpoint, &sandbox.path);
+    driver.sandboxes.write_netns_path(&request.endpoint, &sandbox.path);
     if dns::set_up_after_join(driver, &ctx, record, sandbox.path.as_ref()).is_err() {
         dns_blocks.unblock_docker_dns(cookie);
     }

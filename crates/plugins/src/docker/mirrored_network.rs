@@ -72,12 +72,8 @@ pub fn sync_mirrored_network(
         SUSPEND_LOCK_NAME,
         &ctx.interrupt,
     )?;
-    let _mirror_lock = lock::acquire_exclusive(
-        &ctx.state_dir,
-        MIRROR_LOCK_CLASS,
-        name.as_str(),
-        &ctx.interrupt,
-    )?;
+    let _mirror_lock =
+        lock::acquire_exclusive(&ctx.state_dir, MIRROR_LOCK_CLASS, name.as_str(), &ctx.interrupt)?;
 
     let mut engine = connect_to_engine(socket)?;
     let Some(docker_networks) = engine.list_docker_networks(Some(name), &ctx.interrupt)? else {
@@ -89,9 +85,7 @@ pub fn sync_mirrored_network(
         return Ok(None);
     };
 
-    let desired = registry
-        .network_record(name)?
-        .and_then(spec_if_needs_mirror);
+    let desired = registry.network_record(name)?.and_then(spec_if_needs_mirror);
 
     let (mirrors, namesakes): (Vec<_>, Vec<_>) =
         docker_networks.into_iter().partition(is_mirrored_network);
@@ -191,10 +185,7 @@ pub fn list_out_of_sync_network_names(
         .collect();
 
     let mut out_of_sync_names = BTreeSet::new();
-    for listed in docker_networks
-        .iter()
-        .filter(|listed| is_mirrored_network(listed))
-    {
+    for listed in docker_networks.iter().filter(|listed| is_mirrored_network(listed)) {
         let Ok(name) = listed.name.parse() else {
             continue;
         };
@@ -279,10 +270,8 @@ fn create_mirror_if_name_is_free(
     spec: &NetworkSpec,
     namesakes: &[ListedNetwork],
 ) -> Result<Option<NameConflict>> {
-    let conflict = || NameConflict {
-        report: report_name_conflict(name),
-        is_managed: spec.is_managed(),
-    };
+    let conflict =
+        || NameConflict { report: report_name_conflict(name), is_managed: spec.is_managed() };
     if let Some(namesake) = namesakes.first() {
         // The user may have created a Docker network for this very netpipe network, and that does
         // the mirror's job.
@@ -394,12 +383,7 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
 }
 
 pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
-    lock::acquire_exclusive(
-        &ctx.state_dir,
-        SUSPEND_LOCK_CLASS,
-        SUSPEND_LOCK_NAME,
-        &ctx.interrupt,
-    )
+    lock::acquire_exclusive(&ctx.state_dir, SUSPEND_LOCK_CLASS, SUSPEND_LOCK_NAME, &ctx.interrupt)
 }
 
 /// Removes the mirrors that no container uses, before the agent is stopped. Docker cannot remove
@@ -408,9 +392,8 @@ pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
 /// Returns the lock of `lock_to_suspend_mirroring`, which keeps the agent from recreating them
 /// meanwhile. Returns `None` if no agent is serving as Docker's plugin.
 pub fn suspend_and_remove_unused(ctx: &Context) -> Result<Option<FileLock>> {
-    let Some(status) = agent::query_status(&ctx.state_dir)
-        .ok()
-        .filter(|status| status.docker_plugin)
+    let Some(status) =
+        agent::query_status(&ctx.state_dir).ok().filter(|status| status.docker_plugin)
     else {
         return Ok(None);
     };
@@ -418,14 +401,9 @@ pub fn suspend_and_remove_unused(ctx: &Context) -> Result<Option<FileLock>> {
     let suspend_lock = lock_to_suspend_mirroring(ctx)?;
     for socket in running_docker_sockets(&status.engines) {
         let mut engine = connect_to_engine(socket)?;
-        let docker_networks = engine
-            .list_docker_networks(None, &ctx.interrupt)?
-            .into_iter();
+        let docker_networks = engine.list_docker_networks(None, &ctx.interrupt)?.into_iter();
         for mirror in docker_networks.flatten().filter(is_mirrored_network) {
-            if engine
-                .list_containers_in_network(&mirror.name, &ctx.interrupt)?
-                .is_empty()
-            {
+            if engine.list_containers_in_network(&mirror.name, &ctx.interrupt)?.is_empty() {
                 engine.remove_network(&mirror.id, &ctx.interrupt)?;
             }
         }
@@ -458,11 +436,9 @@ pub fn sync_changed_networks(ctx: &Context, names: &[NetworkName]) {
         for name in names {
             match sync_mirrored_network(ctx, socket, name) {
                 Ok(None) => {}
-                Ok(Some(NameConflict { report, .. })) => ctx.warn(format!(
-                    "{}; {}",
-                    report.detail,
-                    report.hint.unwrap_or_default()
-                )),
+                Ok(Some(NameConflict { report, .. })) => {
+                    ctx.warn(format!("{}; {}", report.detail, report.hint.unwrap_or_default()))
+                }
                 Err(error) => {
                     ctx.warn(format!("{error}; the agent tries again"));
                     // Only a plain failure concerns just this network. Any other error, such as an
@@ -488,9 +464,7 @@ fn warn_not_mirrored(ctx: &Context, names: &[NetworkName], reason: &str) {
     };
 
     if has_docker && names.iter().any(is_managed) {
-        ctx.warn_once(format!(
-            "`docker run --network` does not work yet, because {reason}"
-        ));
+        ctx.warn_once(format!("`docker run --network` does not work yet, because {reason}"));
     }
 }
 

@@ -193,10 +193,7 @@ impl DockerDriver {
 
         match self.dispatch_method(method, &body_json, is_repeated) {
             Ok(Some(response)) => (StatusCode::OK, response),
-            Ok(None) => (
-                StatusCode::NOT_FOUND,
-                error_response("netpipe has no such method"),
-            ),
+            Ok(None) => (StatusCode::NOT_FOUND, error_response("netpipe has no such method")),
             Err(mut error) => {
                 if is_network_creation && self.may_have_missed_start_of_network_creation() {
                     error = error.with_hint(
@@ -225,9 +222,8 @@ impl DockerDriver {
         }
         let is_stale = self.settings.cache.iter().any(|cache| !cache.is_current());
         if is_stale
-            && let Ok(ctx) = self
-                .settings
-                .build_context(StoreAccessMode::Read, Interrupt::default())
+            && let Ok(ctx) =
+                self.settings.build_context(StoreAccessMode::Read, Interrupt::default())
         {
             ctx.records.wait_for_store(timeout, &ctx.interrupt);
         }
@@ -240,9 +236,9 @@ impl DockerDriver {
         is_repeated: bool,
     ) -> Result<Option<Value>> {
         match method.split_once('.').unwrap_or_default() {
-            ("Plugin", "Activate") => Ok(Some(
-                json!({ "Implements": [NETWORK_DRIVER_API, IPAM_DRIVER_API] }),
-            )),
+            ("Plugin", "Activate") => {
+                Ok(Some(json!({ "Implements": [NETWORK_DRIVER_API, IPAM_DRIVER_API] })))
+            }
             (NETWORK_DRIVER_API, method) => self.dispatch_network_method(method, body, is_repeated),
             (IPAM_DRIVER_API, method) => self.dispatch_ipam_method(method, body, is_repeated),
             _ => Ok(None),
@@ -401,8 +397,7 @@ impl DockerDriver {
         let request: address::IpamAddressRequest = deserialize_request(body)?;
         let pool: pool::DockerPool = request.pool.parse()?;
 
-        self.placeholder_gateways
-            .clear_for_released_subnet(pool.subnet);
+        self.placeholder_gateways.clear_for_released_subnet(pool.subnet);
         self.pending.remove_pool(&pool);
         self.clean_up_or_queue_retry(DockerCleanupTask::Pool(pool))
     }
@@ -417,9 +412,7 @@ impl DockerDriver {
         // calls must not wait for it.
         let recovery = DockerCleanupTask::Recovery;
         if self.uses_shared_store()
-            || self
-                .run_cleanup_task(&recovery, Interrupt::default())
-                .is_err()
+            || self.run_cleanup_task(&recovery, Interrupt::default()).is_err()
         {
             (self.queue_cleanup)(recovery);
         }
@@ -469,9 +462,7 @@ impl DockerDriver {
     /// Runs the cleanup for one of Docker's removal calls. If it fails, except with a usage error,
     /// queues it for a retry.
     fn clean_up_or_queue_retry(&self, cleanup: DockerCleanupTask) -> Result<Value> {
-        let result = self
-            .run_cleanup_task(&cleanup, Interrupt::default())
-            .map(|()| json!({}));
+        let result = self.run_cleanup_task(&cleanup, Interrupt::default()).map(|()| json!({}));
         if matches!(&result, Err(error) if error.kind() != ErrorKind::Usage) {
             (self.queue_cleanup)(cleanup);
         }
@@ -539,11 +530,7 @@ impl DockerDriver {
         // at a store that the host no longer uses.
         let has_left_fabric =
             store_switch_lock.is_some() && !FabricFileName::Membership.path(state_dir).exists();
-        let settings = if has_left_fabric {
-            &self.standalone_settings
-        } else {
-            &self.settings
-        };
+        let settings = if has_left_fabric { &self.standalone_settings } else { &self.settings };
 
         let ctx = settings.build_context(access_mode, interrupt)?;
         let result = work(&ctx);
@@ -585,16 +572,12 @@ const CONTAINER_ID_LEN: usize = 64;
 
 /// Returns whether Docker's API answers a query for a container that does not exist.
 fn probe_docker_api(ctx: &Context) -> bool {
-    let sockets = Vec::from_iter(netpipe_containers::engine_socket::find(
-        ctx.engine.as_deref(),
-    ));
+    let sockets = Vec::from_iter(netpipe_containers::engine_socket::find(ctx.engine.as_deref()));
     let mut engines = mirrored_network::running_docker_sockets(&sockets)
         .flat_map(|socket| mirrored_network::connect_to_engine(socket));
     let unused_id = ["0".repeat(CONTAINER_ID_LEN)];
     engines.any(|mut engine| {
-        engine
-            .try_list_matching_containers("id", &unused_id, &ctx.interrupt)
-            .is_some()
+        engine.try_list_matching_containers("id", &unused_id, &ctx.interrupt).is_some()
     })
 }
 

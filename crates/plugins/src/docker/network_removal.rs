@@ -52,10 +52,8 @@ pub fn refuse_if_made_by_docker(ctx: &Context, object: RemovedObject<'_>) -> Res
                 .map(|network| network.name.clone()),
             _ => record.tenant_network_name().map(|name| name.to_string()),
         };
-        owners.extend(
-            name.filter(|name| object.is_made_by(record, name))
-                .map(|name| (record, name)),
-        );
+        owners
+            .extend(name.filter(|name| object.is_made_by(record, name)).map(|name| (record, name)));
     }
 
     let Some((_, name)) = owners.first() else {
@@ -91,10 +89,9 @@ impl RemovedObject<'_> {
             Self::Network(name) => {
                 NetworkName::parse_or_shorten(docker_name).is_ok_and(|recorded| recorded == *name)
             }
-            Self::Tenant(tenant) => record
-                .declaration
-                .as_ref()
-                .is_some_and(|declaration| declaration.tenant == *tenant),
+            Self::Tenant(tenant) => {
+                record.declaration.as_ref().is_some_and(|declaration| declaration.tenant == *tenant)
+            }
         }
     }
 }

@@ -182,11 +182,8 @@ impl DockerNetworkOptions {
         // A container's port cannot be both in one VLAN and a trunk. So with `vlan` and a tunnel,
         // `trunk` lists the VLANs that the tunnel carries.
         let trunk_is_for_tunnel = link_selection.has_tunnel && options.contains_key("vlan");
-        let tunnel_trunk = if trunk_is_for_tunnel {
-            take_text_option(&mut options, "trunk")
-        } else {
-            None
-        };
+        let tunnel_trunk =
+            if trunk_is_for_tunnel { take_text_option(&mut options, "trunk") } else { None };
         let netpipe_options = parse_netpipe_options(options, tenant_options.name.as_ref())?;
 
         // The host can be the gateway only on a plain bridge whose ports are in no VLAN.
@@ -196,10 +193,7 @@ impl DockerNetworkOptions {
         let needs_bridge = netpipe_options.link.is_some()
             || netpipe_options.encap.is_some()
             || host_gateway_families != [true, true]
-            || netpipe_options
-                .attach_args
-                .iter()
-                .any(|arg| !arg.starts_with("--mtu="));
+            || netpipe_options.attach_args.iter().any(|arg| !arg.starts_with("--mtu="));
         let tenant_choice = if tenant_options.name.is_some() {
             Some(TenantChoice::Named)
         } else {
@@ -219,10 +213,7 @@ impl DockerNetworkOptions {
             lists: tenant_options.lists,
             exit: tenant_options.exit,
             is_unmanaged_mirror,
-            on_link: has_parent
-                && link_selection
-                    .mode
-                    .is_some_and(NicSubinterfaceMode::is_routed),
+            on_link: has_parent && link_selection.mode.is_some_and(NicSubinterfaceMode::is_routed),
         })
     }
 }
@@ -260,9 +251,7 @@ enum NetworkKind {
 
 impl LinkSelection {
     fn read(options: &DriverOptionMap, bridge_name: Option<IfName>) -> Self {
-        let has_tunnel = TUNNEL_OPTION_KEYS
-            .iter()
-            .any(|key| options.contains_key(*key));
+        let has_tunnel = TUNNEL_OPTION_KEYS.iter().any(|key| options.contains_key(*key));
         Self {
             bridge_name,
             has_tunnel,
@@ -331,17 +320,10 @@ fn parse_netpipe_options(
     attach.check_port_security(known_link_kind)?;
 
     // The tunnel options parse even if none is set, so note first whether there are any.
-    let has_encap_option = driver_options
-        .first_present_key::<TunnelEncapOptions>()
-        .is_some();
+    let has_encap_option = driver_options.first_present_key::<TunnelEncapOptions>().is_some();
     let encap = driver_options.take_options::<TunnelEncapOptions>()?;
     driver_options.reject_unknown()?;
-    Ok(NetpipeOptions {
-        link,
-        attach,
-        attach_args,
-        encap: has_encap_option.then_some(encap),
-    })
+    Ok(NetpipeOptions { link, attach, attach_args, encap: has_encap_option.then_some(encap) })
 }
 
 fn bridge_name_with_tenant_error() -> Error {
@@ -383,21 +365,13 @@ fn take_tenant_name(
     let Some(tenant) = take_text_option(options, TENANT_OPTION) else {
         return Ok(None);
     };
-    let tenant = tenant
-        .parse()
-        .map_err(|error: Error| error.with_prefix("option `tenant`"))?;
+    let tenant = tenant.parse().map_err(|error: Error| error.with_prefix("option `tenant`"))?;
 
-    if selects_link_or_mode
-        || ["vlan", "trunk"]
-            .iter()
-            .any(|key| options.contains_key(*key))
-    {
+    if selects_link_or_mode || ["vlan", "trunk"].iter().any(|key| options.contains_key(*key)) {
         let message =
             "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
         let other_keys = netpipe_spec::join_with_commas(
-            options
-                .keys()
-                .map(|key| netpipe_spec::escape_and_truncate(key)),
+            options.keys().map(|key| netpipe_spec::escape_and_truncate(key)),
         );
         return Err(Error::usage(message).with_hint(format!(
             "remove `tenant`, or the conflicting option among these: {other_keys}"
@@ -409,10 +383,8 @@ fn take_tenant_name(
 /// Removes the access list options `in` and `out`, and parses them. The lists become the defaults
 /// of the tenant's network, not options of each link.
 fn take_access_lists(options: &mut DriverOptionMap, has_tenant: bool) -> Result<AccessLists> {
-    let list_options: DriverOptionMap = ["in", "out"]
-        .into_iter()
-        .filter_map(|key| options.remove_entry(key))
-        .collect();
+    let list_options: DriverOptionMap =
+        ["in", "out"].into_iter().filter_map(|key| options.remove_entry(key)).collect();
     if !has_tenant && let Some(key) = list_options.keys().next() {
         let message = format!("the option `{key}` needs the option `tenant`");
         return Err(Error::usage(message).with_hint(format!(
@@ -421,9 +393,7 @@ fn take_access_lists(options: &mut DriverOptionMap, has_tenant: bool) -> Result<
         )));
     }
 
-    Ok(DriverOptions::new(list_options)
-        .take_options::<AttachLinkOptions>()?
-        .access_lists())
+    Ok(DriverOptions::new(list_options).take_options::<AttachLinkOptions>()?.access_lists())
 }
 
 fn take_exit_option(
@@ -437,9 +407,7 @@ fn take_exit_option(
         return Err(Error::usage("the option `exit` needs the option `tenant`")
             .with_hint("for an existing tenant: netpipe tenant set TENANT --exit EXIT"));
     }
-    text.parse()
-        .map(Some)
-        .map_err(|error: Error| error.with_prefix("option `exit`"))
+    text.parse().map(Some).map_err(|error: Error| error.with_prefix("option `exit`"))
 }
 
 fn reject_dhcp_options(options: &DriverOptionMap) -> Result<()> {
@@ -453,10 +421,7 @@ fn reject_dhcp_options(options: &DriverOptionMap) -> Result<()> {
 }
 
 pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
-    let message = format!(
-        "`{}`: a Docker network cannot use DHCP",
-        escape_and_truncate(key)
-    );
+    let message = format!("`{}`: a Docker network cannot use DHCP", escape_and_truncate(key));
     Error::usage(message).with_hint(DHCP_ALTERNATIVE_HINT)
 }
 
@@ -478,10 +443,8 @@ fn drop_mode_without_parent(
         | NicSubinterfaceMode::L2
         | NicSubinterfaceMode::L3
         | NicSubinterfaceMode::L3s => Ok(()),
-        _ => Err(
-            Error::usage(format!("the mode `{mode}` needs a network interface"))
-                .with_hint("name one: -o parent=eth0"),
-        ),
+        _ => Err(Error::usage(format!("the mode `{mode}` needs a network interface"))
+            .with_hint("name one: -o parent=eth0")),
     }
 }
 
@@ -501,10 +464,8 @@ fn take_bridge_driver_options(
     // netpipe cannot turn off the NAT of Docker's `docker_gwbridge`. The option is harmless on an
     // internal network, or on one with a `parent`.
     if take_bool_option(options, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
-        return Err(
-            unsupported_option_error(MASQUERADE_OPTION, "false", GWBRIDGE_NAT_HINT)
-                .with_hint("or pass --internal"),
-        );
+        return Err(unsupported_option_error(MASQUERADE_OPTION, "false", GWBRIDGE_NAT_HINT)
+            .with_hint("or pass --internal"));
     }
 
     // `inhibit_ipv4` and the gateway mode `isolated` both keep the gateway address off the host.
@@ -519,11 +480,9 @@ fn take_is_isolated(options: &mut DriverOptionMap, key: &str, internal: bool) ->
     match take_text_option(options, key).as_deref() {
         None | Some("nat") => Ok(false),
         Some("isolated") if internal => Ok(true),
-        Some("isolated") => Err(unsupported_option_error(
-            key,
-            "isolated",
-            "pass --internal as well",
-        )),
+        Some("isolated") => {
+            Err(unsupported_option_error(key, "isolated", "pass --internal as well"))
+        }
         Some(mode) => Err(unsupported_option_error(key, mode, GWBRIDGE_NAT_HINT)),
     }
 }
@@ -540,10 +499,7 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
             .with_hint("it is an option of the agent, which serves all networks"));
     }
 
-    match OPTIONS_WITH_DOCKER_EQUIVALENT
-        .into_iter()
-        .find(|(key, _)| options.has(key))
-    {
+    match OPTIONS_WITH_DOCKER_EQUIVALENT.into_iter().find(|(key, _)| options.has(key)) {
         None => Ok(()),
         Some((key, "")) => {
             Err(invalid_option(key).with_hint("omit it: it applies to a single container"))
@@ -562,9 +518,7 @@ pub(super) mod tests {
     /// Parses space-separated `KEY=VALUE` options, in which `~` abbreviates `com.docker.network.`.
     pub fn options_from_text(line: &str) -> DriverOptionMap {
         let line = line.replace('~', "com.docker.network.");
-        let pairs = line
-            .split_whitespace()
-            .filter_map(|word| word.split_once('='));
+        let pairs = line.split_whitespace().filter_map(|word| word.split_once('='));
         pairs.map(|(key, text)| (key.into(), text.into())).collect()
     }
 
@@ -580,20 +534,12 @@ pub(super) mod tests {
             ~driver.mtu=0 ~advertise_addr_nmsgs=0 ~bridge.trusted_host_interfaces= parent=";
         for (line, link, args) in [
             (defaults, "", ""),
-            (
-                "~bridge.name=lan ~driver.mtu=1400",
-                "bridge:lan",
-                "--mtu=1400",
-            ),
+            ("~bridge.name=lan ~driver.mtu=1400", "bridge:lan", "--mtu=1400"),
             ("parent=eth0 macvlan_mode=", "eth0", ""),
             ("parent=br0 macvlan_mode=vepa", "macvlan:br0", "--mode=vepa"),
             ("parent=eth0 ipvlan_mode=l3", "ipvlan:eth0", "--mode=l3"),
             ("parent=eth0 ipvlan_flag=bridge", "ipvlan:eth0", "--mode=l2"),
-            (
-                "parent=eth0 mode=l2 ipvlan_mode=l2",
-                "ipvlan:eth0",
-                "--mode=l2",
-            ),
+            ("parent=eth0 mode=l2 ipvlan_mode=l2", "ipvlan:eth0", "--mode=l2"),
             ("parent=eth0 ~bridge.enable_ip_masquerade=false", "eth0", ""),
             ("macvlan_mode=bridge", "", ""),
         ] {
@@ -603,11 +549,7 @@ pub(super) mod tests {
         }
 
         assert!(parse_network_options("ipvlan_mode=l2").unwrap().internal);
-        assert!(
-            parse_network_options("parent=eth0 ipvlan_mode=l3s")
-                .unwrap()
-                .on_link
-        );
+        assert!(parse_network_options("parent=eth0 ipvlan_mode=l3s").unwrap().on_link);
     }
 
     #[test]
@@ -616,10 +558,7 @@ pub(super) mod tests {
             ("", Some([true, true])),
             ("~bridge.name=lan mtu=1400", Some([true, true])),
             ("~bridge.inhibit_ipv4=true", Some([false, true])),
-            (
-                "--internal ~bridge.gateway_mode_ipv6=isolated",
-                Some([true, false]),
-            ),
+            ("--internal ~bridge.gateway_mode_ipv6=isolated", Some([true, false])),
             ("bridge=br0", None),
             ("macvlan_mode=bridge", None),
             ("~bridge.name=lan vni=7 remote=192.0.2.2", None),
@@ -636,10 +575,7 @@ pub(super) mod tests {
     fn a_network_is_its_own_tenant_unless_an_option_needs_a_link() {
         for (line, choice) in [
             ("", Some(TenantChoice::Own)),
-            (
-                "--internal ~driver.mtu=1400 ~bridge.enable_icc=true",
-                Some(TenantChoice::Own),
-            ),
+            ("--internal ~driver.mtu=1400 ~bridge.enable_icc=true", Some(TenantChoice::Own)),
             ("tenant=acme", Some(TenantChoice::Named)),
             ("~bridge.name=lan", None),
             ("~bridge.inhibit_ipv4=true", None),
@@ -648,11 +584,7 @@ pub(super) mod tests {
             ("macvlan_mode=bridge", None),
             ("vni=7 remote=192.0.2.2", None),
         ] {
-            assert_eq!(
-                parse_network_options(line).unwrap().tenant_choice,
-                choice,
-                "{line}"
-            );
+            assert_eq!(parse_network_options(line).unwrap().tenant_choice, choice, "{line}");
         }
     }
 
@@ -684,10 +616,7 @@ pub(super) mod tests {
             "in= tenant=acme",
         ] {
             let message = parse_network_options(option).unwrap_err();
-            let key = option
-                .split(['=', '~'])
-                .find(|word| !word.is_empty())
-                .unwrap();
+            let key = option.split(['=', '~']).find(|word| !word.is_empty()).unwrap();
             assert!(message.contains(key), "{option}: {message}");
         }
     }

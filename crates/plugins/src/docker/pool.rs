@@ -74,10 +74,7 @@ impl FromStr for DockerPool {
     fn from_str(text: &str) -> Result<Self> {
         let fields: Vec<&str> = text.split(' ').collect();
         let unknown_pool = || {
-            Error::usage(format!(
-                "`{}` is not a netpipe address pool",
-                escape_and_truncate(text)
-            ))
+            Error::usage(format!("`{}` is not a netpipe address pool", escape_and_truncate(text)))
         };
         let parse_subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown_pool());
 
@@ -142,12 +139,7 @@ pub fn handle_request_pool(
     } else {
         let subnet = require_explicit_subnet(request, requested_subnet)?;
         let network = register_pool(ctx, named_network.as_ref(), subnet, &token)?;
-        DockerPool {
-            network,
-            subnet,
-            range,
-            token,
-        }
+        DockerPool { network, subnet, range, token }
     };
 
     let mut response = json!({ "PoolID": pool.to_string(), "Pool": pool.subnet, "Data": {} });
@@ -303,19 +295,14 @@ fn find_only_network_with_subnet(
     networks: &[(NetworkName, NetworkSpec)],
     subnet: IpNetwork,
 ) -> Result<Option<NetworkName>> {
-    let mut matching = networks
-        .iter()
-        .filter(|(_, spec)| spec.subnets.contains(&subnet));
+    let mut matching = networks.iter().filter(|(_, spec)| spec.subnets.contains(&subnet));
     let Some((first, _)) = matching.next() else {
         return Ok(None);
     };
     if let Some((second, _)) = matching.next() {
         let message = format!("{subnet} is in the networks `{first}` and `{second}`");
         return Err(Error::usage(message)
-            .with_hint(format!(
-                "name one: {}",
-                command!("--ipam-opt").joined("network=", &first)
-            ))
+            .with_hint(format!("name one: {}", command!("--ipam-opt").joined("network=", &first)))
             .with_hint(COMPOSE_IPAM_OPTION_HINT));
     }
     Ok(Some(first.clone()))
@@ -327,9 +314,7 @@ fn reject_subnet_of_tenant(
     tenant_networks: &[(NetworkName, NetworkSpec)],
     subnet: IpNetwork,
 ) -> Result<()> {
-    let Some((name, _)) = tenant_networks
-        .iter()
-        .find(|(_, spec)| spec.subnets.contains(&subnet))
+    let Some((name, _)) = tenant_networks.iter().find(|(_, spec)| spec.subnets.contains(&subnet))
     else {
         return Ok(());
     };
@@ -340,18 +325,12 @@ fn reject_subnet_of_tenant(
         command!("--ipam-opt").joined("network=", &name),
         command!("netpipe network add NAME --subnet", subnet)
     );
-    Err(Error::usage(message)
-        .with_hint(hint)
-        .with_hint(COMPOSE_IPAM_OPTION_HINT))
+    Err(Error::usage(message).with_hint(hint).with_hint(COMPOSE_IPAM_OPTION_HINT))
 }
 
 fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Result<()> {
     for (name, spec) in networks {
-        if let Some(other) = spec
-            .subnets
-            .iter()
-            .find(|other| subnets_overlap(**other, subnet))
-        {
+        if let Some(other) = spec.subnets.iter().find(|other| subnets_overlap(**other, subnet)) {
             let message = format!("{subnet} overlaps {other} of the network `{name}`");
             let hint = format!("for a part of it, pass --subnet {other} --ip-range {subnet}");
             return Err(Error::conflict(message).with_hint(hint));
@@ -364,10 +343,7 @@ fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) ->
 /// host has just registered for the same subnet.
 fn create_network_for_subnet(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let name = choose_network_name(ctx, subnet)?;
-    let spec = NetworkSpec {
-        subnets: vec![subnet],
-        ..NetworkSpec::default()
-    };
+    let spec = NetworkSpec { subnets: vec![subnet], ..NetworkSpec::default() };
     network::add_on_behalf_of_engine(ctx, &name, spec, &[NEW_NETWORK_PLACEHOLDER_USER])?;
 
     // Another host may have registered the subnet concurrently, under the name of its own link.
@@ -414,9 +390,7 @@ impl DockerPool {
     /// gateway or excluded.
     fn find_first_free_address(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
         let used = ctx.records.with_allocated_addresses(|allocated| {
-            allocated
-                .used_addresses(&self.network)
-                .collect::<HashSet<_>>()
+            allocated.used_addresses(&self.network).collect::<HashSet<_>>()
         })?;
         let is_free = |ip: &IpAddr| {
             let address = IpNetwork::new(*ip, self.subnet.prefix());
@@ -450,11 +424,7 @@ impl DockerPool {
         let user = self.token.clone();
         let exclusion = IpExcludedForEngineNetwork { ip, user };
         update_network_record(ctx, &self.network, |record| {
-            let NetworkRecord {
-                spec,
-                engine_exclusions,
-                ..
-            } = record;
+            let NetworkRecord { spec, engine_exclusions, .. } = record;
             if !is_gateway_or_excluded(spec, ip) {
                 if is_gateway {
                     spec.gateways.push(ip);
@@ -483,16 +453,13 @@ impl DockerPool {
             let users = &mut record.users;
             let belongs_to_pool =
                 |exclusion: &mut IpExcludedForEngineNetwork| exclusion.user == self.token;
-            let released: Vec<_> = record
-                .engine_exclusions
-                .extract_if(.., belongs_to_pool)
-                .collect();
+            let released: Vec<_> =
+                record.engine_exclusions.extract_if(.., belongs_to_pool).collect();
             for IpExcludedForEngineNetwork { ip, .. } in released {
                 // Another pool may have excluded the same address, and still needs the exclusion.
                 if !record.engine_exclusions.iter().any(|other| other.ip == ip) {
                     spec.gateways.retain(|gateway| *gateway != ip);
-                    spec.exclude
-                        .retain(|range| (range.first, range.last) != (ip, ip));
+                    spec.exclude.retain(|range| (range.first, range.last) != (ip, ip));
                 }
             }
 
@@ -598,9 +565,7 @@ fn update_network_record(
 fn choose_network_name(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let mut netlink = ctx.open_host_netlink()?;
     let addresses = links::list_non_tenant_addresses(&mut netlink)?;
-    let host_address = addresses
-        .iter()
-        .find(|address| subnet.contains(address.ip.ip()));
+    let host_address = addresses.iter().find(|address| subnet.contains(address.ip.ip()));
     if let Some(host_address) = host_address {
         let links = links::list(&mut netlink)?;
         let link = links.iter().find(|link| link.index == host_address.link);

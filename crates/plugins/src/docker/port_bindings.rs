@@ -47,11 +47,7 @@ impl RequestedPort {
             IPPROTO_TCP => PortProtocol::Tcp,
             IPPROTO_UDP => PortProtocol::Udp,
             other => {
-                let name = if other == IPPROTO_SCTP {
-                    "SCTP"
-                } else {
-                    "its protocol"
-                };
+                let name = if other == IPPROTO_SCTP { "SCTP" } else { "its protocol" };
                 let message =
                     format!("port {port} cannot be published: netpipe does not forward {name}");
                 return Err(Error::usage(message).with_hint("publish only ports of TCP and UDP"));
@@ -97,10 +93,7 @@ impl RequestedPort {
             .filter(|mapping| mapping.protocol == self.first.protocol)
             .filter_map(|mapping| mapping.host_port_for(self.first.container_port))
             .find(|host_port| self.fits_host_port(*host_port))?;
-        Some(PortMapping {
-            host_port,
-            ..self.first
-        })
+        Some(PortMapping { host_port, ..self.first })
     }
 
     pub(super) fn covers_ipv4(&self) -> bool {
@@ -143,15 +136,9 @@ pub(super) fn parse_requested_ports(
     bindings: &[DockerPortBinding],
     has_ipv6: bool,
 ) -> Result<Vec<RequestedPort>> {
-    let mut ports: Vec<_> = bindings
-        .iter()
-        .map(RequestedPort::parse)
-        .collect::<Result<_>>()?;
-    let ipv4_keys: BTreeSet<_> = ports
-        .iter()
-        .filter(|port| port.covers_ipv4())
-        .map(RequestedPort::key)
-        .collect();
+    let mut ports: Vec<_> = bindings.iter().map(RequestedPort::parse).collect::<Result<_>>()?;
+    let ipv4_keys: BTreeSet<_> =
+        ports.iter().filter(|port| port.covers_ipv4()).map(RequestedPort::key).collect();
     let is_redundant_ipv6_half = |port: &RequestedPort| {
         port.is_on_unusable_ipv6_address(has_ipv6) && ipv4_keys.contains(&port.key())
     };
@@ -164,11 +151,8 @@ pub(super) fn parse_requested_ports(
 /// Restricts `ports` to one address family, so that another network can publish them in the other
 /// family.
 pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) {
-    let wildcard: IpAddr = if ipv6 {
-        Ipv6Addr::UNSPECIFIED.into()
-    } else {
-        Ipv4Addr::UNSPECIFIED.into()
-    };
+    let wildcard: IpAddr =
+        if ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     // A port without a host address would cover both families, so pin it to this family's wildcard.
     for port in ports.iter_mut() {
         port.first.address = port.first.address.or(Some(wildcard));
@@ -192,10 +176,7 @@ pub(super) fn choose_host_ports_and_publish(
     // Ports with one possible host port need no choice. Neither do those from the container's
     // label.
     let mut fixed_mappings = PortMapping::merge_into_ranges(
-        ports
-            .iter()
-            .filter_map(RequestedPort::fixed_mapping)
-            .collect(),
+        ports.iter().filter_map(RequestedPort::fixed_mapping).collect(),
     );
     merge_published_ports(&mut fixed_mappings, &record.labelled_ports);
     let unassigned = Vec::from_iter(ports.iter().filter(|port| port.fixed_mapping().is_none()));
@@ -206,13 +187,8 @@ pub(super) fn choose_host_ports_and_publish(
     let mut mappings_to_reuse = record.publish.as_slice();
     let mut attempts_left = MAX_PUBLISH_ATTEMPTS;
     loop {
-        let mappings = choose_host_ports(
-            ctx,
-            &record.owner,
-            &fixed_mappings,
-            &unassigned,
-            mappings_to_reuse,
-        )?;
+        let mappings =
+            choose_host_ports(ctx, &record.owner, &fixed_mappings, &unassigned, mappings_to_reuse)?;
         attempts_left -= 1;
         match publish::replace_published_ports(ctx, record, mappings) {
             // A container that is starting concurrently may have chosen the same host port. Choose
@@ -260,10 +236,8 @@ fn find_free_port_in_range(
     chosen: &PortIndex,
 ) -> Result<PortMapping> {
     let RequestedPort { first, last } = *port;
-    let mut last_conflict = Error::conflict(format!(
-        "the host has no port left for port {}",
-        first.container_port
-    ));
+    let mut last_conflict =
+        Error::conflict(format!("the host has no port left for port {}", first.container_port));
 
     let candidates = (first.host_port..=last).map(|host_port| PortMapping { host_port, ..first });
     for mapping in candidates.filter(|mapping| !chosen.conflicts_with(mapping)) {
@@ -272,10 +246,7 @@ fn find_free_port_in_range(
             result => return result.map(|()| mapping),
         }
     }
-    Err(last_conflict.with_prefix(&format!(
-        "no port from {} to {last} is free",
-        first.host_port
-    )))
+    Err(last_conflict.with_prefix(&format!("no port from {} to {last} is free", first.host_port)))
 }
 
 #[cfg(test)]
@@ -318,15 +289,11 @@ mod tests {
 
     #[test]
     fn one_family_takes_its_own_ports_and_those_without_an_address() {
-        let bindings = [
-            sample_binding("", 1),
-            sample_binding("192.0.2.1", 2),
-            sample_binding("::", 3),
-        ];
-        for (ipv6, expected) in [
-            (false, "0.0.0.0:1:80/tcp 192.0.2.1:2:80/tcp"),
-            (true, "[::]:1:80/tcp [::]:3:80/tcp"),
-        ] {
+        let bindings =
+            [sample_binding("", 1), sample_binding("192.0.2.1", 2), sample_binding("::", 3)];
+        for (ipv6, expected) in
+            [(false, "0.0.0.0:1:80/tcp 192.0.2.1:2:80/tcp"), (true, "[::]:1:80/tcp [::]:3:80/tcp")]
+        {
             let mut ports = parse_requested_ports(&bindings, true).unwrap();
             restrict_to_ip_family(&mut ports, ipv6);
             assert_eq!(format_ports(&ports), expected);

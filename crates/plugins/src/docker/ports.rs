@@ -134,10 +134,7 @@ fn is_container_starting(record: &AttachmentRecord) -> bool {
 /// endpoints one by one, and passes its ports on to the next endpoint each time.
 fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
     !is_container_starting(record)
-        && matches!(
-            target_state::query_for_record(ctx, record),
-            Ok(TargetState::Gone(_))
-        )
+        && matches!(target_state::query_for_record(ctx, record), Ok(TargetState::Gone(_)))
 }
 
 /// Publishes an endpoint's ports and records its gateways. On a port conflict, warns and publishes
@@ -184,10 +181,7 @@ pub(super) fn publish_on_new_default_route_link(
     container: &Container,
     sandbox: &Target,
 ) -> Result<()> {
-    let Some(netns) = sandbox
-        .netns_path()
-        .and_then(|path| Netns::open(&path).ok())
-    else {
+    let Some(netns) = sandbox.netns_path().and_then(|path| Netns::open(&path).ok()) else {
         return Ok(());
     };
 
@@ -224,10 +218,7 @@ fn find_unrecorded_default_routes(
     let Some(routes) = EndpointDefaultRoutes::read(netns, record, &spec) else {
         return Ok(None);
     };
-    let has_new_gateway = routes
-        .gateways
-        .iter()
-        .any(|ip| !record.gateways.contains(ip));
+    let has_new_gateway = routes.gateways.iter().any(|ip| !record.gateways.contains(ip));
     Ok(has_new_gateway.then_some(routes))
 }
 
@@ -255,10 +246,7 @@ impl EndpointDefaultRoutes {
         // Trust Docker's IPv4-only flag only if the endpoint has an IPv4 gateway.
         if is_flagged_ipv4_only && gateways.iter().any(IpAddr::is_ipv4) {
             gateways.retain(IpAddr::is_ipv4);
-            return Self {
-                gateways,
-                ipv6_elsewhere: true,
-            };
+            return Self { gateways, ipv6_elsewhere: true };
         }
 
         // With gateways in both families, the container's real routes show which ones Docker uses.
@@ -269,10 +257,7 @@ impl EndpointDefaultRoutes {
         {
             gateways = actual.gateways;
         }
-        Self {
-            gateways,
-            ipv6_elsewhere: false,
-        }
+        Self { gateways, ipv6_elsewhere: false }
     }
 
     /// Reads the default routes in `netns`, except those of internal networks. Returns `None` if
@@ -291,9 +276,7 @@ impl EndpointDefaultRoutes {
         gateways.retain(|ip| via_endpoint.iter().any(|route| route.gateway == Some(*ip)));
         Some(Self {
             gateways,
-            ipv6_elsewhere: via_other_links
-                .iter()
-                .any(|route| route.destination.is_ipv6()),
+            ipv6_elsewhere: via_other_links.iter().any(|route| route.destination.is_ipv6()),
         })
     }
 }
@@ -326,13 +309,9 @@ fn select_ports_for_endpoint(
         port_bindings::restrict_to_ip_family(&mut ports, takes_only_ipv6);
     }
 
-    let (publishable, needing_ipv6) = ports
-        .into_iter()
-        .partition(|port| has_ipv6_address || port.covers_ipv4());
-    Ok(EndpointPorts {
-        publishable,
-        needing_ipv6,
-    })
+    let (publishable, needing_ipv6) =
+        ports.into_iter().partition(|port| has_ipv6_address || port.covers_ipv4());
+    Ok(EndpointPorts { publishable, needing_ipv6 })
 }
 
 fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
@@ -352,10 +331,7 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
-    if container
-        .as_ref()
-        .is_some_and(|container| container.networks < 2)
-    {
+    if container.as_ref().is_some_and(|container| container.networks < 2) {
         return false;
     }
 

@@ -27,9 +27,8 @@ fn options_round_trip_through_stored_args() {
     let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();
     netpipe_fuzz::fuzz_text(150, &samples, &|text| {
         if let Ok(parsed) = parse(text).inspect_err(assert_error_printable) {
-            let reparsed: AttachLinkOptions = DriverOptions::from_args(&parsed.args)
-                .take_options()
-                .unwrap();
+            let reparsed: AttachLinkOptions =
+                DriverOptions::from_args(&parsed.args).take_options().unwrap();
             assert_eq!(format!("{reparsed:?}"), format!("{:?}", parsed.options));
         }
     });

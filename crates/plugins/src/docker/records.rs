@@ -22,10 +22,7 @@ fn to_short_id(id: &str) -> Result<&str> {
     let is_hex = id.bytes().all(|byte| byte.is_ascii_hexdigit());
     match id.get(..SHORT_ID_LEN) {
         Some(short_id) if is_hex => Ok(short_id),
-        _ => Err(Error::usage(format!(
-            "`{}` is not a valid Docker ID",
-            escape_and_truncate(id)
-        ))),
+        _ => Err(Error::usage(format!("`{}` is not a valid Docker ID", escape_and_truncate(id)))),
     }
 }
 
@@ -91,11 +88,7 @@ pub fn managed_network_of_attachment(
 
 /// Returns the next hop of the default route for each of the attachment's addresses.
 pub fn gateways_for_attachment(spec: &NetworkSpec, record: &AttachmentRecord) -> Vec<IpAddr> {
-    record
-        .addresses
-        .iter()
-        .filter_map(|ip| spec.default_gateway_for(*ip))
-        .collect()
+    record.addresses.iter().filter_map(|ip| spec.default_gateway_for(*ip)).collect()
 }
 
 /// Returns an endpoint's attachment and its network, or `None` unless netpipe provides that
@@ -133,6 +126,5 @@ pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<
 }
 
 pub fn list_endpoint_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    ctx.registry()?
-        .find_attachments(&[AttachmentFilter::DockerNetwork])
+    ctx.registry()?.find_attachments(&[AttachmentFilter::DockerNetwork])
 }

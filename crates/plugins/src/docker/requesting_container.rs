@@ -87,10 +87,7 @@ fn identify_requesting_container(
     }
     if let Some(name) = requester.name {
         let id = query_short_id(driver, ctx, name).unwrap_or_default();
-        return ContainerIdentity {
-            id,
-            name: name.to_owned(),
-        };
+        return ContainerIdentity { id, name: name.to_owned() };
     }
 
     if let Some(listed) = list_containers_or_mark_api_down(driver, ctx, "id", ids) {
@@ -98,10 +95,7 @@ fn identify_requesting_container(
     }
     // Without Docker's list, only a single candidate is accepted, and its name stays unknown.
     match ids {
-        [only_id] => ContainerIdentity {
-            id: only_id.clone(),
-            name: String::new(),
-        },
+        [only_id] => ContainerIdentity { id: only_id.clone(), name: String::new() },
         _ => ContainerIdentity::default(),
     }
 }
@@ -127,10 +121,7 @@ fn find_candidate_among_holders(
 fn query_short_id(driver: &DockerDriver, ctx: &Context, name: &str) -> Option<String> {
     let listed = list_containers_or_mark_api_down(driver, ctx, "name", &[name.to_owned()])?;
     let container = listed.iter().find(|container| container.name == name)?;
-    container
-        .id
-        .get(..runc_init::SHORT_ID_LEN)
-        .map(str::to_owned)
+    container.id.get(..runc_init::SHORT_ID_LEN).map(str::to_owned)
 }
 
 /// Lists the containers that match one of `values` in Docker's filter `key`. Docker serves this
@@ -171,10 +162,7 @@ fn pick_likeliest_container(
     let mut candidates = Vec::new();
     for id in ids {
         if let Some(container) = listed.iter().find(|container| container.id.starts_with(id)) {
-            candidates.push(ContainerIdentity {
-                id: id.clone(),
-                name: container.name.clone(),
-            });
+            candidates.push(ContainerIdentity { id: id.clone(), name: container.name.clone() });
         }
     }
 
@@ -193,15 +181,13 @@ fn has_retained_address(
     reservations: &[ContainerIpReservation],
     requested_ip: Option<IpAddr>,
 ) -> bool {
-    reservations
-        .iter()
-        .any(|ContainerIpReservation { ip, holder, .. }| {
-            let suits_request = match requested_ip {
-                Some(requested_ip) => requested_ip == *ip,
-                None => !holder.fixed,
-            };
-            holder.name == name && !holder.in_use && suits_request
-        })
+    reservations.iter().any(|ContainerIpReservation { ip, holder, .. }| {
+        let suits_request = match requested_ip {
+            Some(requested_ip) => requested_ip == *ip,
+            None => !holder.fixed,
+        };
+        holder.name == name && !holder.in_use && suits_request
+    })
 }
 
 impl DockerDriver {
@@ -225,8 +211,7 @@ impl DockerDriver {
                 let inspected: &Container = match &cached_inspection {
                     Some(inspected) => inspected,
                     None => cached_inspection.insert(
-                        ctx.connect_engine()?
-                            .inspect_container(container, &ctx.interrupt)?,
+                        ctx.connect_engine()?.inspect_container(container, &ctx.interrupt)?,
                     ),
                 };
                 // The address belongs to another container, so keep its entry for a later call.

@@ -51,18 +51,10 @@ pub fn start_plugin_server_thread(
 
     // Without a socket, the agent still needs the driver, to follow Docker's events.
     let Some(socket) = socket else {
-        return Ok(DockerPluginServer {
-            driver,
-            socket_path: None,
-            shutdown: None,
-        });
+        return Ok(DockerPluginServer { driver, socket_path: None, shutdown: None });
     };
     let shutdown = spawn_server_thread(socket.listener, Arc::clone(&driver))?;
-    Ok(DockerPluginServer {
-        driver,
-        socket_path: socket.file_to_delete,
-        shutdown: Some(shutdown),
-    })
+    Ok(DockerPluginServer { driver, socket_path: socket.file_to_delete, shutdown: Some(shutdown) })
 }
 
 /// The name prefix of Docker's connections in systemd's file descriptor store.
@@ -115,10 +107,7 @@ impl Drop for DockerPluginServer {
         }
         // Tell the server thread to stop, and wait for its running calls. Sending fails if it has
         // stopped already.
-        if let Some(ShutdownChannels {
-            stop_tx,
-            stopped_rx,
-        }) = self.shutdown.take()
+        if let Some(ShutdownChannels { stop_tx, stopped_rx }) = self.shutdown.take()
             && stop_tx.send(()).is_ok()
         {
             let _ = stopped_rx.recv_timeout(SHUTDOWN_TIMEOUT);
@@ -161,10 +150,7 @@ fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSock
     let listener = bind_unix_socket(path)
         .inspect_err(|error| tracing::info!(%error, "the Docker plugin is not running"))
         .ok()?;
-    Some(PluginSocket {
-        listener,
-        file_to_delete: Some(path.into()),
-    })
+    Some(PluginSocket { listener, file_to_delete: Some(path.into()) })
 }
 
 struct PluginSocket {
@@ -186,10 +172,7 @@ fn choose_socket(
         }));
     }
     if let Some(listener) = fd_store::socket_activated_listener() {
-        return Ok(Some(PluginSocket {
-            listener,
-            file_to_delete: None,
-        }));
+        return Ok(Some(PluginSocket { listener, file_to_delete: None }));
     }
     Ok(listen_on_default_socket(settings))
 }
@@ -203,9 +186,7 @@ fn build_driver(
 ) -> Result<DockerDriver> {
     let standalone_settings = ResolvedHostOptions {
         host_name: settings.host_name.clone(),
-        ..options
-            .with_settings_file_defaults()?
-            .to_settings_without_fabric()?
+        ..options.with_settings_file_defaults()?.to_settings_without_fabric()?
     };
 
     Ok(DockerDriver {
@@ -250,10 +231,7 @@ fn spawn_server_thread(
         }
         let _ = stopped_tx.send(());
     });
-    Ok(ShutdownChannels {
-        stop_tx,
-        stopped_rx,
-    })
+    Ok(ShutdownChannels { stop_tx, stopped_rx })
 }
 
 /// Responds to the calls queued on systemd's socket with the reason why the agent cannot start.
@@ -362,12 +340,7 @@ async fn serve_connection(
     let Ok(stream) = stream else { return };
     // The driver needs the Docker daemon's PID, for example to see the namespaces that the daemon
     // has mounted.
-    if let Some(pid) = stream
-        .socket
-        .peer_cred()
-        .ok()
-        .and_then(|credentials| credentials.pid())
-    {
+    if let Some(pid) = stream.socket.peer_cred().ok().and_then(|credentials| credentials.pid()) {
         driver.daemon_pid.store(pid, Ordering::Relaxed);
     }
 
@@ -399,10 +372,9 @@ async fn handle_http_request(
                 "netpipe: the request is longer than 32 MiB: the container has too many ports",
             ),
         ),
-        Err(_) | Ok(Err(_)) => (
-            StatusCode::PAYLOAD_TOO_LARGE,
-            error_response("the request cannot be read"),
-        ),
+        Err(_) | Ok(Err(_)) => {
+            (StatusCode::PAYLOAD_TOO_LARGE, error_response("the request cannot be read"))
+        }
         Ok(Ok(body)) => run_handler(driver, method, body.to_bytes(), is_repeated).await,
     };
 
@@ -417,9 +389,8 @@ async fn run_handler(
     body: Bytes,
     is_repeated: bool,
 ) -> (StatusCode, serde_json::Value) {
-    let is_removal = ["Delete", "Leave", "Release", "Revoke"]
-        .into_iter()
-        .any(|verb| method.contains(verb));
+    let is_removal =
+        ["Delete", "Leave", "Release", "Revoke"].into_iter().any(|verb| method.contains(verb));
     // Acquiring zero permits never waits, so only removals are limited.
     let permits = if is_removal { 1 } else { 0 };
     let work = move || {
@@ -438,9 +409,6 @@ async fn run_handler(
     match task.await.flatten() {
         Ok(reply) => reply,
         // The handler has panicked, or its task was cancelled.
-        Err(_) => (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            error_response("netpipe failed"),
-        ),
+        Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, error_response("netpipe failed")),
     }
 }

@@ -62,13 +62,10 @@ fn list_other_attachments(
     container_id: &str,
     netns_cookie: u64,
 ) -> Result<Vec<AttachmentRecord>> {
-    let short_id = container_id
-        .get(..runc_init::SHORT_ID_LEN)
-        .unwrap_or(container_id);
+    let short_id = container_id.get(..runc_init::SHORT_ID_LEN).unwrap_or(container_id);
     let boot_id = ctx.boot_id()?;
-    let mut other_links = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::ShortId(short_id)])?;
+    let mut other_links =
+        ctx.registry()?.find_attachments(&[AttachmentFilter::ShortId(short_id)])?;
 
     other_links.retain(|link| {
         let awaits_move = link.awaits_engine_move() && link.boot_id == boot_id;
@@ -80,10 +77,7 @@ fn list_other_attachments(
 /// Returns whether Docker will connect the container to more networks, beyond those of
 /// `other_links` and the network that it is joining now.
 fn will_join_more_networks(starting: &StartingContainer, other_links: &[AttachmentRecord]) -> bool {
-    let other_network_count = other_links
-        .iter()
-        .filter(|link| link.is_docker_endpoint())
-        .count();
+    let other_network_count = other_links.iter().filter(|link| link.is_docker_endpoint()).count();
     // The `+ 1` is the network that is being joined now.
     other_network_count + 1 < starting.network_aliases.user_defined_network_count()
 }
@@ -198,9 +192,7 @@ fn remember_new_services(
 /// responds only after it has started its containers.
 fn warn_if_docker_not_listening(ctx: &Context, container: &str) {
     let sockets = Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
-    let is_listening = mirrored_network::running_docker_sockets(&sockets)
-        .next()
-        .is_some();
+    let is_listening = mirrored_network::running_docker_sockets(&sockets).next().is_some();
     if is_listening {
         return;
     }
@@ -342,10 +334,7 @@ fn add_reply_and_service_routes(
     )
     .into_iter();
     let mut steps = Vec::from_iter(steps.map(Step::Policy));
-    for spec in record
-        .routes
-        .iter()
-        .filter(|route| multihomed::is_host_route_to_service_ip(route))
+    for spec in record.routes.iter().filter(|route| multihomed::is_host_route_to_service_ip(route))
     {
         let dev = record_with_current_name.owner.ifname.clone();
         let route = (*spec).into();
@@ -377,11 +366,7 @@ pub(super) fn remove_service_routes_during_join(
         };
         // The joining link will have its recorded addresses, and perhaps one more from Docker's own
         // IPAM driver.
-        let mut addresses = record
-            .addresses
-            .iter()
-            .copied()
-            .chain(record.engine_local_address());
+        let mut addresses = record.addresses.iter().copied().chain(record.engine_local_address());
         if multihomed::is_host_route_to_service_ip(&spec)
             && addresses.any(|address| address.contains(route.destination.ip()))
             && let Some(name) = open_target.netns_state.link_name(route.link)
@@ -504,8 +489,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
 
     // Labels that the container has merely inherited from its image do not count.
     let mut labels = container.labels.clone();
-    ctx.connect_engine()?
-        .remove_image_labels(&mut labels, &ctx.interrupt)?;
+    ctx.connect_engine()?.remove_image_labels(&mut labels, &ctx.interrupt)?;
     let labels = labels.parse();
     // Ignore invalid labels here: the agent reports them along with other labels that have no
     // effect.

@@ -71,15 +71,11 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAn
     let filter = None;
     let always_retry = || true;
     let listed = address_owner::list_containers_with_retries(ctx, filter, always_retry)?;
-    Ok(diff_records_and_containers(
-        &records::list_endpoint_attachments(ctx)?,
-        &listed,
-    ))
+    Ok(diff_records_and_containers(&records::list_endpoint_attachments(ctx)?, &listed))
 }
 
 fn has_docker_endpoints(ctx: &Context) -> Result<bool> {
-    ctx.registry()?
-        .has_matching_attachment(AttachmentFilter::DockerNetwork)
+    ctx.registry()?.has_matching_attachment(AttachmentFilter::DockerNetwork)
 }
 
 /// Returns whether a record has the details that only Docker's API provides.
@@ -173,10 +169,7 @@ impl DockerDriver {
         // Keep a previous check whose grace period is still running, so that it does not restart.
         let check = previous_check.unwrap_or_else(|| UnclaimedCheck {
             time: Instant::now(),
-            found: Unclaimed {
-                endpoints,
-                addresses: unused_addresses,
-            },
+            found: Unclaimed { endpoints, addresses: unused_addresses },
         });
         let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(check.time.elapsed());
         lock_ignoring_poison(&self.unclaimed).insert(socket.into(), check);
@@ -208,19 +201,15 @@ impl DockerDriver {
             return Ok(Vec::new());
         }
 
-        let container = ctx
-            .connect_engine()?
-            .inspect_container(container_id, &ctx.interrupt)?;
+        let container = ctx.connect_engine()?.inspect_container(container_id, &ctx.interrupt)?;
         // The container has stopped again in the meantime.
         let Some(pid) = container.pid else {
             return Ok(Vec::new());
         };
 
         let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
-        let endpoint_filters = container
-            .endpoints
-            .iter()
-            .map(|endpoint| AttachmentFilter::EngineId(&endpoint.id));
+        let endpoint_filters =
+            container.endpoints.iter().map(|endpoint| AttachmentFilter::EngineId(&endpoint.id));
         let filters = Vec::from_iter(endpoint_filters.chain([AttachmentFilter::Sandbox(&sandbox)]));
         let mut records = ctx.registry()?.find_attachments(&filters)?;
         records.retain(AttachmentRecord::is_docker_endpoint);
@@ -231,10 +220,7 @@ impl DockerDriver {
         let mut outcomes = Vec::new();
         for record in records {
             let endpoint_id = endpoint_id_of_attachment(&record);
-            let endpoint = container
-                .endpoints
-                .iter()
-                .find(|endpoint| endpoint.id == endpoint_id);
+            let endpoint = container.endpoints.iter().find(|endpoint| endpoint.id == endpoint_id);
             // If a record places a link in this container, but Docker no longer lists its endpoint,
             // netpipe has missed a disconnect. The link is then deleted.
             if let Some(endpoint) = endpoint {
@@ -299,9 +285,8 @@ fn sync_endpoint_record_from_container(
 
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
     let mut record_with_details = with_container_details(record, container, endpoint);
-    record_with_details.stateful = ctx
-        .connect_engine()?
-        .find_stateful(container, &ctx.interrupt)?;
+    record_with_details.stateful =
+        ctx.connect_engine()?.find_stateful(container, &ctx.interrupt)?;
     let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
     if is_move_recorded {
         name_claims::claim_or_withhold_names(ctx, &mut record_with_details, record)?;
@@ -325,14 +310,7 @@ fn sync_endpoint_record_from_container(
     // `Join` has not seen these names before Docker 28, or if the container was renamed.
     name_claims::claim_or_withhold_names(ctx, &mut moved_record, record)?;
 
-    store_under_container_name(
-        ctx,
-        &registry,
-        &mut open_target,
-        record,
-        &moved_record,
-        container,
-    )?;
+    store_under_container_name(ctx, &registry, &mut open_target, record, &moved_record, container)?;
     let repaired =
         add_what_docker_left_out(ctx, &registry, &mut open_target, target, moved_record)?;
     announce_addresses(ctx, &mut open_target, &repaired)?;
@@ -345,9 +323,7 @@ fn with_container_details(
     endpoint: &ContainerEndpoint,
 ) -> AttachmentRecord {
     let mut detailed = record.clone();
-    detailed.dns = Some(Box::new(dns::collect_container_names_and_servers(
-        container, endpoint,
-    )));
+    detailed.dns = Some(Box::new(dns::collect_container_names_and_servers(container, endpoint)));
     if detailed.compose.is_none() {
         detailed.compose = container.compose_identity();
     }
@@ -368,9 +344,7 @@ fn store_under_container_name(
     registry.rename_attachment(before, after)?;
 
     converge(ctx, ConvergeScope::Renamed(before, after))?;
-    open_target
-        .executor(ctx)
-        .run_steps(&[owner_mark_step_after_rename(before, after)])?;
+    open_target.executor(ctx).run_steps(&[owner_mark_step_after_rename(before, after)])?;
     // Addresses from netpipe's IPAM driver have reservations, which get the container's name too.
     if let Some(network) = &after.network {
         for ip in &after.reserved {
@@ -442,9 +416,7 @@ fn build_record_for_moved_link(
     let mut after = record.clone();
     after.owner.target = open_target.resolved_target.target.clone();
     after.owner.ifname = link.name.parse()?;
-    after
-        .sandbox
-        .clone_from(&open_target.resolved_target.sandbox);
+    after.sandbox.clone_from(&open_target.resolved_target.sandbox);
     after.netns_cookie = netns_state.cookie;
     after.boot_id = ctx.boot_id()?.to_owned();
 
@@ -540,10 +512,7 @@ mod tests {
         let listed = [ListedContainer {
             id: "4f".into(),
             name: "web".into(),
-            endpoints: vec![ContainerEndpoint {
-                id: "e1".into(),
-                ..ContainerEndpoint::default()
-            }],
+            endpoints: vec![ContainerEndpoint { id: "e1".into(), ..ContainerEndpoint::default() }],
             ..ListedContainer::default()
         }];
 

@@ -127,34 +127,21 @@ fn fill_subnets_and_gateways(
     // Record which gateways the user specified, because Podman later invents a gateway for a subnet
     // without one.
     let user_gateways = gateways_of_network(network);
-    ipam_options.insert(
-        USER_GATEWAYS_KEY.into(),
-        join_ips_with_spaces(&user_gateways),
-    );
+    ipam_options.insert(USER_GATEWAYS_KEY.into(), join_ips_with_spaces(&user_gateways));
 
     // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or
     // netpipe's `gateway` option supplies them. A gateway in `args` that no subnet lists must come
     // from that option.
-    let has_gateway_option = args
-        .options
-        .gateways
-        .iter()
-        .any(|ip| !user_gateways.contains(ip));
+    let has_gateway_option = args.options.gateways.iter().any(|ip| !user_gateways.contains(ip));
     if link_choice != LinkChoice::Named && !is_registered && !has_gateway_option {
         let assumed_gateways = fill_missing_gateways(ctx, network)?;
-        ipam_options.insert(
-            ASSUMED_GATEWAYS_KEY.into(),
-            join_ips_with_spaces(&assumed_gateways),
-        );
+        ipam_options.insert(ASSUMED_GATEWAYS_KEY.into(), join_ips_with_spaces(&assumed_gateways));
     }
 
     // On the network's own bridge, the host gets the gateway addresses.
     let all_gateways = gateways_of_network(network);
     if has_own_bridge && args.options.vlan.is_none() && !all_gateways.is_empty() {
-        ipam_options.insert(
-            BRIDGE_ADDRESSES_KEY.into(),
-            join_ips_with_spaces(&all_gateways),
-        );
+        ipam_options.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&all_gateways));
     }
     Ok(ipam_options)
 }
@@ -190,10 +177,7 @@ fn subnets_of_network(network: &NetavarkNetwork) -> Vec<IpNetwork> {
 }
 
 fn gateways_of_network(network: &NetavarkNetwork) -> Vec<IpAddr> {
-    network
-        .subnets()
-        .filter_map(|entry| entry.gateway)
-        .collect()
+    network.subnets().filter_map(|entry| entry.gateway).collect()
 }
 
 fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
@@ -209,11 +193,10 @@ fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
             Err(Error::usage(message).with_hint("use only one of them"))
         }
         None | Some("dhcp" | "host-local" | "netpipe" | "none") => Ok(()),
-        Some(driver) => Err(Error::usage(format!(
-            "unknown IPAM driver `{}`",
-            escape_and_truncate(driver)
-        ))
-        .with_hint("netpipe supports dhcp, host-local and none")),
+        Some(driver) => {
+            Err(Error::usage(format!("unknown IPAM driver `{}`", escape_and_truncate(driver)))
+                .with_hint("netpipe supports dhcp, host-local and none"))
+        }
     }
 }
 
@@ -227,21 +210,14 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
 
     let link_choice = if has_attach_point_option(&translated.options) {
         if let Some(name) = &translated.interface
-            && !translated
-                .options
-                .values()
-                .any(|value| value == name.as_str())
+            && !translated.options.values().any(|value| value == name.as_str())
         {
             ctx.warn(format!(
                 "the interface name `{name}` is not used, because an option specifies the link"
             ));
         }
         builtin_driver_options::split_vlan_from_parent_option(ctx, &mut options)?;
-        if translated.options.contains_key("parent") {
-            LinkChoice::Lan
-        } else {
-            LinkChoice::Named
-        }
+        if translated.options.contains_key("parent") { LinkChoice::Lan } else { LinkChoice::Named }
     } else {
         fill_default_bridge_or_parent(ctx, network, &translated, &mut options)?
     };
@@ -328,9 +304,7 @@ impl HostLinks {
         let Some((_, link)) = &self.overlap else {
             return false;
         };
-        self.uplink
-            .as_ref()
-            .is_some_and(|uplink| link.name == uplink.as_str())
+        self.uplink.as_ref().is_some_and(|uplink| link.name == uplink.as_str())
     }
 }
 
@@ -389,9 +363,7 @@ fn choose_default_link(
 
     // The network needs a new bridge, which cannot have a subnet that the host uses already.
     if let Some((subnet, link)) = &host_links.overlap {
-        return Err(builtin_driver_options::subnet_used_by_host_link_error(
-            *subnet, link,
-        ));
+        return Err(builtin_driver_options::subnet_used_by_host_link_error(*subnet, link));
     }
     let name = translated
         .interface
@@ -407,9 +379,7 @@ fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
 
 /// Returns whether the link has a registered network, whose addresses take precedence over DHCP.
 fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
-    let link = networks::resolve_attach_link_arg(ctx, args.link.clone())?
-        .link
-        .name;
+    let link = networks::resolve_attach_link_arg(ctx, args.link.clone())?.link.name;
     let default_name = NetworkName::default_for_link(&link, args.options.vlan);
     let mut registered = networks::list(ctx)?.into_iter();
     Ok(registered.any(|(name, spec)| {
@@ -440,26 +410,17 @@ fn fill_missing_subnets_at_random(
     }
 
     // Avoid the host's routes, and the subnets of netpipe's registered networks.
-    let routes = list_host_routes(ctx)?
-        .into_iter()
-        .filter(|route| !route.is_default());
+    let routes = list_host_routes(ctx)?.into_iter().filter(|route| !route.is_default());
     let mut used: Vec<_> = routes.map(|route| route.destination).collect();
-    used.extend(
-        networks::list(ctx)?
-            .into_iter()
-            .flat_map(|(_, spec)| spec.subnets),
-    );
+    used.extend(networks::list(ctx)?.into_iter().flat_map(|(_, spec)| spec.subnets));
 
     for build_subnet in subnet_builders {
         let subnet = pick_free_private_subnet(build_subnet, &used)?;
-        network
-            .subnets
-            .get_or_insert_default()
-            .push(NetavarkSubnet {
-                subnet,
-                gateway: None,
-                lease_range: None,
-            });
+        network.subnets.get_or_insert_default().push(NetavarkSubnet {
+            subnet,
+            gateway: None,
+            lease_range: None,
+        });
     }
     Ok(())
 }
@@ -483,11 +444,7 @@ const MAX_RANDOM_SUBNET_ATTEMPTS: u32 = 256;
 /// Builds a /24 in 10.128.0.0/9.
 fn private_ipv4_subnet(random_bits: u64) -> Option<IpNetwork> {
     let [second_octet, third_octet, ..] = random_bits.to_be_bytes();
-    IpNetwork::new(
-        Ipv4Addr::new(10, 128 | second_octet, third_octet, 0).into(),
-        24,
-    )
-    .ok()
+    IpNetwork::new(Ipv4Addr::new(10, 128 | second_octet, third_octet, 0).into(), 24).ok()
 }
 
 /// Builds a /64 in fd00::/8 (RFC 4193): the byte `fd`, followed by seven random bytes.

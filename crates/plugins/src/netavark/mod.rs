@@ -71,15 +71,11 @@ pub(super) fn run_plugin(args: &[OsString], warn: WarningPrinter<'_>) -> PluginR
 }
 
 fn dispatch_command(args: &[OsString], warn: WarningPrinter<'_>) -> Result<Option<Value>> {
-    let args: Vec<_> = args
-        .iter()
-        .skip(1)
-        .map(|arg| arg.to_str().unwrap_or_default())
-        .collect();
+    let args: Vec<_> = args.iter().skip(1).map(|arg| arg.to_str().unwrap_or_default()).collect();
     match args.as_slice() {
-        ["info"] => Ok(Some(
-            json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }),
-        )),
+        ["info"] => {
+            Ok(Some(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" })))
+        }
         ["create"] => {
             create::validate_and_complete_network(read_request_from_stdin()?, warn).map(Some)
         }
@@ -219,12 +215,7 @@ fn handle_setup(
     let connect = |ctx: &Context| {
         // Podman passes a requested address without its prefix length, which has to come from the
         // network's subnets.
-        if netavark_request
-            .network_options
-            .static_ips
-            .as_ref()
-            .is_some_and(|ips| !ips.is_empty())
-        {
+        if netavark_request.network_options.static_ips.as_ref().is_some_and(|ips| !ips.is_empty()) {
             netavark_request.network.fill_subnets_from_registry(ctx)?;
         }
         connect_and_apply_labels(ctx, &netavark_request, &target, warn)
@@ -252,14 +243,7 @@ fn connect_and_apply_labels(
     };
 
     let offer = &container.labels.parse().services_and_ports?;
-    let record = create_link(
-        ctx,
-        netavark_request,
-        target.clone(),
-        &container,
-        offer,
-        warn,
-    );
+    let record = create_link(ctx, netavark_request, target.clone(), &container, offer, warn);
     // The bridge may have been created just now for this container, and must not stay behind if the
     // start fails.
     let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, podman_network))?;
@@ -307,16 +291,10 @@ fn set_up_dns(
 ) -> DnsServers {
     // The container's own servers take precedence over the network's. Podman itself writes the
     // container's servers to resolv.conf only if no network returns any.
-    let network_servers = podman_network
-        .ips_in_ipam_option(DNS_SERVERS_KEY)
-        .unwrap_or_default();
+    let network_servers = podman_network.ips_in_ipam_option(DNS_SERVERS_KEY).unwrap_or_default();
     let has_network_servers = !network_servers.is_empty();
     let has_container_servers = !container_servers.is_empty();
-    let servers = if has_container_servers {
-        container_servers
-    } else {
-        network_servers
-    };
+    let servers = if has_container_servers { container_servers } else { network_servers };
     if has_network_servers && !netpipe_dns::needs_netpipe_dns(ctx, record) {
         return DnsServers::Configured(servers);
     }
@@ -387,9 +365,8 @@ fn build_container_attach_args(
 ) -> Result<AttachLinkArgs> {
     let container_options = &netavark_request.network_options;
     let ips = container_options.static_ips.as_deref().unwrap_or_default();
-    let (_global_options, mut args) = netavark_request
-        .network
-        .build_attach_args(ips, &container_options.interface_name)?;
+    let (_global_options, mut args) =
+        netavark_request.network.build_attach_args(ips, &container_options.interface_name)?;
     let label_lists = container.labels.parse().lists?;
     container_options.merge_into_link_config(&mut args.options, label_lists, warn)?;
 
@@ -397,10 +374,8 @@ fn build_container_attach_args(
     let needs_dhcp_hostname =
         args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none();
     if needs_dhcp_hostname && let Some(hostname) = container.hostname.as_deref() {
-        args.options.dhcp_hostname = hostname
-            .parse()
-            .ok()
-            .or_else(|| DhcpHostname::from_text_lossy(hostname));
+        args.options.dhcp_hostname =
+            hostname.parse().ok().or_else(|| DhcpHostname::from_text_lossy(hostname));
     }
     Ok(args)
 }
@@ -428,10 +403,7 @@ fn add_aliases_routes_and_ports(
     if netpipe_network.has_outbound_nat() && !podman_network.internal {
         return add_ports_and_route_to_request(ctx, netavark_request, netpipe_network, request);
     }
-    let ports = netavark_request
-        .port_mappings
-        .as_deref()
-        .unwrap_or_default();
+    let ports = netavark_request.port_mappings.as_deref().unwrap_or_default();
     if !ports.is_empty() {
         // Only warn: another network of the container may publish the ports.
         ctx.warn(format!(
@@ -445,10 +417,7 @@ fn add_aliases_routes_and_ports(
 /// Returns how many links of the container are up, not counting the loopback.
 fn count_connected_links(ctx: &Context, target: &Target) -> Result<usize> {
     let netns_state = engine_network::read_container_netns_snapshot(ctx, target)?;
-    let connected = netns_state
-        .links
-        .iter()
-        .filter(|link| link.up && link.name != "lo");
+    let connected = netns_state.links.iter().filter(|link| link.up && link.name != "lo");
     Ok(connected.count())
 }
 
@@ -485,12 +454,7 @@ fn add_accept_ra_to_request(
         .any(|address| matches!(address, AddressSpec::Slaac | AddressSpec::Dhcp6));
 
     let sysctl_key = |name| format!("net/ipv6/conf/{ifname}/{name}");
-    let is_set = |name| {
-        request
-            .sysctls
-            .iter()
-            .any(|sysctl| sysctl.key == sysctl_key(name))
-    };
+    let is_set = |name| request.sysctls.iter().any(|sysctl| sysctl.key == sysctl_key(name));
     let is_configured_by_user = uses_ra_addressing || is_set("accept_ra");
     let can_receive_ra = is_on_nic && has_ipv6;
     if !can_receive_ra || is_configured_by_user {
@@ -498,13 +462,9 @@ fn add_accept_ra_to_request(
     }
 
     if !is_set("autoconf") {
-        request
-            .sysctls
-            .push(Sysctl::new(sysctl_key("autoconf"), "0"));
+        request.sysctls.push(Sysctl::new(sysctl_key("autoconf"), "0"));
     }
-    request
-        .sysctls
-        .push(Sysctl::new(sysctl_key("accept_ra"), "1"));
+    request.sysctls.push(Sysctl::new(sysctl_key("accept_ra"), "1"));
     Ok(())
 }
 
@@ -518,12 +478,8 @@ fn add_ports_and_route_to_request(
     netpipe_network: &NetworkSpec,
     request: &mut AttachRequest,
 ) -> Result<()> {
-    let ports = ports::parse_port_mappings(
-        netavark_request
-            .port_mappings
-            .as_deref()
-            .unwrap_or_default(),
-    );
+    let ports =
+        ports::parse_port_mappings(netavark_request.port_mappings.as_deref().unwrap_or_default());
     let ports = ports.map_err(|error| error.with_prefix("-p"))?;
     let ifname = &netavark_request.network_options.interface_name;
     let ports =
@@ -545,12 +501,7 @@ fn add_ports_and_route_to_request(
     // elsewhere. With IPv6, add the reply routes even to the first network: a built-in Podman
     // network that is connected later would take over the IPv6 default route with its metric of
     // 100.
-    if fallback_metric.is_some()
-        || netpipe_network
-            .subnets
-            .iter()
-            .any(|subnet| subnet.is_ipv6())
-    {
+    if fallback_metric.is_some() || netpipe_network.subnets.iter().any(|subnet| subnet.is_ipv6()) {
         multihomed::add_reply_routes_to_request(request, netpipe_network);
     }
     Ok(())
@@ -584,10 +535,7 @@ fn build_setup_response_json(record: &AttachmentRecord, dns_servers: DnsServers)
     };
 
     let subnets = record.static_and_leased_addresses().into_iter().map(|ip| {
-        let mut subnet_gateways = record
-            .gateways
-            .iter()
-            .filter(|gateway| ip.contains(**gateway));
+        let mut subnet_gateways = record.gateways.iter().filter(|gateway| ip.contains(**gateway));
         json!({ "ipnet": ip, "gateway": subnet_gateways.next() })
     });
     let subnets: Vec<_> = subnets.collect();
@@ -619,15 +567,14 @@ fn handle_teardown(
         .build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let target = driver_call.target.clone();
 
-    ctx.for_origin(RequestOrigin::Driver(driver_call))
-        .run_final_operation(warn, |ctx| {
-            let ifname = &netavark_request.network_options.interface_name;
-            ctx.retry_after_store_outage(|ctx| {
-                engine_network::detach_for_plugin_call(ctx, &target, ifname)
-            })?;
-            delete_bridge_if_unused(ctx, &netavark_request.network);
-            Ok(())
-        })
+    ctx.for_origin(RequestOrigin::Driver(driver_call)).run_final_operation(warn, |ctx| {
+        let ifname = &netavark_request.network_options.interface_name;
+        ctx.retry_after_store_outage(|ctx| {
+            engine_network::detach_for_plugin_call(ctx, &target, ifname)
+        })?;
+        delete_bridge_if_unused(ctx, &netavark_request.network);
+        Ok(())
+    })
 }
 
 #[cfg(test)]

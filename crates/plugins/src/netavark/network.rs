@@ -50,23 +50,11 @@ const OUTBOUND_ADDR_HINT: &str =
 /// Options of Podman's built-in drivers, each with the only value that netpipe supports and the
 /// hint for other values.
 const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 5] = [
-    (
-        "bclim",
-        "1",
-        "omit it: netpipe's macvlans have the kernel's limit",
-    ),
-    (
-        "isolate",
-        "false",
-        "omit it: a network without a link option is always isolated",
-    ),
+    ("bclim", "1", "omit it: netpipe's macvlans have the kernel's limit"),
+    ("isolate", "false", "omit it: a network without a link option is always isolated"),
     ("outbound_addr4", "", OUTBOUND_ADDR_HINT),
     ("outbound_addr6", "", OUTBOUND_ADDR_HINT),
-    (
-        "vrf",
-        "",
-        "put a bridge into the VRF yourself, and specify it: -o bridge=br0",
-    ),
+    ("vrf", "", "put a bridge into the VRF yourself, and specify it: -o bridge=br0"),
 ];
 
 /// A Podman network in netavark's JSON format. `options` has the user's `-o` options.
@@ -162,20 +150,11 @@ impl NetavarkNetwork {
             (None, None | Some("")) => None,
             (None, Some(name)) => Some(name.parse()?),
         };
-        Ok(TranslatedOptions {
-            options,
-            interface,
-            is_unmanaged,
-            no_default_route,
-        })
+        Ok(TranslatedOptions { options, interface, is_unmanaged, no_default_route })
     }
 
     pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
-        let TranslatedOptions {
-            mut options,
-            interface,
-            ..
-        } = self.translated_options()?;
+        let TranslatedOptions { mut options, interface, .. } = self.translated_options()?;
         if let Some(name) = interface
             && !has_attach_point_option(&options)
         {
@@ -202,11 +181,7 @@ impl NetavarkNetwork {
             let subnets = ipam::get_network_spec_or_fail(ctx, &name)?
                 .subnets
                 .into_iter()
-                .map(|subnet| NetavarkSubnet {
-                    subnet,
-                    gateway: None,
-                    lease_range: None,
-                })
+                .map(|subnet| NetavarkSubnet { subnet, gateway: None, lease_range: None })
                 .collect();
             self.subnets = Some(subnets);
         }
@@ -234,8 +209,7 @@ impl NetavarkNetwork {
     }
 
     fn has_ip_in_ipam_option(&self, key: &str, ip: IpAddr) -> bool {
-        self.ips_in_ipam_option(key)
-            .is_some_and(|ips| ips.contains(&ip))
+        self.ips_in_ipam_option(key).is_some_and(|ips| ips.contains(&ip))
     }
 
     /// Returns a subnet's gateway, or `None` if it has none, or if Podman filled it in without the
@@ -435,9 +409,7 @@ fn first_of_each_family(ips: Vec<IpAddr>) -> Vec<IpAddr> {
 /// Returns the metric for a default route whose gateway may lead nowhere. It is derived from the
 /// interface's number, because each of a container's networks needs a different metric.
 fn fallback_metric_for_interface(ifname: &IfName) -> u32 {
-    let digits = ifname
-        .as_str()
-        .trim_start_matches(|c: char| !c.is_ascii_digit());
+    let digits = ifname.as_str().trim_start_matches(|c: char| !c.is_ascii_digit());
     let interface_number: u8 = digits.parse().unwrap_or_default();
     FALLBACK_ROUTE_BASE_METRIC + u32::from(interface_number)
 }

@@ -71,9 +71,8 @@ pub fn set_agent_as_first_nameserver(
         return;
     };
     let sorted_records = sort_by_dns_preference(records);
-    let Some(server) = sorted_records
-        .iter()
-        .find_map(|record| find_usable_netpipe_nameserver(ctx, record))
+    let Some(server) =
+        sorted_records.iter().find_map(|record| find_usable_netpipe_nameserver(ctx, record))
     else {
         return set_network_servers(ctx, starting, records);
     };
@@ -83,10 +82,7 @@ pub fn set_agent_as_first_nameserver(
     agent::make_dns_server_reload_container(&ctx.state_dir, netns_cookie);
     let edit = PrependAgentNameserverEdit {
         file,
-        listed: Some(NetpipeNameserver {
-            server,
-            process: starting.container.pid,
-        }),
+        listed: Some(NetpipeNameserver { server, process: starting.container.pid }),
         network_servers: Vec::new(),
         is_alone: must_be_only_server,
         hides_fallback: FallbackDnsBlockSymlinkDir::new(&ctx.state_dir)
@@ -136,10 +132,8 @@ fn set_network_servers(ctx: &Context, starting: &StartingContainer, records: &[&
 /// Links into a tenant come first, because only the tenant's DNS server resolves the names in it.
 /// These links are ordered by metric, which puts internal networks last.
 fn sort_by_dns_preference<'a>(records: &[&'a AttachmentRecord]) -> Vec<&'a AttachmentRecord> {
-    let (mut sorted, other_links): (Vec<&AttachmentRecord>, Vec<&AttachmentRecord>) = records
-        .iter()
-        .copied()
-        .partition(|record| record.tenant.is_some());
+    let (mut sorted, other_links): (Vec<&AttachmentRecord>, Vec<&AttachmentRecord>) =
+        records.iter().copied().partition(|record| record.tenant.is_some());
     sorted.sort_by_key(|record| record.metric);
     sorted.extend(other_links);
     sorted
@@ -189,38 +183,21 @@ fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
     }
 
     let defaults = format!("{PUBLIC_NAMESERVERS_IPV4}{PUBLIC_NAMESERVERS_IPV6}");
-    host_files
-        .iter()
-        .chain([&defaults])
-        .any(|resolv_conf_text| {
-            let servers = resolv_conf::parse_nameservers(resolv_conf_text);
-            let non_loopback: Vec<_> = servers
-                .iter()
-                .copied()
-                .filter(|server| !server.is_loopback())
-                .collect();
-            let ipv4_only: Vec<_> = non_loopback
-                .iter()
-                .copied()
-                .filter(IpAddr::is_ipv4)
-                .collect();
-            listed == servers || listed == non_loopback || listed == ipv4_only
-        })
+    host_files.iter().chain([&defaults]).any(|resolv_conf_text| {
+        let servers = resolv_conf::parse_nameservers(resolv_conf_text);
+        let non_loopback: Vec<_> =
+            servers.iter().copied().filter(|server| !server.is_loopback()).collect();
+        let ipv4_only: Vec<_> = non_loopback.iter().copied().filter(IpAddr::is_ipv4).collect();
+        listed == servers || listed == non_loopback || listed == ipv4_only
+    })
 }
 
 /// Removes loopback nameservers, as Docker 28 does to an unmodified resolv.conf after the hook
 /// (`TransformForLegacyNw`). If no nameserver remains, adds the public servers.
 fn without_loopback_nameservers(text: &str) -> String {
-    let is_kept = |line: &&str| {
-        !resolv_conf::parse_nameservers(line)
-            .iter()
-            .any(IpAddr::is_loopback)
-    };
-    let filtered: String = text
-        .lines()
-        .filter(is_kept)
-        .flat_map(|line| [line, "\n"])
-        .collect();
+    let is_kept =
+        |line: &&str| !resolv_conf::parse_nameservers(line).iter().any(IpAddr::is_loopback);
+    let filtered: String = text.lines().filter(is_kept).flat_map(|line| [line, "\n"]).collect();
 
     if resolv_conf::parse_nameservers(&filtered).is_empty() {
         filtered + PUBLIC_NAMESERVERS_IPV4
@@ -282,11 +259,7 @@ impl PrependAgentNameserverEdit {
             return Ok(());
         }
 
-        let option = format!(
-            "--{}={}",
-            Self::CLI_OPTION_NAME,
-            serde_json::to_string(self)?
-        );
+        let option = format!("--{}={}", Self::CLI_OPTION_NAME, serde_json::to_string(self)?);
         process::spawn_self_detached(&["hook".into(), option.into()], None).map(drop)
     }
 
@@ -387,18 +360,13 @@ mod tests {
     };
 
     fn resolv_conf_text(servers: &str) -> String {
-        servers
-            .split_whitespace()
-            .map(|server| ["nameserver ", server, "\n"].concat())
-            .collect()
+        servers.split_whitespace().map(|server| ["nameserver ", server, "\n"].concat()).collect()
     }
 
     #[test]
     fn inherited_nameservers_are_distinguished_from_chosen_ones() {
-        let hosts = [
-            resolv_conf_text("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"),
-            resolv_conf_text(""),
-        ];
+        let hosts =
+            [resolv_conf_text("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"), resolv_conf_text("")];
 
         for (servers, expected) in [
             ("", true),

@@ -42,18 +42,13 @@ pub(super) struct OciHookLabels<'l> {
 
 impl<'l> OciHookLabels<'l> {
     pub fn parse(labels: &'l BTreeMap<String, String>) -> Result<Self> {
-        let ContainerLabels {
-            lists,
-            services_and_ports: offer,
-            ..
-        } = ContainerLabels::parse(labels);
+        let ContainerLabels { lists, services_and_ports: offer, .. } =
+            ContainerLabels::parse(labels);
         let lists = lists?;
         for (name, value) in labels.iter().filter(|(name, _)| is_netpipe_label(name)) {
             check_known_name_and_bool_value(name, value)?;
             if value.len() > MAX_LABEL_BYTES {
-                return Err(Error::usage(format!(
-                    "label {name}: it is longer than 64 KiB"
-                )));
+                return Err(Error::usage(format!("label {name}: it is longer than 64 KiB")));
             }
         }
 
@@ -123,14 +118,10 @@ impl<'l> OciHookLabels<'l> {
                 // If the container selects a single network, and it has no subnets, accept any
                 // address. A network that does not exist is rejected later.
                 let accepts_any = subnets.is_empty() && networks.len() == 1;
-                accepts_any
-                    || subnets
-                        .iter()
-                        .any(|subnet| subnet.contains(address.ip.ip()))
+                accepts_any || subnets.iter().any(|subnet| subnet.contains(address.ip.ip()))
             };
-            let addresses: Vec<_> = unassigned_addresses
-                .extract_if(.., |address| is_in_network(address))
-                .collect();
+            let addresses: Vec<_> =
+                unassigned_addresses.extract_if(.., |address| is_in_network(address)).collect();
 
             requests.push(build_network_request(ctx, target, name, addresses)?);
         }
@@ -195,10 +186,7 @@ pub(super) fn add_services_and_ports_to_requests(
     let mut new_links = order_by_preference(ctx, requests)?;
     for link in &mut new_links {
         link.take_share(offer, &served_links, is_multihomed)?;
-        served_links.push(OtherContainerLink::from_request(
-            link.request,
-            &link.network,
-        ));
+        served_links.push(OtherContainerLink::from_request(link.request, &link.network));
     }
 
     // A container with Docker's embedded DNS server is on a user-defined network. Docker connects
@@ -229,10 +217,7 @@ fn may_docker_connect_a_link(ctx: &Context) -> Result<bool> {
         let Some(name) = docker.unmanaged_mirror_of() else {
             return Ok(true);
         };
-        if registry
-            .network(&name)?
-            .is_some_and(|spec| spec.is_managed())
-        {
+        if registry.network(&name)?.is_some_and(|spec| spec.is_managed()) {
             return Ok(true);
         }
     }
@@ -257,9 +242,7 @@ impl NewLink<'_> {
         // The label's services do not override a `--service` option on this link, or a backend that
         // another of the container's links already provides for this network.
         if self.request.services.is_empty()
-            && !served_links
-                .iter()
-                .any(|link| link.is_backend_in(&self.network))
+            && !served_links.iter().any(|link| link.is_backend_in(&self.network))
         {
             self.request.services = share.services;
         }
@@ -329,16 +312,12 @@ fn parse_label_as_attach_args(line: &str) -> Result<AttachLinkArgs> {
     let syntax_error = |message: &str| Error::usage(message).with_hint(ATTACH_SYNTAX_HINT);
 
     let args = shlex::split(line).ok_or_else(|| syntax_error("a quote is not closed"))?;
-    let mut keys = args
-        .iter()
-        .filter_map(|arg| arg.strip_prefix("--")?.split('=').next());
+    let mut keys = args.iter().filter_map(|arg| arg.strip_prefix("--")?.split('=').next());
     if let Some(key) = keys.find(|key| CLI_ONLY_OPTIONS.contains(key)) {
         return Err(cli_only_option_error(key).with_hint(ATTACH_SYNTAX_HINT));
     }
 
-    let command = clap::Command::new("netpipe")
-        .no_binary_name(true)
-        .disable_help_flag(true);
+    let command = clap::Command::new("netpipe").no_binary_name(true).disable_help_flag(true);
     AttachLinkArgs::augment_args(command)
         .try_get_matches_from(args)
         .and_then(|matches| AttachLinkArgs::from_arg_matches(&matches))

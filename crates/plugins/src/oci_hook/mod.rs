@@ -107,9 +107,9 @@ fn has_optional_label(starting: &StartingContainer) -> bool {
 
 fn explain_failed_start(error: Error) -> Error {
     let error = match error.kind() {
-        ErrorKind::Interrupted(libc::SIGALRM) => Error::failed(format!(
-            "its links were not created within {RUN_TIMEOUT_SECS} s"
-        )),
+        ErrorKind::Interrupted(libc::SIGALRM) => {
+            Error::failed(format!("its links were not created within {RUN_TIMEOUT_SECS} s"))
+        }
         _ => error,
     };
     error.with_hint(format!(
@@ -189,9 +189,7 @@ fn recount_networks_without_own_links(
     attachments
         .retain(|record| record.engine_network.is_none() && record.is_in_netns(boot_id, cookie));
     starting.recount_networks_excluding(&Vec::from_iter(
-        attachments
-            .iter()
-            .map(|record| record.owner.ifname.as_str()),
+        attachments.iter().map(|record| record.owner.ifname.as_str()),
     ));
     Ok(())
 }
@@ -269,9 +267,7 @@ fn read_oci_state_bytes_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
         if !interrupt.wait_readable(&input, STDIN_READ_TIMEOUT)? {
             return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
         }
-        let length = input
-            .read(&mut buffer)
-            .or_fail_with(|| "cannot read the state".into())?;
+        let length = input.read(&mut buffer).or_fail_with(|| "cannot read the state".into())?;
         state.extend_from_slice(&buffer[..length]);
         if length == 0 {
             return Ok(state);

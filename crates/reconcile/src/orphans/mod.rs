@@ -69,10 +69,9 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport)
             CandidateKind::AutoBridge => candidate.delete_unused_bridge(&mut netlink),
             CandidateKind::AutoVlan => candidate.delete_unused_vlan(&mut netlink),
             CandidateKind::Shim => candidate.delete_unused_shim(&mut netlink),
-            CandidateKind::ReturnedNic {
-                owner,
-                original_name,
-            } => candidate.restore_nic(&mut netlink, owner, host_link, original_name),
+            CandidateKind::ReturnedNic { owner, original_name } => {
+                candidate.restore_nic(&mut netlink, owner, host_link, original_name)
+            }
             CandidateKind::AttachmentPort { owner } => {
                 let master = find_master(&host_links, host_link);
                 candidate.delete_port(&mut netlink, owner, host_link, master, force)
@@ -180,10 +179,7 @@ impl LinkClassifier {
             return None;
         }
         if let Some(original_name) = parse_original_nic_name(mark) {
-            return Some(CandidateKind::ReturnedNic {
-                owner,
-                original_name,
-            });
+            return Some(CandidateKind::ReturnedNic { owner, original_name });
         }
 
         // Tunnels are left to `remove_orphan_tunnels`.
@@ -258,19 +254,14 @@ fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Targ
     let target = if mark_may_be_truncated(mark) {
         None
     } else {
-        owner
-            .rsplit_once('/')
-            .and_then(|(target, _)| target.parse().ok())
+        owner.rsplit_once('/').and_then(|(target, _)| target.parse().ok())
     };
     target.ok_or_else(|| {
         Error::failed(format!(
             "link `{name}` has no record, and its alias `{}` does not name its owner",
             escape_and_truncate(mark)
         ))
-        .with_hint(format!(
-            "if nothing needs it: {}",
-            command!("ip link del", name)
-        ))
+        .with_hint(format!("if nothing needs it: {}", command!("ip link del", name)))
     })
 }
 
@@ -367,10 +358,7 @@ impl<'a> OrphanCandidate<'a> {
             },
         };
 
-        for step in [
-            PhysicalNicStep::ReturnToHost(nic.clone()),
-            PhysicalNicStep::Unmark(nic),
-        ] {
+        for step in [PhysicalNicStep::ReturnToHost(nic.clone()), PhysicalNicStep::Unmark(nic)] {
             run_step_without_rollback(self.ctx, netlink, Step::Phys(Box::new(step)))?;
         }
         Ok(true)

@@ -17,9 +17,8 @@ pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneRepor
             continue;
         }
 
-        let removed = name
-            .parse()
-            .and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
+        let removed =
+            name.parse().and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
         report.add_outcome(format!("link {name}: removed, it has no record"), removed);
     }
 
@@ -38,9 +37,7 @@ fn is_link_used_by_containers(ctx: &Context, name: &str) -> Result<bool> {
 
     // A container is attached if the link's bridge also has a veth into another namespace, or if a
     // link in another namespace sits on this one.
-    let mut sibling_ports = host_links
-        .iter()
-        .filter(|link| link.master == host_link.master);
+    let mut sibling_ports = host_links.iter().filter(|link| link.master == host_link.master);
     let has_container_sibling =
         host_link.master.is_some() && sibling_ports.any(stray_links::is_cross_netns_veth);
     Ok(has_container_sibling || !other_netns::find_upper_links(host_link.index)?.is_empty())

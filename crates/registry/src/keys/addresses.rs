@@ -29,10 +29,7 @@ pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<
     let prefix_len = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
         IpAddr::V4(ip) => {
-            let octets = ip
-                .octets()
-                .into_iter()
-                .take(MAX_IPV4_OCTETS.min(prefix_len / 8));
+            let octets = ip.octets().into_iter().take(MAX_IPV4_OCTETS.min(prefix_len / 8));
             octets.map(|octet| format!("{octet}.")).collect()
         }
         // Stop at the first zero group, because an address's text may abbreviate it as `::`.
@@ -118,12 +115,7 @@ fn build_service_port_or_drain_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
     // remains looks like `/acme/api`.
     let rooted_rest = build_key(rest);
     let escaped_rest = &rooted_rest[ROOT_PREFIX.len()..];
-    [
-        services_ports_and_drains_prefix().as_slice(),
-        kind.as_bytes(),
-        escaped_rest,
-    ]
-    .concat()
+    [services_ports_and_drains_prefix().as_slice(), kind.as_bytes(), escaped_rest].concat()
 }
 
 pub fn service_key(tenant: &TenantName, name: &ServiceName) -> Vec<u8> {

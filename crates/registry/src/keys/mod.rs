@@ -53,11 +53,7 @@ fn unescape_key_part(part: &str) -> String {
 fn split_key<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
     let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT_PREFIX)?;
     let rest = rest.strip_prefix('/')?.strip_prefix(kind)?;
-    let parts: Vec<_> = rest
-        .strip_prefix('/')?
-        .split('/')
-        .map(unescape_key_part)
-        .collect();
+    let parts: Vec<_> = rest.strip_prefix('/')?.split('/').map(unescape_key_part).collect();
     parts.try_into().ok()
 }
 
@@ -161,15 +157,7 @@ pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
 /// Each prefix covers all hosts, as `bridges/` does, and the next key part is the host's name. For
 /// the prefixes of one host, such as `bridges/h1/`, see `host_record_prefixes`.
 pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
-    let kinds = [
-        "attachments",
-        "bridges",
-        "compose",
-        "docker",
-        "ports",
-        "routes",
-        "tunnels",
-    ];
+    let kinds = ["attachments", "bridges", "compose", "docker", "ports", "routes", "tunnels"];
     kinds.map(|kind| build_key([kind, ""]))
 }
 
@@ -209,10 +197,7 @@ pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> 
     ];
     let indices = ["peers", "users"].map(|kind| build_key([kind, host, ""]));
 
-    shared
-        .into_iter()
-        .chain(per_host_kind_prefixes())
-        .chain(indices)
+    shared.into_iter().chain(per_host_kind_prefixes()).chain(indices)
 }
 
 /// Returns whether `key` is an index entry, which holds no information beyond what the records
@@ -338,9 +323,7 @@ pub fn join_token_key(digest: HexBytes32) -> Vec<u8> {
 /// Returns the single keys and the prefixes that belong to the fabric host `name`, and for which
 /// that host is granted write permission.
 pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
-    let prefixes = host_record_prefixes(name)
-        .into_iter()
-        .chain([build_key(["marks", name, ""])]);
+    let prefixes = host_record_prefixes(name).into_iter().chain([build_key(["marks", name, ""])]);
     let single_keys = [
         host_machine_id_key(name),
         running_agent_key(name),
@@ -411,13 +394,7 @@ pub fn link_users_prefix(host: &str, link: &IfName) -> Vec<u8> {
 
 pub fn link_user_key(id: &AttachmentId, link: &IfName) -> Vec<u8> {
     let target = id.target.to_stored_text();
-    build_key([
-        "users",
-        &id.host,
-        link.as_str(),
-        &target,
-        id.ifname.as_str(),
-    ])
+    build_key(["users", &id.host, link.as_str(), &target, id.ifname.as_str()])
 }
 
 pub fn is_user_key_of_link(key: &[u8], link: &IfName) -> bool {
@@ -567,10 +544,7 @@ pub fn name_adoption_key(host: &str, engine: &str) -> Vec<u8> {
 
 pub fn parse_name_claim_network(key: &[u8]) -> Option<NetworkName> {
     let [_, kind, network, _] = split_key(key, "peers")?;
-    network
-        .parse()
-        .ok()
-        .filter(|_| kind == NAME_CLAIMS_KEY_PART)
+    network.parse().ok().filter(|_| kind == NAME_CLAIMS_KEY_PART)
 }
 
 #[cfg(test)]
@@ -591,10 +565,7 @@ mod tests {
         };
 
         let key = String::from_utf8(attachment_key(&owner)).unwrap();
-        assert_eq!(
-            key,
-            "/netpipe/v1/attachments/a%2Fb/%2Fproc%2F1%2Fns%2Fnet/eth1"
-        );
+        assert_eq!(key, "/netpipe/v1/attachments/a%2Fb/%2Fproc%2F1%2Fns%2Fnet/eth1");
         assert_eq!(parse_attachment_id(key.as_bytes()).as_ref(), Some(&owner));
 
         let user = link_user_key(&owner, &"nic0.10".parse().unwrap());
@@ -610,19 +581,13 @@ mod tests {
 
         assert_eq!(host, "a/b");
         assert_eq!(host_prefix, one_host_attachments_prefix(&host));
-        assert_eq!(
-            parse_host_name_and_prefix(&attachments, b"/other/key"),
-            None
-        );
+        assert_eq!(parse_host_name_and_prefix(&attachments, b"/other/key"), None);
     }
 
     #[test]
     fn an_address_key_reads_back() {
         let key = address_key(&"br0".parse().unwrap(), "fd00::5".parse().unwrap());
         let (network, ip) = parse_network_and_ip(&key).unwrap();
-        assert_eq!(
-            (network.as_str(), ip.to_string().as_str()),
-            ("br0", "fd00::5")
-        );
+        assert_eq!((network.as_str(), ip.to_string().as_str()), ("br0", "fd00::5"));
     }
 }

@@ -108,9 +108,7 @@ mod tests {
         let record = decode_vlan(r#","layer2":true"#);
         assert_eq!(record, decode_vlan(r#","carried_by":"fabric""#));
         assert!(is_stored_with_layer2(&record));
-        assert!(!is_stored_with_layer2(&decode_vlan(
-            r#","carried_by":"trunk""#
-        )));
+        assert!(!is_stored_with_layer2(&decode_vlan(r#","carried_by":"trunk""#)));
     }
 
     #[test]

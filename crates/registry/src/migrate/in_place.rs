@@ -27,10 +27,7 @@ pub(crate) mod network_sharing_serde {
         sharing: &SharedObjectOwnership,
         out: S,
     ) -> Result<S::Ok, S::Error> {
-        let stored = StoredSharing {
-            compose: false,
-            sharing: sharing.clone(),
-        };
+        let stored = StoredSharing { compose: false, sharing: sharing.clone() };
         stored.serialize(out)
     }
 
@@ -48,9 +45,7 @@ pub(crate) mod network_sharing_serde {
 pub(crate) fn infer_compose_project_and_service(record: &AttachmentRecord) -> Option<(&str, &str)> {
     let (project_and_service, number) = record.target_dns_name()?.rsplit_once(['-', '_'])?;
     let service = record.compose_service()?;
-    let project = project_and_service
-        .strip_suffix(service)?
-        .strip_suffix(['-', '_'])?;
+    let project = project_and_service.strip_suffix(service)?.strip_suffix(['-', '_'])?;
     number.parse::<u32>().is_ok().then_some((project, service))
 }
 

@@ -30,10 +30,7 @@ pub(super) struct MigrationStep {
 
 impl MigrationStep {
     pub(super) fn run_in_store(&self, kv: &dyn Kv) -> Result<()> {
-        let requests = self
-            .prefixes
-            .iter()
-            .map(|prefix| RangeRequest::for_prefix(prefix()));
+        let requests = self.prefixes.iter().map(|prefix| RangeRequest::for_prefix(prefix()));
         let (_, ranges) = host_records::read_ranges_atomically(kv, requests)?;
 
         let mut writes = Vec::new();

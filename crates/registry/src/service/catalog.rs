@@ -101,9 +101,7 @@ impl ServiceCatalog {
         if !pairs.is_empty() {
             pairs.extend(kv.get_prefix(&keys::all_attachments_prefix())?);
         }
-        Ok(Self::from_key_values(
-            pairs.iter().map(|pair| (&pair.key[..], &pair.value)),
-        ))
+        Ok(Self::from_key_values(pairs.iter().map(|pair| (&pair.key[..], &pair.value))))
     }
 
     /// Builds the catalog from the pairs under [`keys::services_ports_and_drains_prefix`] and
@@ -125,9 +123,7 @@ impl ServiceCatalog {
                     catalog.drained.insert(host, drain);
                 }
             } else if key == keys::fabric_ports_key() {
-                catalog.ports = decode::<FabricPortsRecord>(key, value)
-                    .unwrap_or_default()
-                    .ports;
+                catalog.ports = decode::<FabricPortsRecord>(key, value).unwrap_or_default().ports;
             }
         }
         catalog

@@ -58,10 +58,8 @@ impl BackendRecord {
     /// Creates a healthy backend of the named services, whose addresses are not known yet. Returns
     /// `None` if `names` is empty.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
-        let unclaimed_service = |name: &ServiceName| ServiceNameAndVips {
-            name: name.clone(),
-            addresses: Vec::new(),
-        };
+        let unclaimed_service =
+            |name: &ServiceName| ServiceNameAndVips { name: name.clone(), addresses: Vec::new() };
         (!names.is_empty()).then(|| Self {
             services: names.iter().map(unclaimed_service).collect(),
             health: BackendHealth::Healthy,
@@ -96,9 +94,7 @@ impl AttachmentRecord {
 
         backend.health = self.backend_health().unwrap_or_default();
         for service in &mut backend.services {
-            let existing = self
-                .services()
-                .find(|existing| existing.name == service.name);
+            let existing = self.services().find(|existing| existing.name == service.name);
             if let Some(existing) = existing {
                 service.addresses.clone_from(&existing.addresses);
             }

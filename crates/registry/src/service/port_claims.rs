@@ -26,10 +26,7 @@ impl FabricPortClaims {
             let protocol = mapping.protocol;
             mapping.host_ports().map(move |port| (protocol, port))
         };
-        let fabric_ports = ports
-            .iter()
-            .filter(|mapping| mapping.fabric)
-            .flat_map(single_ports);
+        let fabric_ports = ports.iter().filter(|mapping| mapping.fabric).flat_map(single_ports);
         Self(fabric_ports.map(|port| (port, service.clone())).collect())
     }
 
@@ -81,10 +78,7 @@ impl FabricPortClaims {
             });
         }
 
-        FabricPortsRecord {
-            version: RECORD_VERSION,
-            ports,
-        }
+        FabricPortsRecord { version: RECORD_VERSION, ports }
     }
 
     pub fn add_unclaimed(&mut self, other: Self) {
@@ -96,8 +90,7 @@ impl FabricPortClaims {
     /// Returns the claims that `other` lacks, or has for a different service.
     #[must_use]
     pub fn difference(mut self, other: &Self) -> Self {
-        self.0
-            .retain(|port, service| other.0.get(port) != Some(service));
+        self.0.retain(|port, service| other.0.get(port) != Some(service));
         self
     }
 
@@ -106,9 +99,7 @@ impl FabricPortClaims {
     }
 
     pub fn has_tenant(&self, tenant: &TenantName) -> bool {
-        self.0
-            .values()
-            .any(|(claim_tenant, _)| claim_tenant == tenant)
+        self.0.values().any(|(claim_tenant, _)| claim_tenant == tenant)
     }
 
     pub fn overlaps(&self, publish: &PortMapping) -> bool {
@@ -122,9 +113,7 @@ impl AttachmentRecord {
     /// Returns the tenant and name of the service whose backends share the attachment's published
     /// ports.
     pub fn published_ports_service_id(&self) -> Option<ServiceId> {
-        self.tenant
-            .clone()
-            .zip(self.published_ports_service().cloned())
+        self.tenant.clone().zip(self.published_ports_service().cloned())
     }
 
     pub fn has_fabric_ports(&self) -> bool {

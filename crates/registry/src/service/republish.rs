@@ -24,10 +24,7 @@ impl StoredService {
 
         let (tenant, _) = id;
         let (stored_tenant, _) = &self.id;
-        tenant == stored_tenant
-            && addresses
-                .iter()
-                .any(|ip| self.record.addresses.contains(ip))
+        tenant == stored_tenant && addresses.iter().any(|ip| self.record.addresses.contains(ip))
     }
 }
 
@@ -55,9 +52,7 @@ impl SnapshotServices {
                 }
             } else if let Some(record) = AttachmentRecord::decode_if_backend(key, value) {
                 let addresses = record.services().map(|service| service.addresses.clone());
-                services
-                    .of_backends
-                    .extend(record.service_ids().zip(addresses));
+                services.of_backends.extend(record.service_ids().zip(addresses));
             }
         }
         services
@@ -66,9 +61,7 @@ impl SnapshotServices {
     /// Returns whether `stored` has the name or an address of a service of the host's backends, but
     /// is not that service.
     fn conflict_with(&self, stored: &StoredService) -> bool {
-        self.of_backends
-            .iter()
-            .any(|(id, addresses)| stored.conflicts_with(id, addresses))
+        self.of_backends.iter().any(|(id, addresses)| stored.conflicts_with(id, addresses))
     }
 }
 
@@ -113,10 +106,7 @@ impl Registry<'_> {
     }
 
     fn add_missing_services(&self, services: SnapshotServices) -> Result<usize> {
-        let SnapshotServices {
-            of_backends,
-            recorded,
-        } = services;
+        let SnapshotServices { of_backends, recorded } = services;
         if of_backends.is_empty() && recorded.is_empty() {
             return Ok(0);
         }
@@ -239,11 +229,7 @@ mod tests {
     fn republishing_replaces_a_service_that_has_lost_its_reservation() {
         let (_directory, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h");
-        assert!(
-            registry
-                .add_service(&service_id("old"), &sample_service())
-                .unwrap()
-        );
+        assert!(registry.add_service(&service_id("old"), &sample_service()).unwrap());
 
         let key = keys::attachment_key(&sample_backend().owner);
         let snapshot = LocalRecordSnapshot {
@@ -257,11 +243,7 @@ mod tests {
         // Nothing changes while `old` has the address reserved.
         assert_eq!(registry.republish_services(&snapshot).unwrap(), 0);
 
-        kv.delete(&keys::address_key(
-            &sample_service().network,
-            SERVICE_IP.into(),
-        ))
-        .unwrap();
+        kv.delete(&keys::address_key(&sample_service().network, SERVICE_IP.into())).unwrap();
         // The two changes are the removal of `old` and the addition of `api`.
         assert_eq!(registry.republish_services(&snapshot).unwrap(), 2);
         let services = registry.services().unwrap();

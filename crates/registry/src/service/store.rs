@@ -105,10 +105,7 @@ impl Registry<'_> {
     /// Returns the readable services like `services`, but each with its revision, so that a later
     /// deletion can require the record to be unchanged.
     pub(super) fn stored_services(&self) -> Result<Vec<StoredService>> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::services_ports_and_drains_prefix())?
-            .into_iter();
+        let pairs = self.kv.get_prefix(&keys::services_ports_and_drains_prefix())?.into_iter();
         let services = pairs.filter_map(|pair| {
             Some(StoredService {
                 id: keys::parse_tenant_and_service_name(&pair.key)?,
@@ -122,10 +119,7 @@ impl Registry<'_> {
     /// Returns this host's readable backends, from a single read of the store that does not use the
     /// local copy.
     pub fn local_backends(&self) -> Result<Vec<AttachmentRecord>> {
-        let pairs = self
-            .kv
-            .get_prefix(&keys::one_host_attachments_prefix(self.host))?
-            .into_iter();
+        let pairs = self.kv.get_prefix(&keys::one_host_attachments_prefix(self.host))?.into_iter();
         let backends =
             pairs.filter_map(|pair| AttachmentRecord::decode_if_backend(&pair.key, &pair.value));
         Ok(backends.collect())
@@ -140,16 +134,10 @@ impl Registry<'_> {
     /// Reads the attachments of all hosts, and groups the backends by service. An attachment that
     /// is being replaced still counts, because it may be restored.
     pub fn backends_by_service(&self) -> Result<BackendsByService> {
-        let response = self
-            .kv
-            .range(&RangeRequest::for_prefix(keys::all_attachments_prefix()))?;
+        let response = self.kv.range(&RangeRequest::for_prefix(keys::all_attachments_prefix()))?;
 
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in response
-            .kvs
-            .iter()
-            .filter(|pair| may_be_service_backend(&pair.value))
-        {
+        for pair in response.kvs.iter().filter(|pair| may_be_service_backend(&pair.value)) {
             let Ok(record) = decode::<AttachmentRecord>(&pair.key, &pair.value) else {
                 continue;
             };
@@ -159,10 +147,7 @@ impl Registry<'_> {
             }
         }
 
-        Ok(BackendsByService {
-            revision: response.revision,
-            by_service,
-        })
+        Ok(BackendsByService { revision: response.revision, by_service })
     }
 
     /// Writes a new service and reserves its addresses. Returns `false` if the service already
@@ -183,10 +168,7 @@ impl Registry<'_> {
                 Some(_) => return Ok(false),
                 None => txn.compares.push(Compare::key_missing(key.clone())),
             }
-            txn.success.push(Op::put(
-                key,
-                encode(&AddressRecord::new_service_reservation(name))?,
-            ));
+            txn.success.push(Op::put(key, encode(&AddressRecord::new_service_reservation(name))?));
         }
 
         self.commit_txn(&txn, DiskSyncMode::Now)
@@ -226,11 +208,7 @@ impl Registry<'_> {
             let deleted_count = self.delete_services_in_batches(&services, backends.revision)?;
             let is_complete = deleted_count == services.len();
             services.truncate(deleted_count);
-            removed.extend(
-                services
-                    .into_iter()
-                    .map(|service| (service.id, service.record)),
-            );
+            removed.extend(services.into_iter().map(|service| (service.id, service.record)));
             if is_complete {
                 return Ok(removed);
             }
@@ -263,8 +241,7 @@ impl Registry<'_> {
         for service in services {
             let (tenant, name) = &service.id;
             let key = keys::service_key(tenant, name);
-            txn.compares
-                .push(Compare::mod_revision_equals(key.clone(), service.revision));
+            txn.compares.push(Compare::mod_revision_equals(key.clone(), service.revision));
             txn.success.push(Op::delete(key));
 
             for ip in &service.record.addresses {
@@ -285,9 +262,8 @@ impl Registry<'_> {
     /// Frees the addresses that are reserved for a service whose record does not list them. Returns
     /// the freed addresses.
     pub fn free_orphan_service_addresses(&self) -> Result<Vec<(NetworkName, IpAddr)>> {
-        let response = self.kv.range(&RangeRequest::for_prefix(
-            keys::services_ports_and_drains_prefix(),
-        ))?;
+        let response =
+            self.kv.range(&RangeRequest::for_prefix(keys::services_ports_and_drains_prefix()))?;
         let claims = ServiceAddressClaims::from_pairs(&response.kvs);
 
         let mut freed = Vec::new();
@@ -410,24 +386,14 @@ pub(super) mod tests {
         let registry = Registry::new(&kv, "h");
         let backend = sample_backend();
 
-        assert!(
-            registry
-                .add_service(&service_id("api"), &sample_service())
-                .unwrap()
-        );
-        assert!(
-            !registry
-                .add_service(&service_id("web"), &sample_service())
-                .unwrap()
-        );
+        assert!(registry.add_service(&service_id("api"), &sample_service()).unwrap());
+        assert!(!registry.add_service(&service_id("web"), &sample_service()).unwrap());
 
         let stored = registry.stored_services().unwrap();
         let revision = registry.backends_by_service().unwrap().revision;
         assert!(registry.reserve_attachments(&[&backend]).unwrap());
-        let unchanged = Txn::when([prefix_unchanged_since_guard(
-            keys::all_attachments_prefix(),
-            revision,
-        )]);
+        let unchanged =
+            Txn::when([prefix_unchanged_since_guard(keys::all_attachments_prefix(), revision)]);
         assert!(!registry.delete_services(&stored, unchanged).unwrap());
 
         let remove_unused = |removed_backends: &[AttachmentId]| {

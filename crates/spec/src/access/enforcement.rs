@@ -59,10 +59,7 @@ impl NetworkSpec {
 
     /// Returns a warning if the network's list takes something from a container's `declared` list.
     pub fn narrowed_list_warning(&self, declared: &AccessLists) -> Option<String> {
-        let declared = declared
-            .outbound
-            .as_ref()
-            .filter(|list| !list.only_narrows)?;
+        let declared = declared.outbound.as_ref().filter(|list| !list.only_narrows)?;
         let effective = self.effective_outbound_list(Some(declared))?;
         (effective.to_string() != declared.to_string()).then(|| {
             format!(
@@ -76,10 +73,7 @@ impl NetworkSpec {
         if !self.is_tenant_segment() {
             return None;
         }
-        let secured = AttachLinkOptions {
-            port_security: true,
-            ..link.clone()
-        };
+        let secured = AttachLinkOptions { port_security: true, ..link.clone() };
         let is_foreign = |gateway| !self.gateways.contains(gateway);
 
         let (reason, remedy) = if self.bridge.is_none() {
@@ -88,10 +82,7 @@ impl NetworkSpec {
                 "give the list to the network",
             )
         } else if !self.default_route_via.is_empty() {
-            (
-                "the network's default route leads through your own router",
-                "filter on that router",
-            )
+            ("the network's default route leads through your own router", "filter on that router")
         } else if !self.is_carried_by_fabric() {
             (
                 "the VLAN's trunk may lead to another host's router",
@@ -109,10 +100,7 @@ impl NetworkSpec {
                 "give the list to the network",
             )
         } else if link.gateways.iter().any(is_foreign) {
-            (
-                "the link's gateway is not the tenant's router",
-                "omit the gateway",
-            )
+            ("the link's gateway is not the tenant's router", "omit the gateway")
         } else {
             return None;
         };

@@ -125,20 +125,14 @@ impl InboundList {
             BTreeMap::new();
         for &(client, traffic) in observed {
             if is_public(client) {
-                public_clients
-                    .entry(traffic)
-                    .or_default()
-                    .insert(client.preferred_source());
+                public_clients.entry(traffic).or_default().insert(client.preferred_source());
             }
         }
 
         let mut named_traffic = Vec::new();
         for &(client, traffic) in observed {
             let peer_names = client_names(client, public_clients.get(&traffic));
-            named_traffic.push(ObservedTraffic {
-                peer_names,
-                traffic,
-            });
+            named_traffic.push(ObservedTraffic { peer_names, traffic });
         }
         build_narrowest_extended_list(
             self,
@@ -160,12 +154,8 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
     build_entries: impl Fn(PortsByPeer<Name>) -> Vec<E>,
 ) -> (AccessList<E>, ListExtensionPrecision) {
     for (width, merging) in WIDENING_LEVELS {
-        let new_entries = build_entries(collect_required_ports(
-            observed,
-            always_allowed,
-            width,
-            merging,
-        ));
+        let new_entries =
+            build_entries(collect_required_ports(observed, always_allowed, width, merging));
         let entries = [list.entries.clone(), new_entries].concat();
         let Some(extended) = AccessList::from_generated_entries(entries) else {
             continue;
@@ -255,11 +245,7 @@ fn client_names(
     let preferred = client.preferred_source();
     // `matching_sources` lists the names that match the client, with the widest last.
     let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
-    let wider = if is_public(client) {
-        widest.clone()
-    } else {
-        preferred.clone()
-    };
+    let wider = if is_public(client) { widest.clone() } else { preferred.clone() };
 
     // Another client of this port may be listed under the wider name anyway. That entry covers this
     // client too, so a narrower entry would be redundant.
@@ -267,18 +253,10 @@ fn client_names(
         public_clients_of_port.is_some_and(|clients| clients.contains(&wider));
     let has_many_clients =
         public_clients_of_port.is_some_and(|clients| clients.len() > MAX_LISTED_PUBLIC_CLIENTS);
-    let narrowest = if has_many_clients || is_wider_name_listed {
-        wider.clone()
-    } else {
-        preferred
-    };
+    let narrowest =
+        if has_many_clients || is_wider_name_listed { wider.clone() } else { preferred };
 
-    PeerNames {
-        narrowest,
-        wider,
-        widest,
-        catch_all: InboundSource::Any,
-    }
+    PeerNames { narrowest, wider, widest, catch_all: InboundSource::Any }
 }
 
 fn build_inbound_entries(ports_by_peer: PortsByPeer<InboundSource>) -> Vec<InboundEntry> {
@@ -294,10 +272,7 @@ fn build_inbound_entries(ports_by_peer: PortsByPeer<InboundSource>) -> Vec<Inbou
         sources_by_ports.entry(ports).or_default().push(source);
     }
 
-    sources_by_ports
-        .into_iter()
-        .map(|(ports, from)| InboundEntry { ports, from })
-        .collect()
+    sources_by_ports.into_iter().map(|(ports, from)| InboundEntry { ports, from }).collect()
 }
 
 impl OutboundList {
@@ -313,10 +288,7 @@ impl OutboundList {
             // goes by its address.
             for preferred in peer.preferred_destinations() {
                 let peer_names = destination_names(peer, preferred);
-                named_traffic.push(ObservedTraffic {
-                    peer_names,
-                    traffic,
-                });
+                named_traffic.push(ObservedTraffic { peer_names, traffic });
             }
         }
 
@@ -352,12 +324,7 @@ fn destination_names(
         Some(wildcard) if !peer.is_nearby => wildcard,
         _ => preferred.clone(),
     };
-    PeerNames {
-        narrowest: preferred.clone(),
-        wider: preferred,
-        widest,
-        catch_all,
-    }
+    PeerNames { narrowest: preferred.clone(), wider: preferred, widest, catch_all }
 }
 
 fn build_outbound_entries(ports_by_peer: PortsByPeer<OutboundDestination>) -> Vec<OutboundEntry> {
@@ -370,10 +337,7 @@ fn build_outbound_entries(ports_by_peer: PortsByPeer<OutboundDestination>) -> Ve
             continue;
         };
         for range in ranges {
-            entries.push(OutboundEntry {
-                to: to.clone(),
-                ports: Some(range),
-            });
+            entries.push(OutboundEntry { to: to.clone(), ports: Some(range) });
         }
     }
     entries
@@ -407,10 +371,7 @@ mod tests {
         observed: &[(InboundClient, TrafficProtocolPort)],
     ) -> (String, ListExtensionPrecision) {
         let observed = Vec::from_iter(observed.iter().map(|(client, traffic)| (client, *traffic)));
-        let (list, precision) = list
-            .parse::<InboundList>()
-            .unwrap()
-            .extended_to_allow(&observed);
+        let (list, precision) = list.parse::<InboundList>().unwrap().extended_to_allow(&observed);
 
         let is_allowed = |(client, traffic): &(&InboundClient, _)| {
             list.find_allowing_entry(client, *traffic).is_some()
@@ -427,10 +388,7 @@ mod tests {
         observed: &[(OutboundPeer, TrafficProtocolPort)],
     ) -> (String, ListExtensionPrecision) {
         let observed = Vec::from_iter(observed.iter().map(|(peer, traffic)| (peer, *traffic)));
-        let (list, precision) = list
-            .parse::<OutboundList>()
-            .unwrap()
-            .extended_to_allow(&observed);
+        let (list, precision) = list.parse::<OutboundList>().unwrap().extended_to_allow(&observed);
 
         let is_allowed = |(peer, traffic): &(&OutboundPeer, _)| {
             list.find_allowing_entry(peer, *traffic).is_some()
@@ -460,34 +418,22 @@ mod tests {
             (member("backup"), tcp_traffic(5432)),
             (member("web"), tcp_traffic(8000)),
             (member("web"), tcp_traffic(8001)),
-            (
-                member("web"),
-                TrafficProtocolPort::from_protocol_and_port(UDP, 53),
-            ),
+            (member("web"), TrafficProtocolPort::from_protocol_and_port(UDP, 53)),
             (member("monitor"), TrafficProtocolPort::Ping),
-            (
-                member("vpn"),
-                TrafficProtocolPort::from_protocol_and_port(GRE, 0),
-            ),
+            (member("vpn"), TrafficProtocolPort::from_protocol_and_port(GRE, 0)),
             (member("vpn"), tcp_traffic(1723)),
         ];
 
         let expected = "vpn, 22 from lan, 7 from monitor, 5432 from api backup, \
                         8000-8001 53/udp from web";
-        assert_eq!(
-            extended_inbound_text("22 from lan, watch", &observed).0,
-            expected
-        );
+        assert_eq!(extended_inbound_text("22 from lan, watch", &observed).0, expected);
     }
 
     #[test]
     fn a_few_public_clients_keep_their_addresses_and_many_are_the_internet() {
         let public_client = |last: u8, port| {
             let address = format!("203.0.113.{last}");
-            (
-                sample_client(&address, &format!("{address} internet")),
-                tcp_traffic(port),
-            )
+            (sample_client(&address, &format!("{address} internet")), tcp_traffic(port))
         };
         let mut observed = Vec::from_iter((1..=4).map(|last| public_client(last, 443)));
         observed.extend([
@@ -505,22 +451,10 @@ mod tests {
     #[test]
     fn destinations_are_named_where_a_name_is_known() {
         let observed = [
-            (
-                sample_destination("203.0.113.1", "api.example.com"),
-                tcp_traffic(443),
-            ),
-            (
-                sample_destination("203.0.113.2", "api.example.com"),
-                tcp_traffic(443),
-            ),
-            (
-                sample_destination("", "api.example.com"),
-                TrafficProtocolPort::Lookup,
-            ),
-            (
-                sample_destination("", "new.example.com"),
-                TrafficProtocolPort::Lookup,
-            ),
+            (sample_destination("203.0.113.1", "api.example.com"), tcp_traffic(443)),
+            (sample_destination("203.0.113.2", "api.example.com"), tcp_traffic(443)),
+            (sample_destination("", "api.example.com"), TrafficProtocolPort::Lookup),
+            (sample_destination("", "new.example.com"), TrafficProtocolPort::Lookup),
             (sample_destination("2001:db8::1", ""), tcp_traffic(25)),
         ];
 
@@ -556,10 +490,7 @@ mod tests {
         for (actual, expected) in [
             (extended_inbound_text("watch", &clients), "80 from net:shop"),
             (extended_inbound_text("watch", &ports), "1000-1198 from c0"),
-            (
-                extended_inbound_text("watch", &clients_and_ports),
-                "1000-1198 from net:shop",
-            ),
+            (extended_inbound_text("watch", &clients_and_ports), "1000-1198 from net:shop"),
             (extended_outbound_text("watch", &names), "*.example.com:443"),
             (extended_outbound_text("watch", &addresses), "internet:443"),
         ] {

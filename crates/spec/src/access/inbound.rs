@@ -96,10 +96,7 @@ fn split_at_from<'w, 't>(words: &'w [Word<'t>]) -> (&'w [Word<'t>], &'w [Word<'t
 
 impl AccessEntryGrammar for InboundEntry {
     fn split_entries(list: &str) -> Vec<&str> {
-        list.split([',', '\n'])
-            .map(str::trim_ascii)
-            .filter(|entry| !entry.is_empty())
-            .collect()
+        list.split([',', '\n']).map(str::trim_ascii).filter(|entry| !entry.is_empty()).collect()
     }
 
     fn parse_entry(text: &str, written: &str) -> Result<Self> {
@@ -110,10 +107,7 @@ impl AccessEntryGrammar for InboundEntry {
             .collect();
         let (port_words, client_words) = split_at_from(&words);
 
-        let ports = port_words
-            .iter()
-            .map(|word| word.lower.parse())
-            .collect::<Result<_>>()?;
+        let ports = port_words.iter().map(|word| word.lower.parse()).collect::<Result<_>>()?;
         let from: Vec<InboundSource> = client_words
             .iter()
             .map(|word| InboundSource::parse(word.lower, word.written))

@@ -39,10 +39,7 @@ impl<E: AccessEntryGrammar> AccessList<E> {
         // A list beyond the size limits could not be read back from a record.
         let entries = narrowing.entries_also_allowed_by(self);
         let intersection = Self::from_generated_entries(entries).unwrap_or(Self::NONE);
-        Self {
-            only_narrows: self.only_narrows,
-            ..intersection
-        }
+        Self { only_narrows: self.only_narrows, ..intersection }
     }
 
     /// Returns entries, without duplicates, for the traffic that both lists are known to allow. If
@@ -123,9 +120,8 @@ fn intersect_port_lists(a: &[PortRange], b: &[PortRange]) -> Option<Vec<PortRang
         return Some(a.to_vec());
     }
 
-    let common_ports = intersect_pairwise(a, b, |a_range, b_range| {
-        intersect_port_ranges(*a_range, *b_range)
-    });
+    let common_ports =
+        intersect_pairwise(a, b, |a_range, b_range| intersect_port_ranges(*a_range, *b_range));
     (!common_ports.is_empty()).then_some(common_ports)
 }
 
@@ -206,9 +202,6 @@ pub mod record_serde {
 
         let list = AccessList::parse_stored_text(text.trim_start_matches(','))
             .map_err(serde::de::Error::custom)?;
-        Ok(Some(AccessList {
-            only_narrows: text.starts_with(','),
-            ..list
-        }))
+        Ok(Some(AccessList { only_narrows: text.starts_with(','), ..list }))
     }
 }

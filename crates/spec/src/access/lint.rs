@@ -47,9 +47,7 @@ pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec
 /// Warns about a word that counts as a container's name, but was hardly meant as one.
 fn unintended_name_warning(source: &InboundSource) -> Option<String> {
     if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
-        return Some(format!(
-            "`{source}` is not a keyword, and counts as a container's name"
-        ));
+        return Some(format!("`{source}` is not a keyword, and counts as a container's name"));
     }
     if let InboundSource::Name(name) = source
         && looks_like_address_range(name.as_str())
@@ -76,9 +74,7 @@ pub(super) fn is_english_negation_word(word: &str) -> bool {
 pub(super) fn looks_like_address_range(name: &str) -> bool {
     name.split_once('-').is_some_and(|(first, last)| {
         first.parse::<IpAddr>().is_ok()
-            && last
-                .bytes()
-                .all(|byte| byte == b'.' || byte.is_ascii_digit())
+            && last.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit())
     })
 }
 

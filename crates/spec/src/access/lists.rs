@@ -139,10 +139,7 @@ impl AccessLists {
 
     fn describe_difference(&self, desired_lists: &Self, direction: Direction) -> Option<String> {
         let key = direction.key();
-        match (
-            self.list_text(direction),
-            desired_lists.list_text(direction),
-        ) {
+        match (self.list_text(direction), desired_lists.list_text(direction)) {
             (Some(actual), Some(desired)) if actual != desired => {
                 Some(format!("its list `{key}` is `{actual}`, not `{desired}`"))
             }
@@ -211,10 +208,7 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
         return None;
     }
 
-    Some(AccessList {
-        only_narrows: true,
-        ..AccessList::from_entries(entries)
-    })
+    Some(AccessList { only_narrows: true, ..AccessList::from_entries(entries) })
 }
 
 /// Rewrites an outbound `entry` for a link whose DNS queries netpipe does not answer yet.
@@ -224,10 +218,7 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
 /// allowed too, unless the entry names a subnet.
 fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
     const DNS_PORT: u16 = 53;
-    let anywhere = |ports| OutboundEntry {
-        to: OutboundDestination::Any,
-        ports,
-    };
+    let anywhere = |ports| OutboundEntry { to: OutboundDestination::Any, ports };
     let dns_queries = anywhere(Some(PortRange::single(PortProtocol::Udp, DNS_PORT)));
 
     match entry.to {
@@ -239,19 +230,13 @@ fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
 
 impl AttachLinkOptions {
     pub fn access_lists(&self) -> AccessLists {
-        AccessLists {
-            inbound: self.inbound.clone(),
-            outbound: self.outbound.clone(),
-        }
+        AccessLists { inbound: self.inbound.clone(), outbound: self.outbound.clone() }
     }
 }
 
 impl NetworkSpec {
     pub fn default_access_lists(&self) -> AccessLists {
-        AccessLists {
-            inbound: self.inbound.clone(),
-            outbound: self.outbound.clone(),
-        }
+        AccessLists { inbound: self.inbound.clone(), outbound: self.outbound.clone() }
     }
 
     pub fn has_access_lists(&self) -> bool {
@@ -260,11 +245,7 @@ impl NetworkSpec {
 
     #[must_use]
     pub fn with_access_lists(&self, AccessLists { inbound, outbound }: AccessLists) -> Self {
-        Self {
-            inbound,
-            outbound,
-            ..self.clone()
-        }
+        Self { inbound, outbound, ..self.clone() }
     }
 
     /// Returns whether two networks are equal apart from their default access lists and exit, which
@@ -293,10 +274,7 @@ mod tests {
 
         assert_eq!(
             actual.describe_differences(&desired),
-            [
-                "its list `in` is `web`, not `80 from api`",
-                "it has the list `out`: none"
-            ]
+            ["its list `in` is `web`, not `80 from api`", "it has the list `out`: none"]
         );
 
         let options = desired.with_defaults(actual).to_shell_options();

@@ -82,12 +82,9 @@ impl InboundList {
         &'l self,
         client: &'l InboundClient,
     ) -> impl Iterator<Item = &'l InboundEntry> {
-        self.entries.iter().filter(|entry| {
-            entry
-                .from
-                .iter()
-                .any(|source| client.matches_source(source))
-        })
+        self.entries
+            .iter()
+            .filter(|entry| entry.from.iter().any(|source| client.matches_source(source)))
     }
 
     /// Returns the first entry that allows `traffic` from `client`. Any entry that matches a client
@@ -98,10 +95,7 @@ impl InboundList {
         traffic: TrafficProtocolPort,
     ) -> Option<&'l InboundEntry> {
         self.entries_for_client(client).find(|entry| {
-            let has_port = entry
-                .ports
-                .iter()
-                .any(|ports| traffic.matches_ports(*ports));
+            let has_port = entry.ports.iter().any(|ports| traffic.matches_ports(*ports));
             // An entry without ports, such as a plain `api`, allows all traffic from its clients.
             has_port || entry.ports.is_empty() || traffic == TrafficProtocolPort::Ping
         })
@@ -114,9 +108,7 @@ impl OutboundList {
         &'l self,
         peer: &'l OutboundPeer,
     ) -> impl Iterator<Item = &'l OutboundEntry> {
-        self.entries
-            .iter()
-            .filter(|entry| peer.matches_destination(&entry.to))
+        self.entries.iter().filter(|entry| peer.matches_destination(&entry.to))
     }
 
     /// Returns the first entry that allows `traffic` to `peer`. For a DNS lookup, ports are
@@ -127,10 +119,7 @@ impl OutboundList {
         traffic: TrafficProtocolPort,
     ) -> Option<&'l OutboundEntry> {
         if traffic == TrafficProtocolPort::Lookup {
-            return self
-                .entries
-                .iter()
-                .find(|entry| peer.may_be_looked_up_under(&entry.to));
+            return self.entries.iter().find(|entry| peer.may_be_looked_up_under(&entry.to));
         }
         self.entries_for_destination(peer)
             .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports)))
@@ -191,18 +180,16 @@ impl OutboundPeer {
                 self.address.is_some_and(|ip| subnet.contains(ip))
             }
             OutboundDestination::Domain(domain) if domain.excludes_lan && self.is_nearby => false,
-            OutboundDestination::Domain(domain) => self
-                .names
-                .iter()
-                .any(|name| domain.matches_name(name.as_str())),
+            OutboundDestination::Domain(domain) => {
+                self.names.iter().any(|name| domain.matches_name(name.as_str()))
+            }
         }
     }
 
     /// Returns the address if it is public and in a subnet of the host, so that no keyword but `any`
     /// covers it.
     fn public_neighbour_address(&self) -> Option<IpAddr> {
-        self.address
-            .filter(|ip| self.is_nearby && !is_private_address(*ip))
+        self.address.filter(|ip| self.is_nearby && !is_private_address(*ip))
     }
 
     fn may_be_looked_up_under(&self, destination: &OutboundDestination) -> bool {
@@ -244,10 +231,7 @@ impl OutboundPeer {
 
     pub fn suggest_allow_entries(&self, traffic: TrafficProtocolPort) -> Vec<OutboundEntry> {
         let ports = traffic.ports();
-        self.preferred_destinations()
-            .into_iter()
-            .map(|to| OutboundEntry { to, ports })
-            .collect()
+        self.preferred_destinations().into_iter().map(|to| OutboundEntry { to, ports }).collect()
     }
 }
 
@@ -255,10 +239,8 @@ impl InboundSource {
     /// Returns the source for a container's name, or `None` if a list would read the name as
     /// something else, such as the keyword `lan` or a port, or would warn about it.
     pub fn from_container_name(name: &str) -> Option<Self> {
-        let list = name
-            .parse::<InboundList>()
-            .ok()
-            .filter(|list| list.lint_warnings().is_empty())?;
+        let list =
+            name.parse::<InboundList>().ok().filter(|list| list.lint_warnings().is_empty())?;
         let source = list.entries.first()?.from.first()?.clone();
         let is_same_name =
             matches!(&source, Self::Name(parsed) if parsed.as_str().eq_ignore_ascii_case(name));
@@ -276,11 +258,7 @@ pub(super) mod tests {
         let list = sources.parse::<InboundList>().unwrap();
         InboundClient {
             address: address.parse().unwrap(),
-            matching_sources: list
-                .entries
-                .into_iter()
-                .flat_map(|entry| entry.from)
-                .collect(),
+            matching_sources: list.entries.into_iter().flat_map(|entry| entry.from).collect(),
         }
     }
 
@@ -321,28 +299,15 @@ pub(super) mod tests {
             (&api, tcp_traffic(9000), None),
             (&job, tcp_traffic(9010), Some("9000-9010 from net:back lan")),
             (&job, tcp_traffic(443), Some("443 from any")),
-            (
-                &neighbour,
-                tcp_traffic(9005),
-                Some("9000-9010 from net:back lan"),
-            ),
+            (&neighbour, tcp_traffic(9005), Some("9000-9010 from net:back lan")),
             (&neighbour, tcp_traffic(80), None),
-            (
-                &sample_client("10.9.1.1", "none"),
-                tcp_traffic(0),
-                Some("10.9.0.0/16"),
-            ),
+            (&sample_client("10.9.1.1", "none"), tcp_traffic(0), Some("10.9.0.0/16")),
         ] {
-            let entry = list
-                .find_allowing_entry(client, traffic)
-                .map(ToString::to_string);
+            let entry = list.find_allowing_entry(client, traffic).map(ToString::to_string);
             assert_eq!(entry.as_deref(), expected, "{client:?} {traffic}");
         }
 
-        assert_eq!(
-            InboundList::NONE.find_allowing_entry(&api, TrafficProtocolPort::Ping),
-            None
-        );
+        assert_eq!(InboundList::NONE.find_allowing_entry(&api, TrafficProtocolPort::Ping), None);
     }
 
     #[test]
@@ -353,71 +318,38 @@ pub(super) mod tests {
         // `expected` is the index of the entry that allows the traffic.
         for (address, names, traffic, expected) in [
             ("203.0.113.1", "api.example.com", tcp_traffic(443), Some(0)),
-            (
-                "203.0.113.1",
-                "api.example.com",
-                TrafficProtocolPort::Ping,
-                None,
-            ),
+            ("203.0.113.1", "api.example.com", TrafficProtocolPort::Ping, None),
             ("203.0.113.1", "", tcp_traffic(443), None),
             ("", "api.example.com", TrafficProtocolPort::Lookup, Some(0)),
-            (
-                "203.0.113.1",
-                "a.b.example.org",
-                TrafficProtocolPort::Ping,
-                Some(1),
-            ),
+            ("203.0.113.1", "a.b.example.org", TrafficProtocolPort::Ping, Some(1)),
             ("192.168.1.9", "a.example.org", tcp_traffic(80), None),
             ("192.168.1.9", "api.example.com", tcp_traffic(443), Some(0)),
             ("198.51.100.7", "mail.example.net", tcp_traffic(25), Some(2)),
-            (
-                "198.51.100.7",
-                "mail.example.net",
-                TrafficProtocolPort::Lookup,
-                None,
-            ),
+            ("198.51.100.7", "mail.example.net", TrafficProtocolPort::Lookup, None),
             ("192.168.1.9", "", tcp_traffic(631), Some(3)),
         ] {
             let peer = sample_destination(address, names);
             let expected = expected.map(|index: usize| &list.entries[index]);
-            assert_eq!(
-                list.find_allowing_entry(&peer, traffic),
-                expected,
-                "{peer:?} {traffic}"
-            );
+            assert_eq!(list.find_allowing_entry(&peer, traffic), expected, "{peer:?} {traffic}");
         }
     }
 
     #[test]
     fn the_missing_entry_can_be_read_and_allows_the_traffic() {
-        let traffic_samples = [
-            tcp_traffic(80),
-            udp_traffic(53),
-            TrafficProtocolPort::Ping,
-            tcp_traffic(0),
-        ];
+        let traffic_samples =
+            [tcp_traffic(80), udp_traffic(53), TrafficProtocolPort::Ping, tcp_traffic(0)];
 
         for traffic in traffic_samples {
-            for client in [
-                sample_client("10.1.0.5", "api"),
-                sample_client("2001:db8::7", "none"),
-            ] {
-                let list: InboundList = client
-                    .suggest_allow_entry(traffic)
-                    .to_string()
-                    .parse()
-                    .unwrap();
-                assert!(
-                    list.find_allowing_entry(&client, traffic).is_some(),
-                    "{list}"
-                );
+            for client in [sample_client("10.1.0.5", "api"), sample_client("2001:db8::7", "none")] {
+                let list: InboundList =
+                    client.suggest_allow_entry(traffic).to_string().parse().unwrap();
+                assert!(list.find_allowing_entry(&client, traffic).is_some(), "{list}");
             }
 
             for names in ["", "a.example.com b.example.com"] {
                 let peer = sample_destination("2001:db8::7", names);
-                let list: OutboundList = join_with_commas(peer.suggest_allow_entries(traffic))
-                    .parse()
-                    .unwrap();
+                let list: OutboundList =
+                    join_with_commas(peer.suggest_allow_entries(traffic)).parse().unwrap();
                 assert!(list.find_allowing_entry(&peer, traffic).is_some(), "{list}");
             }
         }
@@ -425,12 +357,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_keyword_is_no_name() {
-        assert_eq!(
-            InboundSource::from_container_name("Web")
-                .unwrap()
-                .to_string(),
-            "web"
-        );
+        assert_eq!(InboundSource::from_container_name("Web").unwrap().to_string(), "web");
 
         for name in ["lan", "host", "none", "watch", "all", "80", "10.0.0.1", ""] {
             assert_eq!(InboundSource::from_container_name(name), None, "{name}");

@@ -65,33 +65,21 @@ impl<E> AccessList<E> {
     pub const NONE: Self = Self::from_entries(Vec::new());
 
     pub const fn from_entries(entries: Vec<E>) -> Self {
-        Self {
-            entries,
-            watch: false,
-            only_narrows: false,
-        }
+        Self { entries, watch: false, only_narrows: false }
     }
 }
 
 impl<E: Display> Display for AccessList<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let format_entry = |entry: &E| {
-            if f.alternate() {
-                format!("{entry:#}")
-            } else {
-                entry.to_string()
-            }
+            if f.alternate() { format!("{entry:#}") } else { entry.to_string() }
         };
         let mut parts = Vec::from_iter(self.entries.iter().map(format_entry));
         if self.watch {
             parts.push("watch".to_owned());
         }
 
-        if parts.is_empty() {
-            f.write_str("none")
-        } else {
-            f.write_str(&parts.join(", "))
-        }
+        if parts.is_empty() { f.write_str("none") } else { f.write_str(&parts.join(", ")) }
     }
 }
 
@@ -270,12 +258,10 @@ fn check_list_as_a_whole<E: AccessEntryGrammar>(
 ) -> Result<()> {
     let count: usize = list.entries.iter().map(E::rule_count).sum();
     if has_none && count > 0 {
-        return Err(
-            Error::usage("`none` cannot be combined with other entries").with_hint(
-                "write `none` alone to allow nothing; any other list denies all that it does \
+        return Err(Error::usage("`none` cannot be combined with other entries").with_hint(
+            "write `none` alone to allow nothing; any other list denies all that it does \
                  not allow",
-            ),
-        );
+        ));
     }
     if !has_none && !list.watch && count == 0 {
         // Reject an empty list, so that an unset variable in a Compose file cannot leave a
@@ -302,10 +288,8 @@ fn check_list_as_a_whole<E: AccessEntryGrammar>(
 }
 
 fn list_exceeds_byte_limit_error() -> Error {
-    Error::usage(format!(
-        "the access list is longer than {MAX_LIST_BYTES} bytes"
-    ))
-    .with_hint("use a range of ports, a subnet, a shared alias or a wildcard")
+    Error::usage(format!("the access list is longer than {MAX_LIST_BYTES} bytes"))
+        .with_hint("use a range of ports, a subnet, a shared alias or a wildcard")
 }
 
 /// Returns whether `word` seems intended as an IP address or subnet rather than as a name.

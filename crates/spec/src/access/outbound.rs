@@ -109,11 +109,7 @@ impl OutboundDestination {
         if is_container_name || is_internal_dns_name(name.as_str()) {
             return invalid(INSIDE_TENANT_HINT);
         }
-        Ok(Self::Domain(DomainPattern {
-            name,
-            is_wildcard,
-            excludes_lan: is_wildcard,
-        }))
+        Ok(Self::Domain(DomainPattern { name, is_wildcard, excludes_lan: is_wildcard }))
     }
 }
 
@@ -155,11 +151,7 @@ impl AccessEntryGrammar for OutboundEntry {
 
     fn parse_entry(text: &str, written: &str) -> Result<Self> {
         if text.contains("://") {
-            return Err(invalid_value_error(
-                written,
-                "a destination",
-                DESTINATION_SYNTAX_HINT,
-            ));
+            return Err(invalid_value_error(written, "a destination", DESTINATION_SYNTAX_HINT));
         }
 
         let (destination, ports) = split_host_and_ports(text);
@@ -190,10 +182,8 @@ impl AccessEntryGrammar for OutboundEntry {
             OutboundDestination::Domain(DomainPattern { name, .. })
                 if lint::looks_like_address_range(name.as_str()) =>
             {
-                Err(Error::usage(format!(
-                    "`{name}` allows no address: it counts as a DNS name"
-                ))
-                .with_hint("write a subnet, or each address"))
+                Err(Error::usage(format!("`{name}` allows no address: it counts as a DNS name"))
+                    .with_hint("write a subnet, or each address"))
             }
             _ => Ok(()),
         }
@@ -254,10 +244,7 @@ impl OutboundList {
     /// `any` or `internet`.
     pub fn restricts_dns_lookups(&self) -> bool {
         let allows_any_name = self.entries.iter().any(|entry| {
-            matches!(
-                entry.to,
-                OutboundDestination::Any | OutboundDestination::Internet
-            )
+            matches!(entry.to, OutboundDestination::Any | OutboundDestination::Internet)
         });
         !self.watch && !allows_any_name
     }

@@ -16,11 +16,7 @@ pub struct PortRange {
 
 impl PortRange {
     pub fn single(protocol: PortProtocol, port: u16) -> Self {
-        Self {
-            first: port,
-            last: port,
-            protocol,
-        }
+        Self { first: port, last: port, protocol }
     }
 
     pub fn contains(self, protocol: PortProtocol, port: u16) -> bool {

@@ -6,10 +6,7 @@ use crate::escape_and_truncate;
 use netpipe_base::{Error, Result};
 
 fn find_ambiguous_entry(entries: &[InboundEntry]) -> Option<&InboundEntry> {
-    entries
-        .iter()
-        .skip_while(|entry| entry.ports.is_empty())
-        .find(|entry| entry.ports.is_empty())
+    entries.iter().skip_while(|entry| entry.ports.is_empty()).find(|entry| entry.ports.is_empty())
 }
 
 /// Fails if an entry is ambiguous, with the spellings of both meanings as hints.

@@ -36,10 +36,8 @@ struct InboundGuess {
 impl InboundGuess {
     /// Reads a part of the list, which is the text between two commas or semicolons.
     fn read_part(&mut self, part: &str) -> Result<(), Uncertain> {
-        let words: Vec<String> = part
-            .split_ascii_whitespace()
-            .map(correct_keyword_subnet_or_port)
-            .collect();
+        let words: Vec<String> =
+            part.split_ascii_whitespace().map(correct_keyword_subnet_or_port).collect();
 
         for word in words.iter().filter(|word| *word != "watch") {
             self.read_word(word, &words)?;
@@ -101,8 +99,7 @@ impl InboundGuess {
     fn read_port(&mut self, port: &str, part_words: &[String]) -> Result<(), Uncertain> {
         if self.current.is_complete() {
             // A comma is missing, as in `22 from lan 443 from any`.
-            self.entries
-                .push(std::mem::take(&mut self.current).to_text());
+            self.entries.push(std::mem::take(&mut self.current).to_text());
         // A port among the clients, as in `api db 5432`, might be meant for one of them or for all.
         } else if !self.current.accepts_port(part_words) {
             return Err(Uncertain);
@@ -286,10 +283,7 @@ fn add_port_to_last_destination(
         last_guess.ports = Some(port);
     } else {
         let destination = last_guess.destination.clone();
-        guesses.push(OutboundGuess {
-            destination,
-            ports: Some(port),
-        });
+        guesses.push(OutboundGuess { destination, ports: Some(port) });
     }
     Ok(())
 }

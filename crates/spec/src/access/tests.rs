@@ -67,10 +67,7 @@ fn lists_are_printed_in_one_spelling() {
         assert_eq!(written.parse::<InboundList>().unwrap().to_string(), printed);
     }
     for (written, printed) in split_table_rows(OUTBOUND_SAMPLES) {
-        assert_eq!(
-            written.parse::<OutboundList>().unwrap().to_string(),
-            printed
-        );
+        assert_eq!(written.parse::<OutboundList>().unwrap().to_string(), printed);
     }
 
     let lines: InboundList = "80 from a\r\n81 from b\n".parse().unwrap();
@@ -96,40 +93,19 @@ fn a_mistake_is_answered_with_the_corrected_list() {
         );
     }
     for negated in ["no internet", "internet except lan", "none internet"] {
-        assert!(
-            parse_error_hints::<OutboundList>(negated).contains("`none`"),
-            "{negated}"
-        );
+        assert!(parse_error_hints::<OutboundList>(negated).contains("`none`"), "{negated}");
     }
 
     for range in ["192.0.2.4-192.0.2.9", "192.0.2.4-9:443"] {
-        assert!(
-            parse_error_hints::<OutboundList>(range).contains("subnet"),
-            "{range}"
-        );
+        assert!(parse_error_hints::<OutboundList>(range).contains("subnet"), "{range}");
         assert!(OutboundList::parse_lenient(range).is_ok());
     }
     assert!("192.0.2.4-web.example".parse::<OutboundList>().is_ok());
 
-    for bad in [
-        "",
-        " , ",
-        "0 from a",
-        "9-8 from a",
-        "80/sctp from a",
-        "80 from",
-        "10.0.0.300",
-    ] {
+    for bad in ["", " , ", "0 from a", "9-8 from a", "80/sctp from a", "80 from", "10.0.0.300"] {
         assert!(bad.parse::<InboundList>().is_err(), "{bad}");
     }
-    for bad in [
-        "",
-        "a.*.com",
-        "a.com:",
-        "a.com:70000",
-        "[a.com]:1",
-        "::ffff:1.2.3.4",
-    ] {
+    for bad in ["", "a.*.com", "a.com:", "a.com:70000", "[a.com]:1", "::ffff:1.2.3.4"] {
         assert!(bad.parse::<OutboundList>().is_err(), "{bad}");
     }
 }
@@ -139,16 +115,8 @@ fn a_list_past_the_limits_is_refused() {
     let numbered_list =
         |count, entry: fn(usize) -> String| Vec::from_iter((1..=count).map(entry)).join(",");
     let two_clients = |index| format!("{index} from a b");
-    assert!(
-        numbered_list(32, two_clients)
-            .parse::<InboundList>()
-            .is_ok()
-    );
-    assert!(
-        numbered_list(33, two_clients)
-            .parse::<InboundList>()
-            .is_err()
-    );
+    assert!(numbered_list(32, two_clients).parse::<InboundList>().is_ok());
+    assert!(numbered_list(33, two_clients).parse::<InboundList>().is_err());
 
     let name = |index| format!("n{index}.example");
     assert!(numbered_list(64, name).parse::<OutboundList>().is_ok());
@@ -193,11 +161,7 @@ where
             assert!(error.to_string().len() + error.hints().concat().len() < 2048);
             let last = error.hints().last().unwrap();
             if let Some(intended) = last.strip_prefix("did you mean `") {
-                intended
-                    .strip_suffix("`?")
-                    .unwrap()
-                    .parse::<AccessList<E>>()
-                    .unwrap();
+                intended.strip_suffix("`?").unwrap().parse::<AccessList<E>>().unwrap();
             }
         }
     }
@@ -205,18 +169,9 @@ where
 
 #[test]
 fn any_text_is_a_list_or_a_plain_error() {
-    let tables = [
-        INBOUND_SAMPLES,
-        OUTBOUND_SAMPLES,
-        INBOUND_MISTAKES,
-        OUTBOUND_MISTAKES,
-    ];
-    let samples = Vec::from_iter(
-        tables
-            .into_iter()
-            .flat_map(split_table_rows)
-            .map(|(text, _)| text),
-    );
+    let tables = [INBOUND_SAMPLES, OUTBOUND_SAMPLES, INBOUND_MISTAKES, OUTBOUND_MISTAKES];
+    let samples =
+        Vec::from_iter(tables.into_iter().flat_map(split_table_rows).map(|(text, _)| text));
     netpipe_fuzz::fuzz_text(4000, &samples, &|text| {
         assert_round_trip_or_error::<InboundEntry>(text);
         assert_round_trip_or_error::<OutboundEntry>(text);
@@ -227,11 +182,7 @@ fn arbitrary_port_range(generator: &mut ValueGenerator<'_>) -> PortRange {
     let [a, b] = [(); 2].map(|()| u16::from_le_bytes(generator.gen_byte_array()).max(1));
     PortRange {
         first: a.min(b),
-        last: if generator.gen_bool() {
-            a.max(b)
-        } else {
-            a.min(b)
-        },
+        last: if generator.gen_bool() { a.max(b) } else { a.min(b) },
         protocol: generator.pick_one(&PortProtocol::ALL),
     }
 }
@@ -283,18 +234,14 @@ fn each_entry_is_read_back_from_its_print() {
         let mut from = vec![arbitrary_source(generator)];
         from.extend(generator.gen_vec(4, arbitrary_source));
         let watch = generator.gen_bool();
-        let list = InboundList {
-            watch,
-            ..InboundList::from_entries(vec![InboundEntry { ports, from }])
-        };
+        let list =
+            InboundList { watch, ..InboundList::from_entries(vec![InboundEntry { ports, from }]) };
         assert_eq!(list.to_string().parse::<InboundList>().unwrap(), list);
 
         let to = arbitrary_destination(generator);
         let ports = generator.gen_option(arbitrary_port_range);
-        let list = OutboundList {
-            watch,
-            ..OutboundList::from_entries(vec![OutboundEntry { to, ports }])
-        };
+        let list =
+            OutboundList { watch, ..OutboundList::from_entries(vec![OutboundEntry { to, ports }]) };
         assert_eq!(list.to_string().parse::<OutboundList>().unwrap(), list);
     });
 }
@@ -313,10 +260,7 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
     ] {
         assert!(text.parse::<InboundList>().is_err(), "{text}");
         let stored: InboundList = serde_json::from_value(text.into()).unwrap();
-        assert!(
-            stored.lint_warnings()[0].contains("excludes nobody"),
-            "{text}"
-        );
+        assert!(stored.lint_warnings()[0].contains("excludes nobody"), "{text}");
     }
 
     for (text, expected_warning) in [
@@ -325,11 +269,7 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         ("22 from 10.0.0.1-10.0.0.9", "write a subnet"),
         ("worker, 5432 from api block", ""),
     ] {
-        let warnings = text
-            .parse::<InboundList>()
-            .unwrap()
-            .lint_warnings()
-            .concat();
+        let warnings = text.parse::<InboundList>().unwrap().lint_warnings().concat();
         assert!(
             warnings.contains(expected_warning)
                 && warnings.is_empty() == expected_warning.is_empty(),
@@ -341,16 +281,8 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
 #[test]
 fn an_ambiguous_list_is_refused_and_a_stored_one_allows_less() {
     for (text, narrow, wide) in [
-        (
-            "5432 from api, backup",
-            "5432 from api backup",
-            "backup, 5432 from api",
-        ),
-        (
-            "80 from a\nb, c, watch",
-            "80 from a b c, watch",
-            "b, c, 80 from a, watch",
-        ),
+        ("5432 from api, backup", "5432 from api backup", "backup, 5432 from api"),
+        ("80 from a\nb, c, watch", "80 from a b c, watch", "b, c, 80 from a, watch"),
         (
             "a, 80 from b, lan, 81 from c",
             "a, 80 from b lan, 81 from c",
@@ -439,9 +371,7 @@ fn suggested_correction<E: AccessEntryGrammar + Debug>(text: &str) -> Option<Acc
 /// Returns whether each entry of `list` is wholly covered by a single entry of `intended`.
 fn is_subset_of<E: AccessEntryGrammar>(list: &[E], intended: &[E]) -> bool {
     let is_covered = |entry: &E| {
-        intended
-            .iter()
-            .any(|intended_entry| entry.intersection(intended_entry).contains(entry))
+        intended.iter().any(|intended_entry| entry.intersection(intended_entry).contains(entry))
     };
     list.iter().all(is_covered)
 }
@@ -495,10 +425,7 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
                     .is_some_and(|entry| entry.contains("2 from a"));
             let separator =
                 generator.pick_one(&[", ", "; ", "\n", if may_omit_separator { " " } else { "," }]);
-            text += &format!(
-                "{separator}{}",
-                template.replace('P', port).replace('C', typed)
-            );
+            text += &format!("{separator}{}", template.replace('P', port).replace('C', typed));
 
             let entry: InboundList = format!("{port} from {client}").parse().unwrap();
             if allows {
@@ -556,12 +483,7 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
                 ("all", "any"),
                 (".b.example", "*.b.example"),
             ]);
-            text.push(
-                template
-                    .replace('P', port)
-                    .replace('D', typed)
-                    .replace('E', "e.example"),
-            );
+            text.push(template.replace('P', port).replace('D', typed).replace('E', "e.example"));
 
             let entries: OutboundList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
             if allows {
@@ -571,10 +493,7 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
 
         let text = text.join(", ");
         if let Some(list) = suggested_correction::<OutboundEntry>(&text) {
-            assert!(
-                is_subset_of(&list.entries, &intended),
-                "`{text}` gets `{list}`"
-            );
+            assert!(is_subset_of(&list.entries, &intended), "`{text}` gets `{list}`");
         }
     });
 }
@@ -582,10 +501,7 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
 #[test]
 fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
     fn narrowed_list_text<E: AccessEntryGrammar>(image_list: &str, replaced: &str) -> String {
-        let image_list = AccessList::<E> {
-            only_narrows: true,
-            ..image_list.parse().unwrap()
-        };
+        let image_list = AccessList::<E> { only_narrows: true, ..image_list.parse().unwrap() };
         AccessList::effective_list(Some(&image_list), replaced.parse().ok().as_ref())
             .unwrap()
             .to_string()
@@ -606,25 +522,15 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
         ("any", "b, 80 from a", "b, 80 from a"),
         ("a, b", "b, 80 from a", "b, 80 from a"),
     ] {
-        assert_eq!(
-            narrowed_list_text::<InboundEntry>(image_list, replaced),
-            expected
-        );
+        assert_eq!(narrowed_list_text::<InboundEntry>(image_list, replaced), expected);
     }
 
     for (image_list, replaced, expected) in [
         ("any", "internet", "internet"),
-        (
-            "*.a.example, nas.example",
-            "internet:443",
-            "*.a.example:443, nas.example:443",
-        ),
+        ("*.a.example, nas.example", "internet:443", "*.a.example:443, nas.example:443"),
         ("x.a.example:80, a.example", "*.a.example", "x.a.example:80"),
     ] {
-        assert_eq!(
-            narrowed_list_text::<OutboundEntry>(image_list, replaced),
-            expected
-        );
+        assert_eq!(narrowed_list_text::<OutboundEntry>(image_list, replaced), expected);
     }
 }
 
@@ -636,24 +542,15 @@ fn containers_that_start_together_get_no_client_and_lose_no_destination() {
     };
     let provisional_text = |candidates: &[AccessLists]| {
         let AccessLists { inbound, outbound } = AccessLists::provisional_for_starting(candidates);
-        [
-            inbound.map(|list| list.to_string()),
-            outbound.map(|list| list.to_string()),
-        ]
-        .map(Option::unwrap_or_default)
-        .join(" | ")
+        [inbound.map(|list| list.to_string()), outbound.map(|list| list.to_string())]
+            .map(Option::unwrap_or_default)
+            .join(" | ")
     };
 
     let db = lists("5432 from api", "none");
     let api = lists("80 from proxy", "a.example:443");
-    assert_eq!(
-        provisional_text(std::slice::from_ref(&db)),
-        "5432 from api | none"
-    );
-    assert_eq!(
-        provisional_text(&[db.clone(), api]),
-        "none | any:443, any:53/udp"
-    );
+    assert_eq!(provisional_text(std::slice::from_ref(&db)), "5432 from api | none");
+    assert_eq!(provisional_text(&[db.clone(), api]), "none | any:443, any:53/udp");
     assert_eq!(provisional_text(&[db, lists("", "")]), "5432 from api | ");
     assert_eq!(provisional_text(&[]), " | ");
 }

@@ -66,10 +66,7 @@ pub struct VethPeerSpec {
 
 impl VethPeerSpec {
     pub fn new(target: Target) -> Self {
-        Self {
-            target,
-            shape: None,
-        }
+        Self { target, shape: None }
     }
 }
 
@@ -143,19 +140,13 @@ impl AttachRequest {
 
     /// Returns the static IP addresses of the target, followed by the addresses of the veth peer.
     pub fn static_ips_of_both_ends(&self) -> impl Iterator<Item = IpAddr> {
-        self.static_addresses()
-            .chain(&self.config.peer_addresses)
-            .map(|address| address.ip.ip())
+        self.static_addresses().chain(&self.config.peer_addresses).map(|address| address.ip.ip())
     }
 
     /// Returns the IP addresses that the request may use even if they are reserved: the static
     /// addresses of both ends with `--reserved`, and none without.
     pub fn requested_reserved_ips(&self) -> Vec<IpAddr> {
-        if self.config.reserved {
-            self.static_ips_of_both_ends().collect()
-        } else {
-            Vec::new()
-        }
+        if self.config.reserved { self.static_ips_of_both_ends().collect() } else { Vec::new() }
     }
 
     /// Returns whether any address is to come from DHCP, DHCPv6 or SLAAC.
@@ -172,11 +163,7 @@ impl AttachRequest {
     }
 
     pub fn wants_lease_for_family(&self, is_ipv4: bool) -> bool {
-        if is_ipv4 {
-            self.wants_ipv4_lease()
-        } else {
-            self.wants_ipv6_lease()
-        }
+        if is_ipv4 { self.wants_ipv4_lease() } else { self.wants_ipv6_lease() }
     }
 
     pub fn wants_auto_address(&self) -> bool {

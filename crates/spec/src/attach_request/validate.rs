@@ -44,10 +44,8 @@ impl AttachRequest {
 
     fn check_auto_has_registry(&self) -> Result<()> {
         if self.wants_auto_address() && self.config.no_register {
-            return Err(
-                Error::usage("`auto` needs the registry, which --no-register turns off")
-                    .with_hint("specify the address itself, or omit --no-register"),
-            );
+            return Err(Error::usage("`auto` needs the registry, which --no-register turns off")
+                .with_hint("specify the address itself, or omit --no-register"));
         }
         Ok(())
     }
@@ -73,10 +71,8 @@ impl AttachRequest {
         }
 
         if self.config.no_register {
-            return Err(
-                Error::usage("--reserved and --no-register cannot be used together")
-                    .with_hint("use only one of them"),
-            );
+            return Err(Error::usage("--reserved and --no-register cannot be used together")
+                .with_hint("use only one of them"));
         }
         // With `--reserved`, every static address counts as requested, so an empty list means that
         // the request has none.
@@ -107,11 +103,7 @@ impl AttachRequest {
         // Check the peer's end. The MTU is checked again, because the peer may have an IPv6 address
         // where the target has none.
         self.check_peer_addresses()?;
-        let peer_has_ipv6 = self
-            .config
-            .peer_addresses
-            .iter()
-            .any(|address| address.ip.is_ipv6());
+        let peer_has_ipv6 = self.config.peer_addresses.iter().any(|address| address.ip.is_ipv6());
         self.check_mtu(peer_has_ipv6)?;
 
         match (&self.config.mac, &self.config.peer_mac) {
@@ -123,10 +115,8 @@ impl AttachRequest {
     }
 
     fn check_peer_addresses(&self) -> Result<()> {
-        let target_ips: Vec<IpAddr> = self
-            .static_addresses()
-            .map(|address| address.ip.ip())
-            .collect();
+        let target_ips: Vec<IpAddr> =
+            self.static_addresses().map(|address| address.ip.ip()).collect();
         let mut peer_ips = Vec::new();
 
         for address in &self.config.peer_addresses {
@@ -162,9 +152,9 @@ impl AttachRequest {
 
     fn check_mtu(&self, has_ipv6: bool) -> Result<()> {
         match self.config.mtu {
-            Some(Mtu(mtu)) if has_ipv6 && mtu < IPV6_MIN_MTU => Err(Error::usage(
-                "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5)",
-            )),
+            Some(Mtu(mtu)) if has_ipv6 && mtu < IPV6_MIN_MTU => {
+                Err(Error::usage("IPv6 needs an MTU of at least 1280 (RFC 8200 section 5)"))
+            }
             _ => Ok(()),
         }
     }
@@ -191,10 +181,8 @@ impl AttachRequest {
                 sysctl.key.ends_with("/accept_ra") || sysctl.key.ends_with("/autoconf")
             });
         if uses_slaac && let Some(sysctl) = slaac_sysctl {
-            return Err(
-                Error::usage(format!("`slaac` sets `{}` itself", sysctl.key))
-                    .with_hint("use only one of them"),
-            );
+            return Err(Error::usage(format!("`slaac` sets `{}` itself", sysctl.key))
+                .with_hint("use only one of them"));
         }
         Ok(())
     }
@@ -227,9 +215,7 @@ impl AttachRequest {
         }
 
         if self.addresses.contains(&AddressSpec::None) && self.addresses.len() > 1 {
-            return Err(Error::usage(
-                "`none` cannot be combined with other addresses",
-            ));
+            return Err(Error::usage("`none` cannot be combined with other addresses"));
         }
         if let Some(ip) = first_duplicate(self.static_addresses().map(|address| address.ip.ip())) {
             return Err(Error::usage(format!("address `{ip}` is given twice")));
@@ -239,18 +225,13 @@ impl AttachRequest {
                 .with_hint("one `auto` assigns an address from each of the network's subnets"));
         }
         if !self.config.subnets.is_empty() && !self.wants_auto_address() {
-            return Err(Error::usage(
-                "--subnet applies only to `auto`, which was not given",
-            ));
+            return Err(Error::usage("--subnet applies only to `auto`, which was not given"));
         }
         Ok(())
     }
 
     fn count_addresses_of_kind(&self, kind: AddressSpec) -> usize {
-        self.addresses
-            .iter()
-            .filter(|address| **address == kind)
-            .count()
+        self.addresses.iter().filter(|address| **address == kind).count()
     }
 
     /// Adds a route that makes the gateway of a /32 or /128 address a direct neighbour.
@@ -267,9 +248,7 @@ impl AttachRequest {
                 && !is_in_subnet
                 && !has_onlink_route_to(&self.config.routes, gateway)
             {
-                self.config
-                    .routes
-                    .push(RouteSpec::new(IpNetwork::from(gateway), None));
+                self.config.routes.push(RouteSpec::new(IpNetwork::from(gateway), None));
             }
         }
     }
@@ -296,9 +275,8 @@ impl AttachRequest {
     /// gateway passes if `auto`, DHCP or SLAAC will supply a subnet that is not known yet.
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
         let is_ipv4 = gateway.is_ipv4();
-        let family_addresses = self
-            .static_addresses()
-            .filter(|address| address.ip.is_ipv4() == is_ipv4);
+        let family_addresses =
+            self.static_addresses().filter(|address| address.ip.is_ipv4() == is_ipv4);
         let mut errors = Vec::new();
         for address in family_addresses {
             match check_gateway_usable(address.ip, gateway) {
@@ -315,10 +293,8 @@ impl AttachRequest {
         // No address reaches the gateway. The first address's error explains why, and there is no
         // such error if the request has no static address of the gateway's family.
         Err(errors.into_iter().next().unwrap_or_else(|| {
-            Error::usage(format!(
-                "gateway `{gateway}` is outside the subnets of this link"
-            ))
-            .with_hint("specify an address of its subnet as well")
+            Error::usage(format!("gateway `{gateway}` is outside the subnets of this link"))
+                .with_hint("specify an address of its subnet as well")
         }))
     }
 
@@ -326,9 +302,8 @@ impl AttachRequest {
     /// route in a custom table needs such an address, because it applies only to packets from the
     /// link's own address.
     fn check_route_table_has_source(&self, destination: IpNetwork) -> Result<()> {
-        let has_static_source = self
-            .static_addresses()
-            .any(|address| address.ip.is_ipv4() == destination.is_ipv4());
+        let has_static_source =
+            self.static_addresses().any(|address| address.ip.is_ipv4() == destination.is_ipv4());
         if self.wants_auto_address() || has_static_source {
             return Ok(());
         }
@@ -350,9 +325,7 @@ impl AttachRequest {
                 .iter()
                 .any(|earlier| route_key(earlier) == route_key(route));
             if is_duplicate {
-                return Err(Error::usage(format!(
-                    "route `{destination}` is given twice"
-                )));
+                return Err(Error::usage(format!("route `{destination}` is given twice")));
             }
 
             // A route in a custom table may be a default route. In the main table, the default
@@ -372,10 +345,8 @@ impl AttachRequest {
 fn check_at_most_one_gateway(gateways: &[IpAddr], is_in_family: fn(&IpAddr) -> bool) -> Result<()> {
     let mut family_gateways = gateways.iter().copied().filter(is_in_family);
     if let (Some(first), Some(second)) = (family_gateways.next(), family_gateways.next()) {
-        return Err(
-            Error::usage(format!("two default gateways: `{first}` and `{second}`"))
-                .with_hint("specify at most one for IPv4 and one for IPv6"),
-        );
+        return Err(Error::usage(format!("two default gateways: `{first}` and `{second}`"))
+            .with_hint("specify at most one for IPv4 and one for IPv6"));
     }
     Ok(())
 }
@@ -396,10 +367,7 @@ mod tests {
     #[test]
     fn addresses_must_agree() {
         for good in ["10.0.0.5/24 fd00::5/64", "dhcp dhcp6 slaac auto"] {
-            assert!(
-                sample_request(good).validated().is_ok(),
-                "{good:?} was refused"
-            );
+            assert!(sample_request(good).validated().is_ok(), "{good:?} was refused");
         }
 
         for bad in [
@@ -412,10 +380,7 @@ mod tests {
             "dhcp none",
             "10.0.0.5/24@10.0.0.1 10.0.0.6/24@10.0.0.2",
         ] {
-            assert!(
-                sample_request(bad).validated().is_err(),
-                "{bad:?} was accepted"
-            );
+            assert!(sample_request(bad).validated().is_err(), "{bad:?} was accepted");
         }
     }
 

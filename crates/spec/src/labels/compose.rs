@@ -38,12 +38,7 @@ impl ComposeIdentity {
             Vec::new()
         };
 
-        Some(Self {
-            project,
-            service,
-            job_of,
-            has_volume,
-        })
+        Some(Self { project, service, job_of, has_volume })
     }
 }
 
@@ -51,17 +46,12 @@ fn names_of_one_off_container(
     service: &ComposeName,
     labels: &BTreeMap<String, String>,
 ) -> Vec<DnsAlias> {
-    let service_label: ParsedServiceLabel = labels
-        .get(SERVICE_LABEL)
-        .and_then(|text| text.parse().ok())
-        .unwrap_or_default();
+    let service_label: ParsedServiceLabel =
+        labels.get(SERVICE_LABEL).and_then(|text| text.parse().ok()).unwrap_or_default();
 
     let mut names = vec![service.as_str()];
     names.extend(service_label.services.iter().map(|name| name.as_str()));
-    names
-        .into_iter()
-        .filter_map(|name| name.parse().ok())
-        .collect()
+    names.into_iter().filter_map(|name| name.parse().ok()).collect()
 }
 
 /// Returns the Compose project and service that the labels name. The labels may have been inherited
@@ -74,9 +64,7 @@ pub fn compose_project_and_service(
 }
 
 pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
-    labels
-        .get(COMPOSE_ONE_OFF_LABEL)
-        .is_some_and(|value| value == "True")
+    labels.get(COMPOSE_ONE_OFF_LABEL).is_some_and(|value| value == "True")
 }
 
 /// Returns the Compose service name that DNS resolves to this container. Returns `None` for a

@@ -123,17 +123,11 @@ impl LabelDefinition {
     }
 
     pub fn no_effect_warning(&self, used: &[AttachEntryPointKind]) -> Option<String> {
-        if used
-            .iter()
-            .any(|entry_point| self.entry_points.contains(entry_point))
-        {
+        if used.iter().any(|entry_point| self.entry_points.contains(entry_point)) {
             return None;
         }
 
-        let supported = self
-            .entry_points
-            .iter()
-            .map(|entry_point| entry_point.describe());
+        let supported = self.entry_points.iter().map(|entry_point| entry_point.describe());
 
         let name = self.name;
         Some(format!(
@@ -150,25 +144,17 @@ mod tests {
     #[test]
     fn the_reference_has_the_same_table() {
         let page = include_str!("../../../../docs/reference.md");
-        let section = page
-            .split("\n## ")
-            .find(|section| section.starts_with("Labels"))
-            .unwrap();
+        let section = page.split("\n## ").find(|section| section.starts_with("Labels")).unwrap();
         let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
         assert_eq!(rows.len(), LabelDefinition::all().count());
 
         // A row ends with one cell per entry point and the image policy, such as
         // `| no | yes | no | no | no | ignored |`.
         for definition in LabelDefinition::all() {
-            let row = rows
-                .iter()
-                .find(|row| row.starts_with(&format!("| `{}` |", definition.name)));
+            let row =
+                rows.iter().find(|row| row.starts_with(&format!("| `{}` |", definition.name)));
             let table_cell = |entry_point| {
-                if definition.entry_points.contains(entry_point) {
-                    "| yes "
-                } else {
-                    "| no "
-                }
+                if definition.entry_points.contains(entry_point) { "| yes " } else { "| no " }
             };
 
             let expected_suffix = format!(

@@ -92,25 +92,18 @@ fn parse_access_list<E: AccessEntryGrammar>(
     };
 
     let only_narrows = !labels.contains_key(label);
-    let parsed = if only_narrows {
-        AccessList::parse_lenient(text)
-    } else {
-        text.parse()
-    };
+    let parsed = if only_narrows { AccessList::parse_lenient(text) } else { text.parse() };
     let list = parsed.map_err(|error| prefix_error_with_label(label, error))?;
-    Ok(Some(AccessList {
-        only_narrows,
-        ..list
-    }))
+    Ok(Some(AccessList { only_narrows, ..list }))
 }
 
 /// Parses the service and publish labels. If a one-off container (`docker compose run`) names
 /// services, it neither becomes a backend nor gets its service's published ports.
 fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
     let ParsedServiceLabel { services, .. } = match labels.get(SERVICE_LABEL) {
-        Some(text) => text
-            .parse()
-            .map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?,
+        Some(text) => {
+            text.parse().map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?
+        }
         None => ParsedServiceLabel::default(),
     };
     if !services.is_empty() && is_one_off(labels) {
@@ -136,18 +129,13 @@ fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
 /// entry only announces a port, and does not count.
 pub fn declares_service_backend(labels: &BTreeMap<String, String>) -> bool {
     let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
-    labels
-        .get(SERVICE_LABEL)
-        .is_some_and(|value| value.split([',', '\n']).any(is_name))
+    labels.get(SERVICE_LABEL).is_some_and(|value| value.split([',', '\n']).any(is_name))
 }
 
 /// The words that users mistakenly write for the `in` and `out` labels. Words of three or more
 /// letters also match with one typo.
 const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
-    (
-        IN_LABEL,
-        "in i im ni ingress inbound incoming input allow from",
-    ),
+    (IN_LABEL, "in i im ni ingress inbound incoming input allow from"),
     (OUT_LABEL, "out o to egress outbound outgoing output"),
 ];
 
@@ -163,13 +151,9 @@ pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
 
     let name_start: String = name.chars().take(MAX_EXAMINED_CHARS).collect();
     // The added dots separate the words of a name such as `netpipein`.
-    let separated = name_start
-        .to_lowercase()
-        .replace(LABEL_NAMESPACE, ".netpipe.");
-    let words: Vec<&str> = separated
-        .split(|c: char| !c.is_alphabetic())
-        .filter(|word| !word.is_empty())
-        .collect();
+    let separated = name_start.to_lowercase().replace(LABEL_NAMESPACE, ".netpipe.");
+    let words: Vec<&str> =
+        separated.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty()).collect();
 
     let namespace_index = words
         .iter()
@@ -211,10 +195,7 @@ fn unknown_label_error(name: &str) -> Option<Error> {
         None => format!("the labels are {}", join_with_commas(known_names)),
     };
 
-    let error = Error::usage(format!(
-        "unknown netpipe label `{}`",
-        escape_and_truncate(name)
-    ));
+    let error = Error::usage(format!("unknown netpipe label `{}`", escape_and_truncate(name)));
     Some(error.with_hint(hint))
 }
 
@@ -237,10 +218,8 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     let is_boolean = LabelDefinition::find(name)
         .is_some_and(|definition| definition.value_kind == LabelValueKind::Switch);
     if is_boolean && !value.trim().is_empty() && parse_bool_label(value).is_none() {
-        let message = format!(
-            "label {name}: `{}` is not true or false",
-            escape_and_truncate(value.trim())
-        );
+        let message =
+            format!("label {name}: `{}` is not true or false", escape_and_truncate(value.trim()));
         return Err(Error::usage(message));
     }
 
@@ -264,16 +243,14 @@ pub fn remove_unsupported_and_warn(
         is_one_off: is_one_off(labels),
     };
 
-    labels.retain(
-        |name, value| match decide_label_fate(name, value, &context) {
-            LabelFate::Keep => true,
-            LabelFate::Remove => false,
-            LabelFate::RemoveWithWarning(warning) => {
-                warn(&warning);
-                false
-            }
-        },
-    );
+    labels.retain(|name, value| match decide_label_fate(name, value, &context) {
+        LabelFate::Keep => true,
+        LabelFate::Remove => false,
+        LabelFate::RemoveWithWarning(warning) => {
+            warn(&warning);
+            false
+        }
+    });
 }
 
 struct LabelContext {
@@ -299,11 +276,7 @@ fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFa
     let value_kind = definition.map(|definition| definition.value_kind);
     if value_kind == Some(LabelValueKind::Services) {
         // The service label of a container that is no backend has only `NAME:PORT` entries.
-        return if context.is_backend {
-            LabelFate::Keep
-        } else {
-            LabelFate::Remove
-        };
+        return if context.is_backend { LabelFate::Keep } else { LabelFate::Remove };
     }
 
     let is_publish_label = value_kind == Some(LabelValueKind::Ports);
@@ -338,10 +311,7 @@ pub fn parse_bool_label(text: &str) -> Option<bool> {
 }
 
 pub fn requests_discovery_api_access(labels: &BTreeMap<String, String>) -> bool {
-    labels
-        .get(DISCOVERY_LABEL)
-        .and_then(|text| parse_bool_label(text))
-        == Some(true)
+    labels.get(DISCOVERY_LABEL).and_then(|text| parse_bool_label(text)) == Some(true)
 }
 
 /// Returns whether the discovery API may show a label. netpipe's attach, address, publish and
@@ -363,9 +333,8 @@ pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
 ) {
-    let image_labels = labels.extract_if(.., |name, value| {
-        is_from_image(name, value) && is_distrusted_from_image(name)
-    });
+    let image_labels = labels
+        .extract_if(.., |name, value| is_from_image(name, value) && is_distrusted_from_image(name));
 
     for (name, value) in Vec::from_iter(image_labels) {
         let may_narrow = LabelDefinition::find(&name)
@@ -420,10 +389,7 @@ fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
     let list = inbound.map(|list| list.to_string());
     let list = list.or(outbound.map(|list| list.to_string()));
 
-    let error = Error::usage(format!(
-        "unknown netpipe label `{}`",
-        escape_and_truncate(name)
-    ));
+    let error = Error::usage(format!("unknown netpipe label `{}`", escape_and_truncate(name)));
     let error = error.with_hint(format!("did you mean `{label}`?"));
     match list.filter(|list| list.len() <= MAX_SUGGESTION_BYTES) {
         Some(list) => error.with_hint(format!("write `{label}={list}`")),
@@ -443,11 +409,9 @@ mod tests {
         let others = "netpipe|netpipe.attach|netpipe.address|netpipe.publish|netpipe.optional|netpipe.dns|\
                       netpipe.service|netpipe.id|netpipe.test|netpipe-test|in|traefik.ingress|in.netpipe";
 
-        for (names, label) in [
-            (inbound, Some(IN_LABEL)),
-            (outbound, Some(OUT_LABEL)),
-            (others, None),
-        ] {
+        for (names, label) in
+            [(inbound, Some(IN_LABEL)), (outbound, Some(OUT_LABEL)), (others, None)]
+        {
             for name in names.split('|') {
                 assert_eq!(guess_access_label_from_typo(name), label, "{name}");
             }
@@ -470,19 +434,13 @@ mod tests {
     /// Parses `KEY=VALUE` labels that are separated by `|`.
     fn labels_from_text(text: &str) -> BTreeMap<String, String> {
         let pairs = text.split('|').filter_map(|label| label.split_once('='));
-        pairs
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect()
+        pairs.map(|(key, value)| (key.into(), value.into())).collect()
     }
 
     #[test]
     fn only_a_name_without_a_port_makes_a_backend() {
-        for (value, is_backend) in [
-            ("api", true),
-            ("a:80, b", true),
-            ("a:80", false),
-            ("", false),
-        ] {
+        for (value, is_backend) in [("api", true), ("a:80, b", true), ("a:80", false), ("", false)]
+        {
             let labels = labels_from_text(&format!("netpipe.service={value}"));
             assert_eq!(declares_service_backend(&labels), is_backend, "{value}");
         }
@@ -517,33 +475,16 @@ mod tests {
         assert_eq!(compose_dns_alias(&labels), None);
 
         strip_image_labels(&mut labels, |_, _| true);
-        assert!(
-            ComposeIdentity::parse(&labels, false)
-                .unwrap()
-                .job_of
-                .is_empty()
-        );
+        assert!(ComposeIdentity::parse(&labels, false).unwrap().job_of.is_empty());
     }
 
     #[test]
     fn a_plugin_keeps_the_mistakes_that_must_fail_the_start() {
         for (text, kept, warnings) in [
             ("netpipe.inn=none|traefik.enable=true", "netpipe.inn", 0),
-            (
-                "netpipe.publish=80|netpipe.service=api",
-                "netpipe.publish, netpipe.service",
-                0,
-            ),
-            (
-                "netpipe.publish=80|netpipe.dsn=false|netpipe.attach=br0",
-                "",
-                3,
-            ),
-            (
-                "netpipe.publish=80:80|netpipe.service=api:80",
-                "netpipe.publish",
-                0,
-            ),
+            ("netpipe.publish=80|netpipe.service=api", "netpipe.publish, netpipe.service", 0),
+            ("netpipe.publish=80|netpipe.dsn=false|netpipe.attach=br0", "", 3),
+            ("netpipe.publish=80:80|netpipe.service=api:80", "netpipe.publish", 0),
         ] {
             let mut labels = labels_from_text(text);
             let warning_count = std::cell::Cell::new(0);
@@ -552,10 +493,7 @@ mod tests {
             });
 
             assert_eq!(
-                (
-                    join_with_commas(labels.keys()).as_str(),
-                    warning_count.get()
-                ),
+                (join_with_commas(labels.keys()).as_str(), warning_count.get()),
                 (kept, warnings)
             );
         }
@@ -564,9 +502,7 @@ mod tests {
     #[test]
     fn the_engines_ports_take_precedence_over_plain_ones() {
         let ports = |text: &str| -> Vec<PortMapping> {
-            text.split(' ')
-                .map(|mapping| mapping.parse().unwrap())
-                .collect()
+            text.split(' ').map(|mapping| mapping.parse().unwrap()).collect()
         };
 
         let mut published = ports("80:80 443:443");

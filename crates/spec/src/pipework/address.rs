@@ -49,9 +49,7 @@ impl PipeworkAddress {
         // As in the script, the gateway is the text between the first two `@`, and the rest is
         // ignored.
         let gateway_text = parts.next().filter(|text| !text.is_empty());
-        let gateway = gateway_text
-            .map(|text| parse_gateway(text, ip))
-            .transpose()?;
+        let gateway = gateway_text.map(|text| parse_gateway(text, ip)).transpose()?;
 
         let host_or_gateway_ip = ip.map(|ip| ip.ip()).or(gateway);
         if let (Some(family), Some(address)) = (family, host_or_gateway_ip) {
@@ -83,13 +81,10 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
 
     if !text.contains('/') {
         let text = escape_and_truncate(text);
-        return Err(
-            Error::usage(format!("the address `{text}` should include a netmask"))
-                .with_hint(format!("maybe you meant {text}/24?")),
-        );
+        return Err(Error::usage(format!("the address `{text}` should include a netmask"))
+            .with_hint(format!("maybe you meant {text}/24?")));
     }
-    text.parse::<StaticAddress>()
-        .map(|address| Some(address.ip))
+    text.parse::<StaticAddress>().map(|address| Some(address.ip))
 }
 
 /// Parses the gateway after `@`. It must be of the family of `address` and differ from it, but may
@@ -97,9 +92,7 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
 fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
     let expected = "an IP address, so not a gateway";
-    let gateway: IpAddr = text
-        .parse()
-        .map_err(|_| invalid_value_error(text, expected, hint))?;
+    let gateway: IpAddr = text.parse().map_err(|_| invalid_value_error(text, expected, hint))?;
 
     check_assignable_address(IpNetwork::from(gateway))
         .map_err(|error| error.with_prefix("bad gateway"))?;
@@ -108,10 +101,10 @@ fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
             "the gateway `{gateway}` has a different address family than `{ip}`"
         ))
         .with_hint("run pipework once for each family")),
-        Some(ip) if ip.ip() == gateway => Err(Error::usage(format!(
-            "the gateway `{gateway}` is the address itself"
-        ))
-        .with_hint("specify the address of the router")),
+        Some(ip) if ip.ip() == gateway => {
+            Err(Error::usage(format!("the gateway `{gateway}` is the address itself"))
+                .with_hint("specify the address of the router"))
+        }
         _ => Ok(gateway),
     }
 }

@@ -175,9 +175,7 @@ impl PipeworkAttachArgs {
     fn ignored_arg_warnings(&self, name: &IfName, kind: LinkKind) -> Vec<String> {
         let mut warnings = Vec::new();
         let mut warn_ignored = |argument: &str, reason: &str| {
-            warnings.push(format!(
-                "{argument} is ignored: {reason}, and `{name}` is not"
-            ));
+            warnings.push(format!("{argument} is ignored: {reason}, and `{name}` is not"));
         };
 
         if self.direct_phys && kind != LinkKind::Phys {
@@ -295,11 +293,8 @@ impl PipeworkAttachArgs {
                 }
             }
             PipeworkAddress::Dhcp(dhcp) => {
-                request.addresses = vec![if dhcp.v6 {
-                    AddressSpec::Dhcp6
-                } else {
-                    AddressSpec::Dhcp
-                }];
+                request.addresses =
+                    vec![if dhcp.v6 { AddressSpec::Dhcp6 } else { AddressSpec::Dhcp }];
                 request.dhcp_client_id.clone_from(&dhcp.options.client_id);
                 request.dhcp_hostname.clone_from(&dhcp.options.hostname);
                 request.dhcp_timeout = dhcp.options.timeout;

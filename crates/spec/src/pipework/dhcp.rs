@@ -30,10 +30,7 @@ impl DhcpClientArgs {
         let mut parser = DhcpArgParser {
             client,
             name,
-            args: Self {
-                keeps_renewing,
-                ..Self::default()
-            },
+            args: Self { keeps_renewing, ..Self::default() },
             tries: None,
             pause_secs: None,
             warnings: Vec::new(),
@@ -79,10 +76,7 @@ enum DhcpOptionEffect {
 
 impl DhcpOptionEffect {
     fn takes_value(self) -> bool {
-        !matches!(
-            self,
-            Self::NoEffect | Self::KeepRenewing | Self::V6 | Self::Unsupported
-        )
+        !matches!(self, Self::NoEffect | Self::KeepRenewing | Self::V6 | Self::Unsupported)
     }
 }
 
@@ -234,11 +228,7 @@ impl DhcpArgParser<'_> {
         }
 
         let effect = self.client.option_effect(arg);
-        let value = if effect.takes_value() {
-            remaining.next()
-        } else {
-            None
-        };
+        let value = if effect.takes_value() { remaining.next() } else { None };
         self.apply_option(arg, effect, value)
     }
 
@@ -253,14 +243,8 @@ impl DhcpArgParser<'_> {
             let option = format!("-{letter}");
             let effect = self.client.option_effect(&option);
             if effect.takes_value() {
-                let rest = letters
-                    .get(offset + letter.len_utf8()..)
-                    .unwrap_or_default();
-                let value = if rest.is_empty() {
-                    remaining.next()
-                } else {
-                    Some(rest)
-                };
+                let rest = letters.get(offset + letter.len_utf8()..).unwrap_or_default();
+                let value = if rest.is_empty() { remaining.next() } else { Some(rest) };
                 return self.apply_option(&option, effect, value);
             }
             self.apply_option(&option, effect, None)?;
@@ -351,11 +335,8 @@ fn missing_value_error(name: &str, option: &str) -> Error {
 
 fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {
     parse_digits_only_number(text).ok_or_else(|| {
-        Error::usage(format!(
-            "{option} takes a number, not `{}`",
-            escape_and_truncate(text)
-        ))
-        .with_hint(format!("as in udhcpc:{option} 5"))
+        Error::usage(format!("{option} takes a number, not `{}`", escape_and_truncate(text)))
+            .with_hint(format!("as in udhcpc:{option} 5"))
     })
 }
 
@@ -368,10 +349,7 @@ fn parse_hex_client_id(text: &str) -> Result<DhcpClientId> {
     }
 
     // The parser recognises hex octets by their colons, so turn `0102` into `01:02`.
-    let pairs: Vec<_> = text
-        .as_bytes()
-        .chunks(2)
-        .map(|pair| String::from_utf8_lossy(pair))
-        .collect();
+    let pairs: Vec<_> =
+        text.as_bytes().chunks(2).map(|pair| String::from_utf8_lossy(pair)).collect();
     pairs.join(":").parse()
 }

@@ -80,15 +80,9 @@ fn usage_error_with_synopsis(message: impl Into<String>) -> Error {
 
 /// Parses the arguments that follow `pipework` on the command line.
 pub fn parse_command_line(args: Vec<OsString>) -> Result<ParsedCommandLine> {
-    let mut reader = ArgReader {
-        remaining: args.into_iter(),
-        warnings: Vec::new(),
-    };
+    let mut reader = ArgReader { remaining: args.into_iter(), warnings: Vec::new() };
     let action = parse_args_into_action(&mut reader)?;
-    Ok(ParsedCommandLine {
-        action,
-        warnings: reader.warnings,
-    })
+    Ok(ParsedCommandLine { action, warnings: reader.warnings })
 }
 
 /// Returns the iproute2 command for a first argument of `route`, `rule` or `tc`, or `None` if the
@@ -133,14 +127,8 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     let address = reader.parse_address(options.family)?;
     let mac_and_vlan = reader.next_arg()?.unwrap_or_default();
     reader.skip_rest_with_warnings("after the MAC and VLAN");
-    let args = PipeworkAttachArgs::parse(
-        direct_phys,
-        &first_arg,
-        options,
-        guest,
-        address,
-        &mac_and_vlan,
-    )?;
+    let args =
+        PipeworkAttachArgs::parse(direct_phys, &first_arg, options, guest, address, &mac_and_vlan)?;
     Ok(PipeworkAction::Attach(Box::new(args)))
 }
 
@@ -198,10 +186,7 @@ impl ArgReader {
             let is_repeated = match option.as_str() {
                 "-i" => options.ifname.replace(value.parse()?).is_some(),
                 "-l" => options.host_ifname.replace(value.parse()?).is_some(),
-                _ => options
-                    .family
-                    .replace(PipeworkIpFamily::parse(&value)?)
-                    .is_some(),
+                _ => options.family.replace(PipeworkIpFamily::parse(&value)?).is_some(),
             };
 
             if is_repeated {
@@ -215,11 +200,7 @@ impl ArgReader {
     /// Takes the next argument if it is `-i`, `-l` or `-a`, and fails for any other option. Returns
     /// `None` and takes nothing if no option comes next.
     fn next_option(&mut self) -> Result<Option<String>> {
-        let upcoming = self
-            .remaining
-            .as_slice()
-            .first()
-            .and_then(|arg| arg.to_str());
+        let upcoming = self.remaining.as_slice().first().and_then(|arg| arg.to_str());
         match upcoming {
             Some("-i" | "-l" | "-a") => self.next_arg(),
             Some(option) if option.starts_with('-') && option.len() > 1 => {
@@ -246,10 +227,7 @@ impl ArgReader {
     fn skip_rest_with_warnings(&mut self, position: &str) {
         for arg in self.remaining.by_ref().filter(|arg| !arg.is_empty()) {
             let arg = arg.to_string_lossy();
-            self.warnings.push(format!(
-                "`{}` {position} is ignored",
-                escape_and_truncate(&arg)
-            ));
+            self.warnings.push(format!("`{}` {position} is ignored", escape_and_truncate(&arg)));
         }
     }
 }

@@ -30,11 +30,7 @@ fn line_to_attach_request(
         HostLinkArg::Nic(_) => "eth7".parse().unwrap(),
     };
     attach_args.into_attach_request(&name, |queried_name| {
-        Ok(if *queried_name == name {
-            existing_kind
-        } else {
-            ExistingLinkKind::Missing
-        })
+        Ok(if *queried_name == name { existing_kind } else { ExistingLinkKind::Missing })
     })
 }
 
@@ -116,28 +112,14 @@ fn every_form_has_its_meaning() {
             let (line, expected) = case.trim().split_once(" => ").unwrap();
             let translation = line_to_attach_request(line, *existing_kind).unwrap();
             assert_eq!(format_request(&translation), expected, "{line}");
-            assert!(
-                translation.warnings.is_empty(),
-                "{line}: {:?}",
-                translation.warnings
-            );
+            assert!(translation.warnings.is_empty(), "{line}: {:?}", translation.warnings);
         }
     }
 
     let partition = line_to_attach_request("ib0 web 0/0 @8001", Infiniband).unwrap();
     assert_eq!(partition.request.pkey.unwrap().number(), 0x8001);
-    assert!(
-        line_to_attach_request("br1 web 0/0", Bridge)
-            .unwrap()
-            .request
-            .pid_names
-    );
-    assert!(
-        !line_to_attach_request("br1 -l x web 0/0", Bridge)
-            .unwrap()
-            .request
-            .pid_names
-    );
+    assert!(line_to_attach_request("br1 web 0/0", Bridge).unwrap().request.pid_names);
+    assert!(!line_to_attach_request("br1 -l x web 0/0", Bridge).unwrap().request.pid_names);
 }
 
 #[test]
@@ -150,46 +132,26 @@ fn waiting_and_programs_have_words_of_their_own() {
     }
 
     for (line, command) in [
-        (
-            "route web add 10.0.5.0/24 via 10.0.0.1",
-            "ip route add 10.0.5.0/24 via 10.0.0.1",
-        ),
-        (
-            "rule web add from 10.0.0.2/32 table 1",
-            "ip rule add from 10.0.0.2/32 table 1",
-        ),
+        ("route web add 10.0.5.0/24 via 10.0.0.1", "ip route add 10.0.5.0/24 via 10.0.0.1"),
+        ("rule web add from 10.0.0.2/32 table 1", "ip rule add from 10.0.0.2/32 table 1"),
         ("tc web -s qdisc show", "tc -s qdisc show"),
     ] {
         let PipeworkAction::Run(run) = split_and_parse(line).unwrap().action else {
             panic!("{line}");
         };
-        let words: Vec<_> = run
-            .command
-            .iter()
-            .filter_map(|word| word.to_str())
-            .collect();
-        assert_eq!(
-            (run.guest.to_string().as_str(), words.join(" ").as_str()),
-            ("web", command)
-        );
+        let words: Vec<_> = run.command.iter().filter_map(|word| word.to_str()).collect();
+        assert_eq!((run.guest.to_string().as_str(), words.join(" ").as_str()), ("web", command));
     }
 }
 
 #[test]
 fn what_has_no_equivalent_is_a_warning() {
     for (line, existing_kind, expected) in [
-        (
-            "--direct-phys br1 web 0/0",
-            Bridge,
-            "--direct-phys is ignored",
-        ),
+        ("--direct-phys br1 web 0/0", Bridge, "--direct-phys is ignored"),
         ("eth0 -l app1 web 0/0", Nic, "-l is ignored"),
         ("dummy web 0/0 @10", Missing, "the VLAN is ignored"),
     ] {
-        let warnings = line_to_attach_request(line, existing_kind)
-            .unwrap()
-            .warnings
-            .join("\n");
+        let warnings = line_to_attach_request(line, existing_kind).unwrap().warnings.join("\n");
         assert!(warnings.contains(expected), "{line}: {warnings}");
     }
 
@@ -211,19 +173,13 @@ fn summarize_dhcp_arg(word: &str) -> String {
         panic!("{word}");
     };
     let br1 = "br1".parse().unwrap();
-    let translation = attach_args
-        .into_attach_request(&br1, |_| Ok(Bridge))
-        .unwrap();
+    let translation = attach_args.into_attach_request(&br1, |_| Ok(Bridge)).unwrap();
 
     let options = translation.request.dhcp_options();
     let hostname = text_or_dash(options.hostname);
     let id = text_or_dash(options.client_id);
     let seconds = text_or_dash(options.timeout);
-    let stays = if translation.keeps_renewing {
-        "stays"
-    } else {
-        "leaves"
-    };
+    let stays = if translation.keeps_renewing { "stays" } else { "leaves" };
 
     let mut summary = format!("{hostname} {id} {seconds} {stays}");
     for warning in parsed.warnings {
@@ -274,17 +230,11 @@ fn what_cannot_be_meant_is_refused() {
 
     for (line, existing_kind) in [
         ("eth9 web 0/0", ExistingLinkKind::Missing),
-        (
-            "ib0 web 0/0 02:00:00:00:00:01",
-            ExistingLinkKind::Infiniband,
-        ),
+        ("ib0 web 0/0 02:00:00:00:00:01", ExistingLinkKind::Infiniband),
         ("ib0 web 0/0 @xyz", ExistingLinkKind::Infiniband),
         ("br1 web 0/0 @4095", ExistingLinkKind::Bridge),
         ("br1 web 0/0 @0x10", ExistingLinkKind::Bridge),
     ] {
-        assert!(
-            line_to_attach_request(line, existing_kind).is_err(),
-            "{line} was accepted"
-        );
+        assert!(line_to_attach_request(line, existing_kind).is_err(), "{line} was accepted");
     }
 }

@@ -37,12 +37,8 @@ static SHAPE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TrafficShape>> =
 
 pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     let extra_keys = allowed_keys_from_names("wait shape peer-shape target");
-    [
-        allowed_keys_from_names("link address/addresses"),
-        ATTACH_OPTIONS.list_keys(),
-        extra_keys,
-    ]
-    .concat()
+    [allowed_keys_from_names("link address/addresses"), ATTACH_OPTIONS.list_keys(), extra_keys]
+        .concat()
 });
 
 #[derive(Debug, Clone)]
@@ -84,10 +80,9 @@ pub(super) fn parse_attachments(
             problems.add(section.position, SECTION_KEY, error);
             Vec::new()
         }
-        YamlValue::Map(entries) => entries
-            .iter()
-            .flat_map(|entry| parse_attachments_of_target(entry, problems))
-            .collect(),
+        YamlValue::Map(entries) => {
+            entries.iter().flat_map(|entry| parse_attachments_of_target(entry, problems)).collect()
+        }
         YamlValue::Text(_) => {
             let error = Error::usage("expected attachments, found a string")
                 .with_hint("write targets as keys, and below each its attachments: web: - link: …");
@@ -103,10 +98,7 @@ fn count_repeated_target_bytes(entries: &[YamlMapEntry]) -> usize {
         YamlValue::List(items) => entry.key.len().saturating_mul(items.len()),
         _ => entry.key.len(),
     };
-    entries
-        .iter()
-        .map(count_bytes)
-        .fold(0, usize::saturating_add)
+    entries.iter().map(count_bytes).fold(0, usize::saturating_add)
 }
 
 /// Parses an entry of the mapping form. Its key is a target, and its value is one attachment or a
@@ -123,11 +115,9 @@ fn parse_attachments_of_target(
     };
 
     if !matches!(entry.node.value, YamlValue::List(_) | YamlValue::Map(_)) {
-        let error = Error::usage(format!(
-            "expected a list, found {}",
-            entry.node.type_description()
-        ))
-        .with_hint("list the target's attachments, each with its keys: - link: …");
+        let error =
+            Error::usage(format!("expected a list, found {}", entry.node.type_description()))
+                .with_hint("list the target's attachments, each with its keys: - link: …");
         problems.add(entry.node.position, &path, error);
         return Vec::new();
     }
@@ -158,9 +148,7 @@ fn parse_attachment(
     let config = parse_attach_link_options(&fields, problems);
     let shape = parse_traffic_shape(&fields, "shape", problems);
     let peer_shape = parse_traffic_shape(&fields, "peer-shape", problems);
-    let wait = fields
-        .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
-        .flatten();
+    let wait = fields.parse_one_with("wait", problems, parse_wait_as_bool_or_seconds).flatten();
 
     let target = target?;
     let link = link?;
@@ -180,11 +168,8 @@ fn parse_attachment(
     if has_new_problems {
         return None;
     }
-    let request = problems.ok_or_add(
-        fields.position,
-        &fields.path,
-        validate_request(request, &link),
-    )?;
+    let request =
+        problems.ok_or_add(fields.position, &fields.path, validate_request(request, &link))?;
 
     Some(AttachmentItem {
         position: fields.position,
@@ -268,10 +253,7 @@ fn build_attach_request(
     addresses: Vec<AddressSpec>,
     config: AttachLinkOptions,
 ) -> AttachRequest {
-    let placeholder_link = LinkSpec {
-        kind: None,
-        name: IfName::eth_numbered(0),
-    };
+    let placeholder_link = LinkSpec { kind: None, name: IfName::eth_numbered(0) };
     let mut request = AttachRequest::new(target, placeholder_link, addresses);
     request.config = config;
 
@@ -393,10 +375,7 @@ mod tests {
             let item = serde_json::to_string(&YamlOutputNode::from(out)).unwrap();
             let file = format!("version: 1\nattachments: {{web: {item}}}");
             let topology = Topology::parse(&file).unwrap();
-            assert_eq!(
-                topology.attachments[0].request.config, args.options,
-                "{item}"
-            );
+            assert_eq!(topology.attachments[0].request.config, args.options, "{item}");
         }
     }
 }

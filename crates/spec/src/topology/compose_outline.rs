@@ -35,10 +35,7 @@ fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n Yaml
     let YamlValue::Map(entries) = &node.value else {
         return None;
     };
-    entries
-        .iter()
-        .find(|entry| entry.key == key)
-        .map(|entry| &*entry.node)
+    entries.iter().find(|entry| entry.key == key).map(|entry| &*entry.node)
 }
 
 #[cfg(test)]

@@ -33,10 +33,7 @@ fn check_ovs_peer_counts(topology: &Topology, problems: &mut FileProblems) {
 
     for item in &topology.tunnels {
         let spec = &item.spec;
-        let is_on_ovs = spec
-            .bridge
-            .as_ref()
-            .is_some_and(|name| ovs_bridges.contains(name));
+        let is_on_ovs = spec.bridge.as_ref().is_some_and(|name| ovs_bridges.contains(name));
         if let Err(error) = spec.check_peer_count(is_on_ovs) {
             problems.add(item.position, &format!("tunnels.{}", spec.name), error);
         }
@@ -52,10 +49,9 @@ fn check_attachment_counts(topology: &Topology, problems: &mut FileProblems) {
         let count = counts.entry(&item.request.target).or_default();
         *count += 1;
         if *count == MAX_ATTACHMENTS + 1 {
-            let error = Error::usage(format!(
-                "the target has more than {MAX_ATTACHMENTS} attachments"
-            ))
-            .with_hint("a `trunk` carries many VLANs on one interface");
+            let error =
+                Error::usage(format!("the target has more than {MAX_ATTACHMENTS} attachments"))
+                    .with_hint("a `trunk` carries many VLANs on one interface");
             problems.add(item.position, &item.path, error);
         }
     }
@@ -84,10 +80,8 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
         if let Some(name) = &item.request.host_ifname
             && let Some(first_path) = host_ifnames.insert(name, &item.path)
         {
-            let error = Error::usage(format!(
-                "`{name}` is already the host's end of {first_path}"
-            ))
-            .with_hint("give each its own host-ifname, or none");
+            let error = Error::usage(format!("`{name}` is already the host's end of {first_path}"))
+                .with_hint("give each its own host-ifname, or none");
             problems.add(item.position, &item.path, error);
         }
     }
@@ -104,18 +98,12 @@ fn named_interfaces(item: &AttachmentItem) -> Vec<TargetIfName<'_>> {
     let request = &item.request;
     let mut interfaces = Vec::new();
     if let Some(ifname) = &request.ifname {
-        interfaces.push(TargetIfName {
-            target: &request.target,
-            ifname,
-        });
+        interfaces.push(TargetIfName { target: &request.target, ifname });
     }
     if let Some(peer) = &request.peer
         && let Some(ifname) = &request.peer_ifname
     {
-        interfaces.push(TargetIfName {
-            target: &peer.target,
-            ifname,
-        });
+        interfaces.push(TargetIfName { target: &peer.target, ifname });
     }
     interfaces
 }
@@ -171,15 +159,8 @@ impl<'t> NetworkIndex<'t> {
             }
         }
 
-        let names = topology
-            .networks
-            .iter()
-            .map(|network| &network.name)
-            .collect();
-        Self {
-            names,
-            by_bridge_and_vlan,
-        }
+        let names = topology.networks.iter().map(|network| &network.name).collect();
+        Self { names, by_bridge_and_vlan }
     }
 
     /// Returns the network in which an attachment's addresses will be registered, or `None` if the
@@ -238,11 +219,8 @@ fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
 /// Checks that no network names a tunnel as its bridge, and that no two networks have the same
 /// subnet on the same VLAN of a bridge.
 fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FileProblems) {
-    let tunnels: HashSet<&IfName> = topology
-        .tunnels
-        .iter()
-        .map(|tunnel| &tunnel.spec.name)
-        .collect();
+    let tunnels: HashSet<&IfName> =
+        topology.tunnels.iter().map(|tunnel| &tunnel.spec.name).collect();
 
     let mut subnet_owners = HashMap::new();
     for network in &topology.networks {
@@ -263,10 +241,9 @@ fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FilePro
         }
 
         if let Some(other) = claim_subnets(&mut subnet_owners, network, bridge) {
-            let error = Error::usage(format!(
-                "network `{other}` has the same subnet on the same bridge"
-            ))
-            .with_hint("let both use one network, or give them VLANs");
+            let error =
+                Error::usage(format!("network `{other}` has the same subnet on the same bridge"))
+                    .with_hint("let both use one network, or give them VLANs");
             problems.add(network.position, &path(), error);
         }
     }
@@ -285,9 +262,7 @@ fn claim_subnets<'t>(
     let spec = &network.request.spec;
     let mut first_other_owner = None;
     for subnet in &spec.subnets {
-        let owner = *owners
-            .entry((bridge, spec.vlan, *subnet))
-            .or_insert(&network.name);
+        let owner = *owners.entry((bridge, spec.vlan, *subnet)).or_insert(&network.name);
         if *owner != network.name && first_other_owner.is_none() {
             first_other_owner = Some(owner);
         }
@@ -317,20 +292,13 @@ fn declared_host_links(topology: &Topology) -> impl Iterator<Item = DeclaredLink
 
 fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
-    for DeclaredLink {
-        name,
-        position,
-        section,
-    } in declared_host_links(topology)
-    {
+    for DeclaredLink { name, position, section } in declared_host_links(topology) {
         let Some(first_section) = sections.get(name) else {
             sections.insert(name, section);
             continue;
         };
-        let error = Error::usage(format!(
-            "`{name}` is already the name of {first_section}.{name}"
-        ))
-        .with_hint("give each link of the host its own name");
+        let error = Error::usage(format!("`{name}` is already the name of {first_section}.{name}"))
+            .with_hint("give each link of the host its own name");
         problems.add(position, &format!("{section}.{name}"), error);
     }
 }
@@ -384,9 +352,8 @@ fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
 
 fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
     let lower_links = collect_lower_links(topology);
-    let declarations: HashMap<&IfName, DeclaredLink<'_>> = declared_host_links(topology)
-        .map(|link| (link.name, link))
-        .collect();
+    let declarations: HashMap<&IfName, DeclaredLink<'_>> =
+        declared_host_links(topology).map(|link| (link.name, link)).collect();
 
     let mut visited = HashSet::new();
     for link in declared_host_links(topology) {
@@ -404,10 +371,7 @@ fn report_cycle(
     problems: &mut FileProblems,
 ) {
     for (index, top) in cycle.iter().enumerate() {
-        if let Some(DeclaredLink {
-            position, section, ..
-        }) = declarations.get(top)
-        {
+        if let Some(DeclaredLink { position, section, .. }) = declarations.get(top) {
             let others = [&cycle[index + 1..], &cycle[..index]].concat();
             let error = stacking_cycle_error(top, &others);
             problems.add(*position, &format!("{section}.{top}"), error);
@@ -473,10 +437,7 @@ struct SearchPath<'t> {
 impl<'t> SearchPath<'t> {
     fn push(&mut self, link: &'t IfName) {
         self.index_by_link.insert(link, self.steps.len());
-        self.steps.push(SearchStep {
-            link,
-            next_child: 0,
-        });
+        self.steps.push(SearchStep { link, next_child: 0 });
     }
 
     fn pop(&mut self) {

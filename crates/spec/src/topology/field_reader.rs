@@ -30,14 +30,8 @@ pub(super) fn allowed_keys_from_names(names: &'static str) -> Vec<AllowedYamlKey
     names
         .split_whitespace()
         .map(|text| match text.split_once('/') {
-            Some((name, plural)) => AllowedYamlKey {
-                name,
-                plural: Some(plural),
-            },
-            None => AllowedYamlKey {
-                name: text,
-                plural: None,
-            },
+            Some((name, plural)) => AllowedYamlKey { name, plural: Some(plural) },
+            None => AllowedYamlKey { name: text, plural: None },
         })
         .collect()
 }
@@ -74,9 +68,8 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
             .iter()
             .find(|key| key.name == entry.key || key.plural == Some(entry.key.as_str()));
         let Some(key) = key else {
-            problems.add_lazily(entry.position, path, || {
-                unknown_key_error(&entry.key, allowed_keys)
-            });
+            problems
+                .add_lazily(entry.position, path, || unknown_key_error(&entry.key, allowed_keys));
             continue;
         };
 
@@ -92,11 +85,7 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
         }
     }
 
-    Some(MappingFields {
-        position: node.position,
-        path: path.to_owned(),
-        entries: known_entries,
-    })
+    Some(MappingFields { position: node.position, path: path.to_owned(), entries: known_entries })
 }
 
 impl<'n> MappingFields<'n> {
@@ -162,9 +151,7 @@ impl<'n> MappingFields<'n> {
         parse: impl Fn(&str) -> Result<T>,
     ) -> Vec<T> {
         let lists = self.parse_list_with(key, problems, |text| {
-            text.split(',')
-                .map(|part| parse(part.trim()))
-                .collect::<Result<Vec<T>>>()
+            text.split(',').map(|part| parse(part.trim())).collect::<Result<Vec<T>>>()
         });
         lists.into_iter().flatten().collect()
     }
@@ -193,22 +180,15 @@ impl<'n> MappingFields<'n> {
             return None;
         }
 
-        problems.ok_or_add(
-            node.position,
-            &self.key_path(key),
-            parse(&entries.join(separator)),
-        )
+        problems.ok_or_add(node.position, &self.key_path(key), parse(&entries.join(separator)))
     }
 
     /// Parses a boolean key. Returns `false` if the key is absent or invalid.
     pub fn parse_flag(&self, key: &str, problems: &mut FileProblems) -> bool {
         let flag = self.parse_one_with(key, problems, |text| {
             parse_yaml_bool(text).ok_or_else(|| {
-                Error::usage(format!(
-                    "`{}` is neither true nor false",
-                    escape_and_truncate(text)
-                ))
-                .with_hint("write true, or omit it")
+                Error::usage(format!("`{}` is neither true nor false", escape_and_truncate(text)))
+                    .with_hint("write true, or omit it")
             })
         });
         flag.unwrap_or_default()
@@ -228,9 +208,7 @@ impl<'n> MappingFields<'n> {
     /// Adds a problem at the position of the value of `key`, or of the mapping if the key is
     /// absent.
     pub fn report_error_at_key(&self, key: &str, problems: &mut FileProblems, error: Error) {
-        let position = self
-            .value_node(key)
-            .map_or(self.position, |node| node.position);
+        let position = self.value_node(key).map_or(self.position, |node| node.position);
         problems.add(position, &self.key_path(key), error);
     }
 }
@@ -238,18 +216,13 @@ impl<'n> MappingFields<'n> {
 fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Error {
     let example_keys: Vec<_> = allowed_keys.iter().take(3).map(|key| key.name).collect();
     let example_keys = example_keys.join(": …, ");
-    Error::usage(format!(
-        "expected a mapping, found {}",
-        node.type_description()
-    ))
-    .with_hint(format!("write keys with values: {example_keys}: …"))
+    Error::usage(format!("expected a mapping, found {}", node.type_description()))
+        .with_hint(format!("write keys with values: {example_keys}: …"))
 }
 
 fn unknown_key_error(key: &str, allowed_keys: &[AllowedYamlKey]) -> Error {
-    let names = allowed_keys
-        .iter()
-        .flat_map(|allowed| [Some(allowed.name), allowed.plural])
-        .flatten();
+    let names =
+        allowed_keys.iter().flat_map(|allowed| [Some(allowed.name), allowed.plural]).flatten();
     let error = Error::usage(format!("unknown key `{}`", escape_and_truncate(key)));
     match find_similar_key(key, names.clone()) {
         Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
@@ -330,11 +303,10 @@ pub(super) fn parse_scalar<T>(
         YamlValue::Empty => {
             Err(Error::usage("the value is missing").with_hint("specify one, or omit the key"))
         }
-        _ => Err(Error::usage(format!(
-            "expected a single value, found {}",
-            node.type_description()
-        ))
-        .with_hint("quote a string that starts with `[` or `{`")),
+        _ => {
+            Err(Error::usage(format!("expected a single value, found {}", node.type_description()))
+                .with_hint("quote a string that starts with `[` or `{`"))
+        }
     };
     problems.ok_or_add(node.position, path, result)
 }

@@ -127,11 +127,8 @@ fn check_version(text: &str) -> Result<(), Error> {
     if text == FORMAT_VERSION {
         return Ok(());
     }
-    Err(Error::usage(format!(
-        "unknown version `{}`",
-        crate::escape_and_truncate(text)
-    ))
-    .with_hint(format!("this netpipe reads version {FORMAT_VERSION}")))
+    Err(Error::usage(format!("unknown version `{}`", crate::escape_and_truncate(text)))
+        .with_hint(format!("this netpipe reads version {FORMAT_VERSION}")))
 }
 
 /// Returns the keys allowed in an item of the section `networks`, `bridges` or `tunnels`. Any other

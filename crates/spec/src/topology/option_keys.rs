@@ -70,12 +70,7 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
         for OptionField { arg, .. } in &self.args {
             let key = arg.get_long().unwrap_or_default();
             if fields.value_node(key).is_some() && !skipped_keys.contains(&key) {
-                let mut reader = YamlOptionValue {
-                    fields,
-                    arg,
-                    key,
-                    problems,
-                };
+                let mut reader = YamlOptionValue { fields, arg, key, problems };
                 // On an error, the reader has added a problem, and the option keeps its default.
                 let _ = options.set_option(arg, &mut reader);
             }
@@ -100,20 +95,13 @@ impl OptionValueReader for YamlOptionValue<'_> {
 
     fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
         Ok(match self.arg.get_value_delimiter() {
-            Some(_) => self
-                .fields
-                .parse_comma_list_with(self.key, self.problems, parse),
+            Some(_) => self.fields.parse_comma_list_with(self.key, self.problems, parse),
             None => self.fields.parse_list_with(self.key, self.problems, parse),
         })
     }
 
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, ()> {
-        let Self {
-            fields,
-            key,
-            problems,
-            ..
-        } = self;
+        let Self { fields, key, problems, .. } = self;
         // An access list or a trunk is one value, but may be written as a YAML list of its entries.
         // The entries are joined with the separator that netpipe uses when it prints the value.
         let value = match *key {

@@ -29,11 +29,7 @@ pub struct FileProblem {
 
 impl FileProblem {
     pub fn into_located_error(self, file: &str) -> Error {
-        let Self {
-            position,
-            path,
-            error,
-        } = self;
+        let Self { position, path, error } = self;
         if path.is_empty() {
             error.with_prefix(&format!("{file}:{position}"))
         } else {
@@ -70,11 +66,7 @@ impl FileProblems {
             self.dropped_count += 1;
             return;
         }
-        self.problems.push(FileProblem {
-            position,
-            path: path.to_owned(),
-            error: error(),
-        });
+        self.problems.push(FileProblem { position, path: path.to_owned(), error: error() });
     }
 
     pub fn ok_or_add<T>(

@@ -51,10 +51,7 @@ const MAX_DEPTH: usize = 3;
 /// A file either parses, or each of its problems names a line in the file or just past its end.
 #[test]
 fn files_parse_or_report_located_problems() {
-    let samples = [
-        FULL_SAMPLE_FILE,
-        include_str!("../../../../examples/topology.yaml"),
-    ];
+    let samples = [FULL_SAMPLE_FILE, include_str!("../../../../examples/topology.yaml")];
     for sample in samples {
         Topology::parse(sample).unwrap();
     }
@@ -83,10 +80,7 @@ fn assert_problems_are_located(problems: FileProblems, text: &str) {
     let problems = problems.into_sorted();
     assert!((1..=MAX_REPORTED_PROBLEMS).contains(&problems.len()));
     for problem in problems {
-        assert!(
-            (1..=lines + 1).contains(&problem.position.line),
-            "{problem:?}"
-        );
+        assert!((1..=lines + 1).contains(&problem.position.line), "{problem:?}");
         assert_error_printable(&problem.into_located_error("file"));
     }
 }
@@ -95,9 +89,7 @@ fn arbitrary_scalar(generator: &mut ValueGenerator<'_>) -> String {
     match generator.gen_below(3) {
         0 => generator.gen_string(4, YAML_SPECIAL_CHARS),
         1 => generator.gen_string(6, "ab1.:/@=+-%"),
-        _ => generator
-            .pick_one(&["", "null", "~", "<<", "no", "010", "---", "a:"])
-            .into(),
+        _ => generator.pick_one(&["", "null", "~", "<<", "no", "010", "---", "a:"]).into(),
     }
 }
 
@@ -137,11 +129,9 @@ fn parsed_node_to_output_node(node: &YamlNode) -> YamlOutputNode {
     match &node.value {
         YamlValue::Empty => panic!("nothing at {}", node.position),
         YamlValue::Text(text) => YamlOutputNode::Text(text.clone()),
-        YamlValue::List(list) => YamlOutputNode::List(
-            list.iter()
-                .map(|item| parsed_node_to_output_node(item))
-                .collect(),
-        ),
+        YamlValue::List(list) => {
+            YamlOutputNode::List(list.iter().map(|item| parsed_node_to_output_node(item)).collect())
+        }
         YamlValue::Map(entries) => YamlOutputNode::Map(
             entries
                 .iter()
@@ -171,12 +161,7 @@ fn written_option_values_parse_back() {
     netpipe_fuzz::fuzz_generated(GENERATED_CASES, &|generator| {
         let values = OptionValues::arbitrary(generator);
         let text = values.to_topology_yaml();
-        let OptionValues {
-            name,
-            target,
-            id,
-            sysctl,
-        } = values;
+        let OptionValues { name, target, id, sysctl } = values;
 
         let topology =
             Topology::parse(&text).unwrap_or_else(|problems| panic!("{text}\n{problems:?}"));
@@ -201,32 +186,17 @@ struct OptionValues {
 impl OptionValues {
     /// Generates the values. Where the generated text is invalid, a value is fixed or absent.
     fn arbitrary(generator: &mut ValueGenerator<'_>) -> Self {
-        let name = arbitrary_scalar(generator)
-            .parse()
-            .unwrap_or(IfName::eth_numbered(1));
+        let name = arbitrary_scalar(generator).parse().unwrap_or(IfName::eth_numbered(1));
         let kind = generator.pick_one(&["", "netns:", "cgroup:", "/"]);
-        let target = format!("{kind}{}", arbitrary_scalar(generator))
-            .parse()
-            .unwrap_or(Target::Pid(1));
+        let target =
+            format!("{kind}{}", arbitrary_scalar(generator)).parse().unwrap_or(Target::Pid(1));
         let id = arbitrary_scalar(generator).parse().ok();
-        let sysctl = format!("net.core.x={}", arbitrary_scalar(generator))
-            .parse()
-            .ok();
-        Self {
-            name,
-            target,
-            id,
-            sysctl,
-        }
+        let sysctl = format!("net.core.x={}", arbitrary_scalar(generator)).parse().ok();
+        Self { name, target, id, sysctl }
     }
 
     fn to_topology_yaml(&self) -> String {
-        let Self {
-            name,
-            target,
-            id,
-            sysctl,
-        } = self;
+        let Self { name, target, id, sysctl } = self;
 
         let mut bridges = MappingBuilder::new();
         bridges.add_node(format!("bridge:{name}"), MappingBuilder::new().into());

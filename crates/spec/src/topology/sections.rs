@@ -72,11 +72,7 @@ fn parse_network(
         .into_request()
         .and_then(|request| request.with_vlan_defaults(&name, None)?.validated());
     let request = problems.ok_or_add(fields.position, path, request)?;
-    Some(NetworkItem {
-        position: entry.position,
-        name,
-        request,
-    })
+    Some(NetworkItem { position: entry.position, name, request })
 }
 
 #[derive(Debug, Clone)]
@@ -107,11 +103,7 @@ pub struct BridgePortItem {
 
 impl From<IfName> for BridgePortItem {
     fn from(name: IfName) -> Self {
-        Self {
-            name,
-            take_address: None,
-            confirm: None,
-        }
+        Self { name, take_address: None, confirm: None }
     }
 }
 
@@ -154,11 +146,7 @@ fn parse_bridge(
     if problems.count() > initial_problem_count {
         return None;
     }
-    Some(BridgeItem {
-        position: entry.position,
-        ports,
-        ..item
-    })
+    Some(BridgeItem { position: entry.position, ports, ..item })
 }
 
 fn parse_bridge_ports(
@@ -186,11 +174,7 @@ fn parse_bridge_port(
     fields.require_key("name", "specify the link: name: eth0", problems);
     let take_address = fields.parse_flag("take-address", problems);
     let confirm = fields.parse_one_with("confirm", problems, |text| {
-        parse_wait_seconds(
-            text,
-            MAX_CONFIRM_SECS,
-            "write a number of seconds from 1 to 3600",
-        )
+        parse_wait_seconds(text, MAX_CONFIRM_SECS, "write a number of seconds from 1 to 3600")
     });
     if confirm.is_some() && !take_address {
         let error = Error::usage("`confirm` needs `take-address`")
@@ -221,17 +205,8 @@ static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptio
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
 pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    let option_keys = [
-        TUNNEL_ENCAP_OPTIONS.list_keys(),
-        TUNNEL_LINK_OPTIONS.list_keys(),
-    ]
-    .concat();
-    [
-        allowed_keys_from_names("kind"),
-        option_keys,
-        allowed_keys_from_names("peer/peers"),
-    ]
-    .concat()
+    let option_keys = [TUNNEL_ENCAP_OPTIONS.list_keys(), TUNNEL_LINK_OPTIONS.list_keys()].concat();
+    [allowed_keys_from_names("kind"), option_keys, allowed_keys_from_names("peer/peers")].concat()
 });
 
 pub(super) fn parse_tunnels(
@@ -275,8 +250,7 @@ fn read_tunnel_spec(
 
     // The `peer` key adds further remote hosts.
     let mut spec = link_options.merge_into_spec(encap_options.into_spec(kind?, name?));
-    spec.peers
-        .extend(fields.parse_comma_list_with("peer", problems, parse_ip));
+    spec.peers.extend(fields.parse_comma_list_with("peer", problems, parse_ip));
     Some(spec)
 }
 
@@ -348,11 +322,9 @@ fn parse_named_entries<T>(
             .filter_map(|entry| parse_entry(entry, &join_key_path(path, &entry.key), problems))
             .collect(),
         _ => {
-            let error = Error::usage(format!(
-                "expected a mapping, found {}",
-                node.type_description()
-            ))
-            .with_hint("write each name as a key, and its properties below");
+            let error =
+                Error::usage(format!("expected a mapping, found {}", node.type_description()))
+                    .with_hint("write each name as a key, and its properties below");
             problems.add(node.position, path, error);
             Vec::new()
         }

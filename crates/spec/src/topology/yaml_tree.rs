@@ -154,11 +154,7 @@ impl TreeBuilder<'_> {
             }
             Event::MappingStart(anchor, tag) => {
                 reject_unsupported_yaml_tag(position, tag.as_deref())?;
-                self.open_collection(
-                    position,
-                    anchor,
-                    CollectionItems::Map(OpenMapping::default()),
-                )
+                self.open_collection(position, anchor, CollectionItems::Map(OpenMapping::default()))
             }
             Event::SequenceEnd | Event::MappingEnd => self.close_collection(),
             Event::Alias(anchor) => self.expand_alias(position, anchor),
@@ -179,11 +175,7 @@ impl TreeBuilder<'_> {
             is_merge_key: style == ScalarStyle::Plain && text == "<<",
         });
         let size = ExpandedSize::of_text(text);
-        let completed = CompletedNode {
-            node,
-            size,
-            depth: 1,
-        };
+        let completed = CompletedNode { node, size, depth: 1 };
         self.add_to_size(position, size)?;
         self.add_completed_node(completed, anchor)
     }
@@ -247,9 +239,7 @@ impl TreeBuilder<'_> {
         // A mapping with no pending key is waiting for a key, so the collection that starts here
         // would be that key.
         match self.stack.last().map(|collection| &collection.items) {
-            Some(CollectionItems::Map(OpenMapping {
-                pending_key: None, ..
-            })) => Err((
+            Some(CollectionItems::Map(OpenMapping { pending_key: None, .. })) => Err((
                 position,
                 Error::usage("a list or mapping cannot be a key")
                     .with_hint("quote a string that starts with `[` or `{`"),
@@ -276,11 +266,7 @@ impl TreeBuilder<'_> {
         };
 
         let completed = CompletedNode {
-            node: Rc::new(YamlNode {
-                position: collection.position,
-                value,
-                is_merge_key: false,
-            }),
+            node: Rc::new(YamlNode { position: collection.position, value, is_merge_key: false }),
             size: collection.size,
             depth: collection.depth,
         };
@@ -327,17 +313,11 @@ struct ExpandedSize {
 }
 
 impl ExpandedSize {
-    const COLLECTION: Self = Self {
-        values: 1,
-        text_bytes: 0,
-    };
+    const COLLECTION: Self = Self { values: 1, text_bytes: 0 };
 
     /// Many keys split their text at commas, so each part counts as a value.
     fn of_text(text: &str) -> Self {
-        Self {
-            values: 1 + text.matches(',').count(),
-            text_bytes: text.len(),
-        }
+        Self { values: 1 + text.matches(',').count(), text_bytes: text.len() }
     }
 }
 
@@ -414,11 +394,7 @@ impl OpenMapping {
             problems.add(position, "", error);
         } else {
             self.keys.insert(key.clone());
-            self.entries.push(YamlMapEntry {
-                position,
-                key,
-                node,
-            });
+            self.entries.push(YamlMapEntry { position, key, node });
         }
         Ok(())
     }
@@ -479,11 +455,8 @@ fn apply_merge_key(
         }
         _ => Err((
             position,
-            Error::usage(format!(
-                "`<<` merges a mapping, and this is {}",
-                node.type_description()
-            ))
-            .with_hint("write `<<: *NAME`, where `&NAME` is at a mapping"),
+            Error::usage(format!("`<<` merges a mapping, and this is {}", node.type_description()))
+                .with_hint("write `<<: *NAME`, where `&NAME` is at a mapping"),
         )),
     }
 }

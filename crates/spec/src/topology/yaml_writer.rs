@@ -48,10 +48,8 @@ impl MappingBuilder {
     /// Adds a single value as a scalar, or several values as a list. Adds nothing if `values` is
     /// empty.
     pub fn add_values(&mut self, key: &str, values: impl IntoIterator<Item = impl ToString>) {
-        let mut nodes: Vec<YamlOutputNode> = values
-            .into_iter()
-            .map(|value| YamlOutputNode::Text(value.to_string()))
-            .collect();
+        let mut nodes: Vec<YamlOutputNode> =
+            values.into_iter().map(|value| YamlOutputNode::Text(value.to_string())).collect();
         if nodes.len() > 1 {
             self.add_node(key, YamlOutputNode::List(nodes));
         } else if let Some(node) = nodes.pop() {
@@ -76,12 +74,7 @@ impl MappingBuilder {
     /// Sorts the entries by the position of their keys in the whitespace-separated `order`.
     /// Unlisted keys come last.
     pub fn sort_keys(&mut self, order: &str) {
-        let rank = |key: &str| {
-            order
-                .split_whitespace()
-                .take_while(|word| *word != key)
-                .count()
-        };
+        let rank = |key: &str| order.split_whitespace().take_while(|word| *word != key).count();
         self.0.sort_by_cached_key(|(key, _)| rank(key));
     }
 
@@ -176,19 +169,14 @@ fn append_block_mapping(
 /// to read it back unchanged, and otherwise as a JSON string. Words such as `true` and numbers stay
 /// unquoted.
 fn quote_if_needed(text: &str) -> String {
-    let has_only_safe_chars = text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "._/:@=+-%".contains(c));
+    let has_only_safe_chars =
+        text.chars().all(|c| c.is_ascii_alphanumeric() || "._/:@=+-%".contains(c));
     let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
     let reads_as_key = text.ends_with(':');
     let reads_as_null = ["null", "Null", "NULL"].contains(&text);
 
     let is_plain = has_only_safe_chars && has_safe_start && !reads_as_key && !reads_as_null;
-    if is_plain {
-        text.to_owned()
-    } else {
-        serde_json::Value::String(text.to_owned()).to_string()
-    }
+    if is_plain { text.to_owned() } else { serde_json::Value::String(text.to_owned()).to_string() }
 }
 
 impl Serialize for YamlOutputNode {

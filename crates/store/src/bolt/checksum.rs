@@ -25,11 +25,7 @@ pub struct SnapshotChecksumVerifier {
 
 impl Default for SnapshotChecksumVerifier {
     fn default() -> Self {
-        Self {
-            digest: Context::new(&SHA256),
-            tail: Vec::new(),
-            size: 0,
-        }
+        Self { digest: Context::new(&SHA256), tail: Vec::new(), size: 0 }
     }
 }
 
@@ -75,10 +71,7 @@ pub fn verify_snapshot_sha256_if_present(path: &Path) -> Result<bool> {
     if verifier.matches_trailer() {
         Ok(true)
     } else {
-        Err(Error::failed(format!(
-            "`{}` is damaged: its checksum is wrong",
-            path.display()
-        ))
-        .with_hint("take another snapshot, or use an earlier one"))
+        Err(Error::failed(format!("`{}` is damaged: its checksum is wrong", path.display()))
+            .with_hint("take another snapshot, or use an earlier one"))
     }
 }

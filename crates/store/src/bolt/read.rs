@@ -83,9 +83,7 @@ impl BoltReader {
         let file = File::open(path).or_fail_with(read_error)?;
         let file_size = file.metadata().or_fail_with(read_error)?.len();
 
-        let newest = read_valid_meta_pages(&file)
-            .into_iter()
-            .max_by_key(|meta| meta.txn_id);
+        let newest = read_valid_meta_pages(&file).into_iter().max_by_key(|meta| meta.txn_id);
         let meta = newest.ok_or_else(|| {
             Error::failed(format!("`{path_text}` is not an etcd snapshot"))
                 .with_hint("`netpipe kv snapshot save` writes one")
@@ -93,12 +91,9 @@ impl BoltReader {
 
         let page_size = meta.page_size as usize;
         match meta.page_count.checked_mul(page_size as u64) {
-            Some(min_size) if min_size <= file_size => Ok(Self {
-                file,
-                page_size,
-                root_page: meta.root_page,
-                page_count: meta.page_count,
-            }),
+            Some(min_size) if min_size <= file_size => {
+                Ok(Self { file, page_size, root_page: meta.root_page, page_count: meta.page_count })
+            }
             _ => Err(Error::failed(format!("`{path_text}` is cut off"))),
         }
     }
@@ -126,11 +121,7 @@ impl BoltReader {
     pub fn for_each_in_bucket(&self, bucket_name: &[u8], visit: KeyValueVisitor<'_>) -> Result<()> {
         let walk = TreeWalk::new(self);
         walk.for_each_bucket(&mut |name, bucket| {
-            if name == bucket_name {
-                walk.for_each_pair(bucket, visit)
-            } else {
-                Ok(())
-            }
+            if name == bucket_name { walk.for_each_pair(bucket, visit) } else { Ok(()) }
         })
     }
 
@@ -158,10 +149,7 @@ type LeafElementVisitor<'a> = &'a mut dyn FnMut(LeafElement<'_>) -> Result<()>;
 
 impl<'r> TreeWalk<'r> {
     fn new(reader: &'r BoltReader) -> Self {
-        Self {
-            reader,
-            page_budget: Cell::new(reader.page_count),
-        }
+        Self { reader, page_budget: Cell::new(reader.page_count) }
     }
 
     fn for_each_bucket(&self, visit: KeyValueVisitor<'_>) -> Result<()> {
@@ -270,16 +258,10 @@ fn parse_leaf_element(page: &[u8], offset: usize) -> Result<LeafElement<'_>> {
 
     // The key's position is relative to its element, and the value follows the key.
     let outside_error = || damaged_snapshot_error("a key is outside its page");
-    let data = page
-        .get(offset + key_position..)
-        .ok_or_else(outside_error)?;
+    let data = page.get(offset + key_position..).ok_or_else(outside_error)?;
     let (key, rest) = data.split_at_checked(key_len).ok_or_else(outside_error)?;
     let value = rest.get(..value_len).ok_or_else(outside_error)?;
-    Ok(LeafElement {
-        is_bucket: flags & BUCKET_LEAF_FLAG != 0,
-        key,
-        value,
-    })
+    Ok(LeafElement { is_bucket: flags & BUCKET_LEAF_FLAG != 0, key, value })
 }
 
 struct MetaPage {
@@ -296,9 +278,7 @@ fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
     let first = read_meta_page(file, 0);
     let candidate_page_sizes = match &first {
         Some(meta) => vec![meta.page_size],
-        None => (MIN_PAGE_SIZE.ilog2()..=MAX_PAGE_SIZE.ilog2())
-            .map(|bits| 1 << bits)
-            .collect(),
+        None => (MIN_PAGE_SIZE.ilog2()..=MAX_PAGE_SIZE.ilog2()).map(|bits| 1 << bits).collect(),
     };
 
     // A guess of the page size is right if a valid meta page starts at that offset and states the

@@ -41,10 +41,7 @@ pub struct BoltWriter<'f> {
 impl<'f> BoltWriter<'f> {
     pub fn new(file: &'f File) -> Self {
         Self {
-            pages: PageWriter {
-                file,
-                next_id: FIRST_DATA_PAGE_ID,
-            },
+            pages: PageWriter { file, next_id: FIRST_DATA_PAGE_ID },
             buckets: TreeLevel::default(),
             current_bucket: None,
         }
@@ -59,10 +56,7 @@ impl<'f> BoltWriter<'f> {
 
     /// Adds a pair to the current bucket. Keys must be non-empty and in ascending order.
     pub fn append_pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        let (_, bucket_tree) = self
-            .current_bucket
-            .as_mut()
-            .ok_or(io::ErrorKind::InvalidInput)?;
+        let (_, bucket_tree) = self.current_bucket.as_mut().ok_or(io::ErrorKind::InvalidInput)?;
         let pair = PageElement {
             key: key.to_vec(),
             body: ElementPayload::Value(PAIR_LEAF_FLAGS, value.to_vec()),
@@ -83,10 +77,8 @@ impl<'f> BoltWriter<'f> {
             encode_bucket_header(bucket_tree.write_remaining_pages(&mut self.pages)?)
         };
 
-        let bucket = PageElement {
-            key: name,
-            body: ElementPayload::Value(BUCKET_LEAF_FLAG, value),
-        };
+        let bucket =
+            PageElement { key: name, body: ElementPayload::Value(BUCKET_LEAF_FLAG, value) };
         self.buckets.append_element(bucket, &mut self.pages)
     }
 
@@ -97,17 +89,12 @@ impl<'f> BoltWriter<'f> {
 
         // Write an empty freelist, because no page is free.
         let freelist_page = self.pages.next_id;
-        self.pages.write(encode_header_without_elements(
-            freelist_page,
-            FREELIST_PAGE_FLAG,
-        ))?;
+        self.pages.write(encode_header_without_elements(freelist_page, FREELIST_PAGE_FLAG))?;
 
         let page_count = self.pages.next_id;
         for id in 0..FIRST_DATA_PAGE_ID {
             let page = encode_meta_page(id, root, freelist_page, page_count);
-            self.pages
-                .file
-                .write_all_at(&page, id * PAGE_BYTES as u64)?;
+            self.pages.file.write_all_at(&page, id * PAGE_BYTES as u64)?;
         }
         Ok(page_count * PAGE_BYTES as u64)
     }
@@ -136,10 +123,7 @@ impl PageWriter<'_> {
         let overflow_pages = size.div_ceil(PAGE_BYTES) - 1;
         let page = encode_branch_or_leaf_page(self.next_id, overflow_pages, elements)?;
         let first = elements.first().ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(PageElement {
-            key: first.key.clone(),
-            body: ElementPayload::Child(self.write(page)?),
-        })
+        Ok(PageElement { key: first.key.clone(), body: ElementPayload::Child(self.write(page)?) })
     }
 }
 
@@ -214,9 +198,7 @@ impl TreeLevel {
         self.size = self.elements.iter().map(PageElement::encoded_len).sum();
 
         let branch_element = pages.write_elements(&page_elements)?;
-        self.parent
-            .get_or_insert_default()
-            .append_element(branch_element, pages)
+        self.parent.get_or_insert_default().append_element(branch_element, pages)
     }
 
     /// Writes the unfinished pages of this level and all above it, and returns the root page's id.
@@ -246,11 +228,7 @@ fn encode_inline_bucket(elements: &[PageElement]) -> io::Result<Vec<u8>> {
     let no_page = 0;
     let overflow_pages = 0;
     let mut value = encode_bucket_header(no_page);
-    value.extend(encode_branch_or_leaf_page(
-        no_page,
-        overflow_pages,
-        elements,
-    )?);
+    value.extend(encode_branch_or_leaf_page(no_page, overflow_pages, elements)?);
     Ok(value)
 }
 
@@ -259,9 +237,7 @@ fn encode_meta_page(id: u64, root: u64, freelist_page: u64, page_count: u64) -> 
     // The fields follow bbolt's `Meta`: four 32-bit values, five 64-bit values, and a checksum of
     // them all.
     let flags = 0;
-    let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, flags]
-        .map(u32::to_le_bytes)
-        .concat();
+    let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, flags].map(u32::to_le_bytes).concat();
     let root_sequence = 0;
     let fields = [root, root_sequence, freelist_page, page_count, id].map(u64::to_le_bytes);
     meta.extend(fields.concat());

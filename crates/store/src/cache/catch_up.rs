@@ -52,10 +52,8 @@ impl CacheInner {
     fn read_store_revision(&self, store: &dyn Kv) -> KvResult<Revision> {
         // Read a key in the cached ranges, because the user may not be allowed to read other keys.
         let key = self.ranges.first().map(|range| range.key.clone());
-        let request = RangeRequest {
-            count_only: true,
-            ..RangeRequest::for_key(key.unwrap_or_default())
-        };
+        let request =
+            RangeRequest { count_only: true, ..RangeRequest::for_key(key.unwrap_or_default()) };
         Ok(store.range(&request)?.revision)
     }
 
@@ -127,10 +125,7 @@ impl CacheInner {
         let _subscribers = lock_ignoring_poison(&self.subscribers);
         let contents = self.contents();
         let key_counts = self.ranges.iter().map(|range| contents.count_keys(range));
-        CacheSummary {
-            revision: contents.revision,
-            key_counts: key_counts.collect(),
-        }
+        CacheSummary { revision: contents.revision, key_counts: key_counts.collect() }
     }
 
     /// Builds a transaction that succeeds if no cached range has a key newer than `revision`, and
@@ -141,10 +136,7 @@ impl CacheInner {
             Compare::new(range.key.clone(), CompareOp::Less, next_revision)
                 .with_range_end(range.end.clone())
         });
-        let count_ops = self
-            .ranges
-            .iter()
-            .map(|range| Op::Range(range.count_request()));
+        let count_ops = self.ranges.iter().map(|range| Op::Range(range.count_request()));
         Txn::when(not_modified).then(count_ops)
     }
 }

@@ -34,17 +34,11 @@ impl DeltaCompressedValue {
             let difference: Box<[u8]> =
                 compress_prepend_size_with_dict(value, &neighbour.base)[..].into();
             if difference.len() * 2 <= value.len() {
-                return Self {
-                    base: Arc::clone(&neighbour.base),
-                    difference,
-                };
+                return Self { base: Arc::clone(&neighbour.base), difference };
             }
         }
 
-        Self {
-            base: value.into(),
-            difference: Box::default(),
-        }
+        Self { base: value.into(), difference: Box::default() }
     }
 
     pub(super) fn decompress(&self) -> Cow<'_, [u8]> {
@@ -87,9 +81,7 @@ mod tests {
     fn a_similar_value_takes_little_room() {
         let base = DeltaCompressedValue::new(&noise(1, 900), None);
         let similar = [noise(1, 900), b"more".to_vec()].concat();
-        let compressed_len = DeltaCompressedValue::new(&similar, Some(&base))
-            .difference
-            .len();
+        let compressed_len = DeltaCompressedValue::new(&similar, Some(&base)).difference.len();
         assert!((1..50).contains(&compressed_len), "{compressed_len}");
     }
 }

@@ -41,11 +41,7 @@ impl KvCacheEntry {
     fn to_key_value(&self, key: &[u8], with_value: bool) -> KeyValue {
         KeyValue {
             key: key.to_vec(),
-            value: if with_value {
-                self.value.decompress().into_owned()
-            } else {
-                Vec::new()
-            },
+            value: if with_value { self.value.decompress().into_owned() } else { Vec::new() },
             create_revision: self.create_revision,
             mod_revision: self.mod_revision,
             version: self.version,
@@ -58,10 +54,8 @@ impl CacheContents {
     /// Collects the keys of `responses`, as of the oldest one's revision.
     pub fn from_responses(responses: &[RangeResponse]) -> Self {
         let revision = responses.iter().map(|response| response.revision).min();
-        let mut contents = Self {
-            entries: BTreeMap::new(),
-            revision: revision.unwrap_or_default(),
-        };
+        let mut contents =
+            Self { entries: BTreeMap::new(), revision: revision.unwrap_or_default() };
         for pair in responses.iter().flat_map(|response| &response.kvs) {
             contents.insert(pair);
         }
@@ -92,17 +86,14 @@ impl CacheContents {
         key: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a KvCacheEntry)> + use<'a> {
         let bounds = (Bound::Included(key), Bound::Unbounded);
-        self.entries
-            .range::<[u8], _>(bounds)
-            .map(|(key, entry)| (&**key, entry))
+        self.entries.range::<[u8], _>(bounds).map(|(key, entry)| (&**key, entry))
     }
 
     fn iter_range<'a>(
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a [u8], &'a KvCacheEntry)> {
-        self.iter_from(&range.key)
-            .take_while(|(key, _)| range.contains(key))
+        self.iter_from(&range.key).take_while(|(key, _)| range.contains(key))
     }
 
     pub(super) fn count_keys(&self, range: &KeyRange) -> i64 {
@@ -167,10 +158,7 @@ impl CacheContents {
     }
 
     pub(super) fn last_modified_key(&self) -> Option<KeyValue> {
-        let (key, entry) = self
-            .entries
-            .iter()
-            .max_by_key(|(_, entry)| entry.mod_revision)?;
+        let (key, entry) = self.entries.iter().max_by_key(|(_, entry)| entry.mod_revision)?;
         let with_value = true;
         Some(entry.to_key_value(key, with_value))
     }

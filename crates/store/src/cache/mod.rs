@@ -27,11 +27,7 @@ use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 pub enum KvCacheEvent<'a> {
     /// A key was written or deleted. `before` and `after` are its values, or `None` if it did not
     /// exist.
-    Key {
-        key: &'a [u8],
-        before: Option<&'a [u8]>,
-        after: Option<&'a [u8]>,
-    },
+    Key { key: &'a [u8], before: Option<&'a [u8]>, after: Option<&'a [u8]> },
     /// All keys were loaded, for the first time or again. Any key may have changed, and the store
     /// is reachable.
     Listed,
@@ -209,8 +205,7 @@ impl KvCache {
     }
 
     pub fn disconnect_reason(&self) -> Option<String> {
-        self.is_disconnected()
-            .then(|| lock_ignoring_poison(&self.inner.last_error).clone())
+        self.is_disconnected().then(|| lock_ignoring_poison(&self.inner.last_error).clone())
     }
 
     /// Waits until every change made to the store before this call has reached the cached contents
@@ -260,9 +255,7 @@ impl KvCache {
         // Wait for the caller's own write to come back through the watch, unless the store is down.
         // If the wait fails, the read goes to the store.
         if lacks_own_write && progress.state != ConnectionState::Lost {
-            self.inner
-                .wait_for_revision(progress.min_read_revision)
-                .ok()?;
+            self.inner.wait_for_revision(progress.min_read_revision).ok()?;
         }
         Some(self.inner.contents().range(request))
     }
@@ -280,9 +273,7 @@ impl CacheInner {
     }
 
     fn contents_mut(&self) -> RwLockWriteGuard<'_, CacheContents> {
-        self.contents
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.contents.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn update_progress(&self, change: impl FnOnce(&mut SyncProgress)) {

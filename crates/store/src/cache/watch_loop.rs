@@ -59,11 +59,7 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
         }
 
         let was_stable = was_connected && start.elapsed() > MAX_RECONNECT_DELAY;
-        delay = if was_stable {
-            MIN_RECONNECT_DELAY
-        } else {
-            (delay * 2).min(MAX_RECONNECT_DELAY)
-        };
+        delay = if was_stable { MIN_RECONNECT_DELAY } else { (delay * 2).min(MAX_RECONNECT_DELAY) };
         cache.waker.sleep_unless_woken(delay);
     }
 }
@@ -113,11 +109,7 @@ impl CacheInner {
 
         // Use one watch for all ranges, so that a transaction's changes arrive together. Open it
         // before listing, so that no compaction can come in between.
-        let start_revision = if must_list {
-            FROM_NOW
-        } else {
-            self.contents().revision + 1
-        };
+        let start_revision = if must_list { FROM_NOW } else { self.contents().revision + 1 };
         let covering_range = KeyRange::smallest_covering(&self.ranges);
         let watch = Arc::clone(&store).watch(&covering_range, start_revision, &self.waker)?;
 
@@ -128,10 +120,7 @@ impl CacheInner {
         } else {
             return Err(MUST_LIST_AGAIN);
         }
-        Ok(Connection {
-            watch,
-            _store: store,
-        })
+        Ok(Connection { watch, _store: store })
     }
 
     /// Applies changes until the watch fails, the keys must be listed again, or the cache is
@@ -219,11 +208,8 @@ impl CacheInner {
             .events
             .retain(|event| event.kv.mod_revision > contents.revision && is_cached(&event.kv.key));
 
-        let old_entries: Vec<_> = batch
-            .events
-            .iter()
-            .map(|event| contents.apply_event(event))
-            .collect();
+        let old_entries: Vec<_> =
+            batch.events.iter().map(|event| contents.apply_event(event)).collect();
         contents.revision = batch.revision;
         drop(contents);
 

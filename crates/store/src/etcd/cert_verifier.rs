@@ -43,19 +43,13 @@ impl<V: ?Sized> SelfSignedAwareVerifier<V> {
         let TlsError::InvalidCertificate(CertificateError::Other(cause)) = error else {
             return false;
         };
-        let is_ca = matches!(
-            cause.0.downcast_ref(),
-            Some(webpki::Error::CaUsedAsEndEntity)
-        );
+        let is_ca = matches!(cause.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity));
         is_ca && self.ca_certs.contains(certificate)
     }
 }
 
 /// Returns the cryptography for all of netpipe's TLS.
-#[expect(
-    deprecated,
-    reason = "rustls prefers aws-lc, which would be a second library beside ring"
-)]
+#[expect(deprecated, reason = "rustls prefers aws-lc, which would be a second library beside ring")]
 pub fn crypto_provider() -> CryptoProvider {
     ring::default_provider()
 }

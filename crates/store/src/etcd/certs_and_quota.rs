@@ -62,11 +62,7 @@ impl KvClientConfig {
             ("http", address) => fetch_quota_usage(connect_tcp(address)?, address),
             (_https, address) => return self.fetch_over_tls(&url, address),
         };
-        Some(MemberCertsAndQuota {
-            url,
-            chain: Vec::new(),
-            usage,
-        })
+        Some(MemberCertsAndQuota { url, chain: Vec::new(), usage })
     }
 
     /// Requests `/metrics` from `address`, and also returns the certificates that it presents.
@@ -77,14 +73,8 @@ impl KvClientConfig {
         drop(socket);
 
         let presented = tls.peer_certificates().unwrap_or_default();
-        let chain = presented
-            .iter()
-            .filter_map(|der| CertNamesAndExpiry::from_der(der));
-        Some(MemberCertsAndQuota {
-            url: url.to_owned(),
-            chain: chain.collect(),
-            usage,
-        })
+        let chain = presented.iter().filter_map(|der| CertNamesAndExpiry::from_der(der));
+        Some(MemberCertsAndQuota { url: url.to_owned(), chain: chain.collect(), usage })
     }
 
     fn build_tls_client(&self, address: &str) -> Option<ClientConnection> {

@@ -128,11 +128,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let mut sent = Vec::new();
         let mut stream = WriteCoalescingStream::new(&mut sent);
-        assert!(
-            Pin::new(&mut stream)
-                .poll_write(&mut cx, b"alert")
-                .is_ready()
-        );
+        assert!(Pin::new(&mut stream).poll_write(&mut cx, b"alert").is_ready());
         drop(stream);
         assert_eq!(sent, b"alert");
     }

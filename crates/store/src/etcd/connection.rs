@@ -94,10 +94,8 @@ impl EtcdConnection {
         let Some(user) = &self.user else {
             return Ok(());
         };
-        let request = pb::AuthenticateRequest {
-            name: user.name.clone(),
-            password: user.password.clone(),
-        };
+        let request =
+            pb::AuthenticateRequest { name: user.name.clone(), password: user.password.clone() };
 
         match self.authenticate_at_any_member(&request).await {
             Ok(response) => {
@@ -124,9 +122,7 @@ impl EtcdConnection {
         loop {
             let result = self.auth().authenticate(request.clone()).await;
             attempts_left -= 1;
-            let is_unavailable = result
-                .as_ref()
-                .is_err_and(grpc_error::is_member_unavailable);
+            let is_unavailable = result.as_ref().is_err_and(grpc_error::is_member_unavailable);
             if !is_unavailable || attempts_left == 0 {
                 return result;
             }

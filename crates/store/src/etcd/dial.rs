@@ -55,10 +55,7 @@ impl KvClientConfig {
 
     /// Returns a connection that connects on first use.
     pub fn connect_lazily(&self) -> Result<EtcdConnection> {
-        Ok(EtcdConnection::new(
-            self.resolve_and_build_transport()?,
-            self.user.clone(),
-        ))
+        Ok(EtcdConnection::new(self.resolve_and_build_transport()?, self.user.clone()))
     }
 
     /// Connects like `connect`. If `probe_timeout` is set, also requires a member to complete a
@@ -147,10 +144,7 @@ impl KvClientConfig {
 
     /// Returns the configured endpoints, followed by any further members from `member_provider`.
     fn list_member_urls(&self) -> Vec<MemberEndpointUrl> {
-        let provided = self
-            .member_provider
-            .iter()
-            .flat_map(|provider| provider.list_member_urls());
+        let provided = self.member_provider.iter().flat_map(|provider| provider.list_member_urls());
         let additional = provided.filter(|url| !self.endpoints.contains(url));
         self.endpoints.iter().cloned().chain(additional).collect()
     }
@@ -179,11 +173,8 @@ impl KvClientConfig {
         let default_to_tls = self.tls.is_configured();
         let uses_tls =
             |url: &MemberEndpointUrl| url.format_url(default_to_tls).starts_with("https:");
-        let tls = if self.endpoints.iter().any(uses_tls) {
-            Some(self.load_tls_config()?)
-        } else {
-            None
-        };
+        let tls =
+            if self.endpoints.iter().any(uses_tls) { Some(self.load_tls_config()?) } else { None };
 
         let mut endpoints = Vec::new();
         for member in self.list_member_urls() {
@@ -206,23 +197,22 @@ impl KvClientConfig {
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         match tls {
-            Some((tls_config, verifier)) => endpoint
-                .tls_config_with_verifier(tls_config, verifier)
-                .map_err(|cause| {
+            Some((tls_config, verifier)) => {
+                endpoint.tls_config_with_verifier(tls_config, verifier).map_err(|cause| {
                     Error::failed("cannot use the TLS files")
                         .with_cause(cause)
                         .with_hint("they must be in PEM format: see --kv-cert and --kv-key")
-                }),
+                })
+            }
             None => Ok(endpoint),
         }
     }
 
     fn load_tls_config(&self) -> Result<TlsConfigAndVerifier> {
         let identity = match (&self.tls.cert, &self.tls.key) {
-            (Some(cert), Some(key)) => Some(Identity::from_pem(
-                read_pem_file(cert)?,
-                read_pem_file(key)?,
-            )),
+            (Some(cert), Some(key)) => {
+                Some(Identity::from_pem(read_pem_file(cert)?, read_pem_file(key)?))
+            }
             (None, None) => None,
             _ => {
                 return Err(Error::usage("a client certificate requires its key")
@@ -262,9 +252,7 @@ async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdC
 
 /// Reads a PEM file, without any byte order mark (BOM) at its start.
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
-    netpipe_base::file::read_key_file(path)
-        .map(strip_bom)
-        .or_file_error("read", path)
+    netpipe_base::file::read_key_file(path).map(strip_bom).or_file_error("read", path)
 }
 
 /// Reads a CA file. Fails if it has no certificate, because every server would then be rejected
@@ -275,14 +263,12 @@ fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
     if String::from_utf8_lossy(&pem).contains(PEM_CERTIFICATE_HEADER) {
         Ok(pem)
     } else {
-        Err(
-            Error::usage(format!("there is no certificate in `{}`", path.display())).with_hint(
-                format!(
-                    "--kv-cacert requires the CA's certificate in PEM format, which begins with \
+        Err(Error::usage(format!("there is no certificate in `{}`", path.display())).with_hint(
+            format!(
+                "--kv-cacert requires the CA's certificate in PEM format, which begins with \
                  {PEM_CERTIFICATE_HEADER}"
-                ),
             ),
-        )
+        ))
     }
 }
 
@@ -291,10 +277,7 @@ fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
 fn read_system_ca_bundle() -> Result<Vec<u8>> {
     let from_env = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let usual_paths = SYSTEM_CA_BUNDLE_PATHS.into_iter().map(PathBuf::from);
-    let bundle_path = from_env
-        .into_iter()
-        .chain(usual_paths)
-        .find(|path| path.exists());
+    let bundle_path = from_env.into_iter().chain(usual_paths).find(|path| path.exists());
     match bundle_path {
         Some(path) => read_pem_file(&path),
         None => Err(Error::failed("this system has no trusted CA certificates")

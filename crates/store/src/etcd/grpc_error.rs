@@ -31,11 +31,8 @@ pub(super) fn needs_new_token(status: &Status) -> bool {
 }
 
 pub fn is_auth_token_error_text(text: &str) -> bool {
-    const TOKEN_ERRORS: [&str; 3] = [
-        INVALID_TOKEN_MESSAGE,
-        OLD_AUTH_REVISION_MESSAGE,
-        EMPTY_USER_MESSAGE,
-    ];
+    const TOKEN_ERRORS: [&str; 3] =
+        [INVALID_TOKEN_MESSAGE, OLD_AUTH_REVISION_MESSAGE, EMPTY_USER_MESSAGE];
 
     // A rejected watch has the message without the `etcdserver: ` prefix.
     let with_prefix = ["etcdserver: ", text].concat();
@@ -69,10 +66,8 @@ pub fn was_not_executed(status: &Status) -> bool {
 /// Returns whether the call failed because of this member, so that another member may succeed. The
 /// call may have been executed.
 pub fn is_member_unavailable(status: &Status) -> bool {
-    let has_unavailable_code = matches!(
-        status.code(),
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
-    );
+    let has_unavailable_code =
+        matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
     // A transport error has a source, while an error sent by the member has none.
     has_unavailable_code || was_not_executed(status) || std::error::Error::source(status).is_some()
 }
@@ -96,11 +91,8 @@ pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status)
 /// Converts a failed call to a user-facing error, with etcd's message and a hint.
 pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> Error {
     let text = status.message();
-    let reason = if text.is_empty() {
-        status.code().description().to_owned()
-    } else {
-        text.to_owned()
-    };
+    let reason =
+        if text.is_empty() { status.code().description().to_owned() } else { text.to_owned() };
 
     match text {
         EMPTY_USER_MESSAGE => {

@@ -36,8 +36,7 @@ impl Kv for EtcdKv {
     }
 
     fn is_full(&self) -> bool {
-        self.block_on(async { Ok(self.is_out_of_space().await) })
-            .unwrap_or(false)
+        self.block_on(async { Ok(self.is_out_of_space().await) }).unwrap_or(false)
     }
 
     fn list_member_urls(&self) -> Option<Vec<String>> {
@@ -48,16 +47,13 @@ impl Kv for EtcdKv {
         let result =
             self.block_on(async { Ok(tokio::time::timeout(MEMBER_LIST_TIMEOUT, call).await) });
         let members = result.ok()?.ok()?.ok()?.members.into_iter();
-        Some(Vec::from_iter(members.flat_map(|member| {
-            [member.client_ur_ls, member.peer_ur_ls].concat()
-        })))
+        Some(Vec::from_iter(
+            members.flat_map(|member| [member.client_ur_ls, member.peer_ur_ls].concat()),
+        ))
     }
 
     fn compact(&self, revision: Revision) -> KvResult<Revision> {
-        let request = pb::CompactionRequest {
-            revision,
-            physical: false,
-        };
+        let request = pb::CompactionRequest { revision, physical: false };
         let result = self.block_on(async {
             let call = self.send_write_with_retries(|connection| async move {
                 connection.kv().compact(request).await
@@ -87,10 +83,7 @@ impl Kv for EtcdKv {
             let call = self.send_write_with_retries(|connection| async move {
                 connection.lease().lease_grant(request).await
             });
-            let WriteFailure {
-                status,
-                maybe_executed,
-            } = match call.await {
+            let WriteFailure { status, maybe_executed } = match call.await {
                 Ok(response) => return Ok(response.into()),
                 Err(failure) => failure,
             };
@@ -157,11 +150,7 @@ impl EtcdKv {
     async fn recover_grant(&self, id: LeaseId) -> KvResult<LeaseGrant> {
         let with_keys = false;
         let lease = self.query_lease_ttl(id, with_keys).await?;
-        Ok(LeaseGrant {
-            id: lease.id,
-            ttl: lease.granted_ttl,
-            revision: lease.revision,
-        })
+        Ok(LeaseGrant { id: lease.id, ttl: lease.granted_ttl, revision: lease.revision })
     }
 
     async fn query_lease_ttl(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {

@@ -64,10 +64,7 @@ impl<'a> Marker<'a> {
         // Each `RandomState` has different random keys, so hashing `()` with a new one gives a
         // random number.
         let random = || RandomState::new().hash_one(());
-        Self {
-            key,
-            nonce: format!("{:016x}{:016x}", random(), random()),
-        }
+        Self { key, nonce: format!("{:016x}{:016x}", random(), random()) }
     }
 
     /// Adds the marker's put to `branch` if it writes and has room.
@@ -143,13 +140,7 @@ impl<'a> TxnWithCommitMarker<'a> {
             }
         }
 
-        Self {
-            txn,
-            original,
-            marker,
-            fence_key,
-            revision_before,
-        }
+        Self { txn, original, marker, fence_key, revision_before }
     }
 
     /// Returns whether every branch that writes had room for the marker.
@@ -166,11 +157,7 @@ impl<'a> TxnWithCommitMarker<'a> {
     }
 
     fn original_branch_ops(&self, succeeded: bool) -> &[Op] {
-        if succeeded {
-            &self.original.success
-        } else {
-            &self.original.failure
-        }
+        if succeeded { &self.original.success } else { &self.original.failure }
     }
 }
 
@@ -220,11 +207,8 @@ impl EtcdKv {
             )
             .await?;
 
-        let put = pb::PutRequest {
-            key: key.to_vec(),
-            lease: lease.id,
-            ..pb::PutRequest::default()
-        };
+        let put =
+            pb::PutRequest { key: key.to_vec(), lease: lease.id, ..pb::PutRequest::default() };
         self.call_with_retries(|connection| {
             let put = put.clone();
             async move { connection.kv().put(put).await }
@@ -255,9 +239,8 @@ impl EtcdKv {
             };
 
             if let Some(succeeded) = marker.parse_succeeded(&pair.value) {
-                let response = self
-                    .rebuild_txn_response(sent, pair.mod_revision, succeeded)
-                    .await?;
+                let response =
+                    self.rebuild_txn_response(sent, pair.mod_revision, succeeded).await?;
                 return Ok(Some(response));
             }
 
@@ -310,11 +293,7 @@ impl EtcdKv {
             });
         }
 
-        Ok(TxnResponse {
-            revision,
-            succeeded,
-            responses,
-        })
+        Ok(TxnResponse { revision, succeeded, responses })
     }
 
     /// Rebuilds the response of a put that ran at `revision`. If the put asked for the key's
@@ -345,10 +324,6 @@ impl EtcdKv {
         let mut request = RangeRequest::for_range(key, end).at_revision(revision - 1);
         request.count_only = !delete.prev_kv;
         let previous = self.read_range(&request).await?;
-        Ok(DeleteResponse {
-            revision,
-            deleted: previous.count,
-            prev_kvs: previous.kvs,
-        })
+        Ok(DeleteResponse { revision, deleted: previous.count, prev_kvs: previous.kvs })
     }
 }

@@ -133,9 +133,7 @@ mod tests {
     use crate::{Compare, KvError, Op, RangeRequest, Txn};
 
     fn prefixed_range(prefix: &[u8], request: RangeRequest) -> (Vec<u8>, Vec<u8>) {
-        let request = KeyNamespace::new(prefix.to_vec())
-            .add_prefix_to_request(request)
-            .unwrap();
+        let request = KeyNamespace::new(prefix.to_vec()).add_prefix_to_request(request).unwrap();
         (request.key, request.range_end)
     }
 
@@ -144,22 +142,10 @@ mod tests {
         let range = |key: &[u8], end: &[u8]| (key.to_vec(), end.to_vec());
         for (prefix, request, expected) in [
             (&b"p/"[..], RangeRequest::for_key("a"), range(b"p/a", b"")),
-            (
-                b"p/",
-                RangeRequest::for_range("a", "c"),
-                range(b"p/a", b"p/c"),
-            ),
-            (
-                b"p/",
-                RangeRequest::for_range("a", "\0"),
-                range(b"p/a", b"p0"),
-            ),
+            (b"p/", RangeRequest::for_range("a", "c"), range(b"p/a", b"p/c")),
+            (b"p/", RangeRequest::for_range("a", "\0"), range(b"p/a", b"p0")),
             (b"p/", RangeRequest::for_prefix(""), range(b"p/\0", b"p0")),
-            (
-                b"\xff",
-                RangeRequest::for_prefix(""),
-                range(b"\xff\0", b"\0"),
-            ),
+            (b"\xff", RangeRequest::for_prefix(""), range(b"\xff\0", b"\0")),
             (b"", RangeRequest::for_range("a", "\0"), range(b"a", b"\0")),
         ] {
             assert_eq!(prefixed_range(prefix, request), expected);
@@ -178,8 +164,6 @@ mod tests {
             namespace.add_prefix_to_txn(Txn::unconditional([Op::put("", "v")]))
         ));
         let nested = Op::Txn(Txn::unconditional([Op::delete("")]));
-        assert!(is_empty_key_error(
-            namespace.add_prefix_to_txn(Txn::when([]).otherwise([nested]))
-        ));
+        assert!(is_empty_key_error(namespace.add_prefix_to_txn(Txn::when([]).otherwise([nested]))));
     }
 }

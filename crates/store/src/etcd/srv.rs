@@ -43,11 +43,7 @@ const MAX_NAMESERVERS: usize = 3;
 ///
 /// Fails if there are no SRV records, or if DNS does not respond.
 pub fn lookup_service_urls(service: &str, cluster: &str, domain: &str) -> Result<Vec<String>> {
-    let name = if cluster.is_empty() {
-        String::new()
-    } else {
-        format!("-{cluster}")
-    };
+    let name = if cluster.is_empty() { String::new() } else { format!("-{cluster}") };
 
     let mut urls = Vec::new();
     for (scheme, suffix) in [("https", "-ssl"), ("http", "")] {
@@ -71,11 +67,7 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
     let mut last_error = None;
     let mut refused = false;
 
-    for nameserver in servers
-        .iter()
-        .cycle()
-        .take(TRIES_PER_NAMESERVER * servers.len())
-    {
+    for nameserver in servers.iter().cycle().take(TRIES_PER_NAMESERVER * servers.len()) {
         match query_srv_records(SocketAddr::new(*nameserver, DNS_PORT), name) {
             Ok(targets) => return Ok(targets),
             // dnsmasq answers REFUSED for a name that it has no record for; another server may have
@@ -236,10 +228,7 @@ mod tests {
     fn uses_the_first_three_nameservers_or_else_localhost() {
         let text = "# nameserver 9.9.9.9\nsearch lab\nnameserver 10.0.0.1\nnameserver fd00::1\n\
                     nameserver x\nnameserver 10.0.0.3\nnameserver 10.0.0.4\n";
-        let servers = parse_nameservers(text)
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>();
+        let servers = parse_nameservers(text).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(servers, ["10.0.0.1", "fd00::1", "10.0.0.3"]);
         assert_eq!(parse_nameservers("")[0].to_string(), "127.0.0.1");
     }

@@ -118,9 +118,7 @@ impl EtcdKv {
         future: impl Future<Output = KvResult<T>> + Send,
     ) -> KvResult<T> {
         let Some(runtime) = &self.runtime else {
-            return Err(KvError::from_storage_error(Error::failed(
-                "the store is closed",
-            )));
+            return Err(KvError::from_storage_error(Error::failed("the store is closed")));
         };
 
         let last_used = || lock_ignoring_poison(&self.last_used);
@@ -289,11 +287,8 @@ impl EtcdKv {
         };
         let key = self.namespace.prefixed_key(marker_key);
         let impossible_revision = -1;
-        let txn = Txn::when([Compare::mod_revision_equals(
-            key.clone(),
-            impossible_revision,
-        )])
-        .then([Op::put(key, Vec::new())]);
+        let txn = Txn::when([Compare::mod_revision_equals(key.clone(), impossible_revision)])
+            .then([Op::put(key, Vec::new())]);
 
         let result = tokio::time::timeout(SPACE_PROBE_TIMEOUT, self.send_txn(&txn)).await;
         matches!(result, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
@@ -331,10 +326,7 @@ impl EtcdKv {
                 Err(status) => status,
             };
             if !grpc_error::is_member_unavailable(&status) {
-                return Err(WriteFailure {
-                    status,
-                    maybe_executed,
-                });
+                return Err(WriteFailure { status, maybe_executed });
             }
 
             // This attempt may have taken effect without an answer. Remember that, even if a later
@@ -343,10 +335,7 @@ impl EtcdKv {
                 maybe_executed = true;
             }
             if !backoff.sleep_before_retry().await {
-                return Err(WriteFailure {
-                    status,
-                    maybe_executed,
-                });
+                return Err(WriteFailure { status, maybe_executed });
             }
         }
     }
@@ -402,10 +391,7 @@ struct RetryBackoff {
 
 impl RetryBackoff {
     fn new(limit: Duration) -> Self {
-        Self {
-            deadline: Instant::now() + limit,
-            delay: INITIAL_RETRY_DELAY,
-        }
+        Self { deadline: Instant::now() + limit, delay: INITIAL_RETRY_DELAY }
     }
 
     /// Sleeps before the next attempt. Returns false, without sleeping, if the deadline leaves no

@@ -122,12 +122,8 @@ impl FailoverTransport {
         dial_timeout: Duration,
         request_timeout: Duration,
     ) -> Self {
-        let connection = ConnectionState {
-            member_index: 0,
-            generation: 0,
-            channel: None,
-            has_dialled: false,
-        };
+        let connection =
+            ConnectionState { member_index: 0, generation: 0, channel: None, has_dialled: false };
         Self {
             inner: Arc::new(TransportInner {
                 members,
@@ -149,11 +145,7 @@ impl FailoverTransport {
     }
 
     pub(super) fn set_token(&self, token: Option<HeaderValue>) {
-        *self
-            .inner
-            .token
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = token;
+        *self.inner.token.write().unwrap_or_else(PoisonError::into_inner) = token;
     }
 
     /// Makes the next request go to another member. Call this when a member has gone silent during
@@ -172,12 +164,7 @@ impl FailoverTransport {
     }
 
     pub fn unreachable_error(&self, reason: &str) -> Error {
-        let urls: Vec<_> = self
-            .inner
-            .members
-            .iter()
-            .map(|(url, _)| url.as_str())
-            .collect();
+        let urls: Vec<_> = self.inner.members.iter().map(|(url, _)| url.as_str()).collect();
         let summary = match &urls[..] {
             [url] => format!("the store at {url} does not respond"),
             urls => format!("no member of the store responds ({})", urls.join(", ")),
@@ -207,10 +194,7 @@ impl TransportInner {
             Some(channel) => channel,
             None => self.reconnect(&mut connection).await?,
         };
-        Ok(OpenChannel {
-            channel,
-            generation: connection.generation,
-        })
+        Ok(OpenChannel { channel, generation: connection.generation })
     }
 
     /// Tries each member once, starting at the current index, and stores the new channel.
@@ -220,11 +204,7 @@ impl TransportInner {
     ) -> std::result::Result<Channel, Status> {
         // Reload the endpoints on every attempt but the first, because the certificates or the
         // members may have been replaced.
-        let reloaded = if connection.has_dialled {
-            (self.reload_endpoints)().ok()
-        } else {
-            None
-        };
+        let reloaded = if connection.has_dialled { (self.reload_endpoints)().ok() } else { None };
         connection.has_dialled = true;
         let members = reloaded.as_ref().unwrap_or(&self.members);
 
@@ -314,10 +294,7 @@ impl TransportInner {
             request.headers_mut().insert(TOKEN_HEADER, token.clone());
         }
 
-        let OpenChannel {
-            mut channel,
-            generation,
-        } = self.get_or_connect_channel().await?;
+        let OpenChannel { mut channel, generation } = self.get_or_connect_channel().await?;
         let result = self.call_with_timeout(&mut channel, request).await;
         let has_member_failed = match &result {
             Ok(response) => has_unavailable_status(response),
@@ -388,10 +365,7 @@ pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
             "not valid yet",
             "compare the clocks of this host and of the one that has issued the certificate",
         ),
-        (
-            "certificate expired",
-            "renew the store's certificate, in the file of its --cert-file",
-        ),
+        ("certificate expired", "renew the store's certificate, in the file of its --cert-file"),
         (
             "invalid peer certificate",
             "replace the store's certificate, in the file of its --cert-file",
@@ -401,15 +375,9 @@ pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
             "the store needs a valid client certificate from its CA: see --kv-cert and --kv-key \
              (--cert and --key for `netpipe kv`)",
         ),
-        (
-            "corrupt message",
-            "if the store does not use TLS, write http://",
-        ),
+        ("corrupt message", "if the store does not use TLS, write http://"),
     ];
-    TLS_ERROR_HINTS
-        .iter()
-        .find(|(text, _)| reason.contains(text))
-        .map(|(_, hint)| *hint)
+    TLS_ERROR_HINTS.iter().find(|(text, _)| reason.contains(text)).map(|(_, hint)| *hint)
 }
 
 /// Converts a transport error to a status whose message is the root cause.

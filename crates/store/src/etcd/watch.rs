@@ -66,8 +66,7 @@ impl WatchableKv for EtcdKv {
             fragment: true,
             ..pb::WatchCreateRequest::default()
         };
-        self.namespace
-            .add_prefix_to_range(&mut request.key, &mut request.range_end)?;
+        self.namespace.add_prefix_to_range(&mut request.key, &mut request.range_end)?;
 
         let waker_socket = waker.receiver.try_clone()?;
         let watch = self.block_on(async {
@@ -119,11 +118,8 @@ async fn create_watch(
             RequestUnion::CreateRequest(request.clone()),
         ));
         // If this call fails, the transport switches to the next member by itself.
-        let mut responses = connection
-            .watch()
-            .watch(request_requiring_leader(requests))
-            .await?
-            .into_inner();
+        let mut responses =
+            connection.watch().watch(request_requiring_leader(requests)).await?.into_inner();
         // The first response only confirms that the watch was created.
         receive_response_or_fail_over(&connection, &mut responses).await?;
         Ok((sender, responses))
@@ -162,9 +158,7 @@ async fn receive_response_or_fail_over(
 }
 
 fn wrap_union_in_watch_request(request: RequestUnion) -> pb::WatchRequest {
-    pb::WatchRequest {
-        request_union: Some(request),
-    }
+    pb::WatchRequest { request_union: Some(request) }
 }
 
 impl KvWatch for EtcdWatch {
@@ -191,10 +185,7 @@ impl KvWatch for EtcdWatch {
                     }
                 };
                 let response = response.map_err(|status| kv.status_to_kv_error(&status))?;
-                let events = response
-                    .events
-                    .into_iter()
-                    .map(|event| convert_event(kv, event));
+                let events = response.events.into_iter().map(|event| convert_event(kv, event));
                 batch.events.extend(events);
 
                 if !response.fragment {
@@ -241,9 +232,7 @@ fn convert_event(kv: &EtcdKv, event: crate::proto::mvccpb::Event) -> KvEvent {
 /// the reported revision. Before 3.4.31 and 3.5.13, the response can overtake events, or never
 /// arrive.
 fn supports_ordered_progress(version: &str) -> bool {
-    let numbers = version
-        .split(['.', '-'])
-        .map_while(|part| part.parse().ok());
+    let numbers = version.split(['.', '-']).map_while(|part| part.parse().ok());
     match numbers.collect::<Vec<u32>>()[..] {
         [3, 4, patch, ..] => patch >= 31,
         [3, 5, patch, ..] => patch >= 13,

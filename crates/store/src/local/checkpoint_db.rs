@@ -37,9 +37,7 @@ pub(super) fn read_redb_header_bytes(disk: &impl StorageFile) -> KvResult<[u8; R
     let mut bytes = [0; REDB_HEADER_BYTES];
     disk.read(CHECKPOINT_DB_OFFSET, &mut bytes)?;
     if !bytes.starts_with(REDB_MAGIC) {
-        return Err(super::engine::damaged_store_error(
-            "the file was overwritten",
-        ));
+        return Err(super::engine::damaged_store_error("the file was overwritten"));
     }
     Ok(bytes)
 }
@@ -105,14 +103,9 @@ fn with_writable_db<D: StorageFile>(
 ) -> WriteOutcome {
     let region = RedbFileRegion::new(disk);
     let disk_full = region.disk_full.clone();
-    let db = redb_builder()
-        .create_with_backend(region)
-        .map_err(KvError::from);
+    let db = redb_builder().create_with_backend(region).map_err(KvError::from);
     let result = db.and_then(|db| work(&db));
-    WriteOutcome {
-        result,
-        was_disk_full: disk_full.load(Ordering::Relaxed),
-    }
+    WriteOutcome { result, was_disk_full: disk_full.load(Ordering::Relaxed) }
 }
 
 fn disk_full_error() -> KvError {
@@ -134,10 +127,7 @@ struct RedbFileRegion<D> {
 
 impl<D: StorageFile> RedbFileRegion<D> {
     fn new(disk: &Arc<D>) -> Self {
-        Self {
-            disk: disk.clone(),
-            disk_full: Arc::default(),
-        }
+        Self { disk: disk.clone(), disk_full: Arc::default() }
     }
 
     fn flag_if_disk_full(&self, result: io::Result<()>) -> Result<(), BackendError> {

@@ -154,8 +154,7 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
-        self.journal
-            .replay_new_entries(&*self.disk, &mut self.tables, CATCH_UP_READ_BYTES)?;
+        self.journal.replay_new_entries(&*self.disk, &mut self.tables, CATCH_UP_READ_BYTES)?;
         Ok(true)
     }
 

@@ -150,9 +150,8 @@ impl JournalCursor {
         };
 
         let offset = JOURNAL_OFFSET + self.tail;
-        let result = disk
-            .write(offset, &entry)
-            .and_then(|()| if sync { disk.sync() } else { Ok(()) });
+        let result =
+            disk.write(offset, &entry).and_then(|()| if sync { disk.sync() } else { Ok(()) });
         if let Err(error) = result {
             // The write or sync failed, and the caller will report that nothing was written. Zero
             // the entry's header, so that later readers do not replay it.
@@ -204,9 +203,7 @@ fn encode_entry_body(tables: &MvccTables) -> Option<Vec<u8>> {
 /// Returns the body length from an entry's header, or `None` if it is missing or implausible.
 fn parse_entry_body_len(bytes: &[u8]) -> Option<usize> {
     let body_len = u32::from_be_bytes(*bytes.get(CHECKSUM_BYTES..)?.first_chunk()?);
-    usize::try_from(body_len)
-        .ok()
-        .filter(|body_len| *body_len as u64 <= JOURNAL_BYTES)
+    usize::try_from(body_len).ok().filter(|body_len| *body_len as u64 <= JOURNAL_BYTES)
 }
 
 /// Applies the row change at the start of `body`, and advances `body` past it.

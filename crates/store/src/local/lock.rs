@@ -74,10 +74,7 @@ impl StoreFileLock {
         if !try_flock(file, mode).map_err(|error| cannot_open_store_error(path, error))? {
             return Ok(None);
         }
-        let lock = Self {
-            file: file.clone(),
-            inode,
-        };
+        let lock = Self { file: file.clone(), inode };
         Ok(path_has_inode(path, inode).then_some(lock))
     }
 
@@ -132,13 +129,11 @@ fn lock_with_timeout(
     }
 
     let (sender, receiver) = mpsc::channel();
-    thread::Builder::new()
-        .name("kv-lock".into())
-        .spawn(move || {
-            let result = flock_blocking(&file, mode).map(|()| locked_file_to_guard(file));
-            // After the timeout nobody receives, so the guard is dropped, which releases the lock.
-            let _ = sender.send(result);
-        })?;
+    thread::Builder::new().name("kv-lock".into()).spawn(move || {
+        let result = flock_blocking(&file, mode).map(|()| locked_file_to_guard(file));
+        // After the timeout nobody receives, so the guard is dropped, which releases the lock.
+        let _ = sender.send(result);
+    })?;
 
     match receiver.recv_timeout(timeout) {
         Ok(result) => result.map(Some),
@@ -174,17 +169,11 @@ fn try_flock(file: &File, mode: FlockMode) -> io::Result<bool> {
 
 /// Wraps a locked file, with a placeholder for its inode, which `acquire` fills in.
 fn locked_file_to_guard(file: File) -> StoreFileLock {
-    StoreFileLock {
-        file: Arc::new(file),
-        inode: DeviceAndInode::default(),
-    }
+    StoreFileLock { file: Arc::new(file), inode: DeviceAndInode::default() }
 }
 
 fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {
-    let open_error = Error::failed(format!(
-        "cannot open the key-value store {}",
-        path.display()
-    ));
+    let open_error = Error::failed(format!("cannot open the key-value store {}", path.display()));
     let open_error = match error.kind() {
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
             open_error.with_hint("run as root, or specify another directory with --state-dir")
@@ -198,9 +187,8 @@ fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {
 }
 
 fn lock_timeout_error(path: &Path, timeout: Duration) -> KvError {
-    let holder_pid = std::fs::metadata(path)
-        .ok()
-        .and_then(|metadata| find_lock_holder_pid(metadata.ino()));
+    let holder_pid =
+        std::fs::metadata(path).ok().and_then(|metadata| find_lock_holder_pid(metadata.ino()));
     let holder =
         holder_pid.map_or_else(|| "another process".into(), |pid| format!("process {pid}"));
 
@@ -210,9 +198,7 @@ fn lock_timeout_error(path: &Path, timeout: Duration) -> KvError {
     ));
     KvError::from_storage_error(match holder_pid {
         Some(pid) => error.with_hint(format!("to see that process: {}", command!("ps -fp", pid))),
-        None => error.with_hint(format!(
-            "to find the process: {}",
-            command!("fuser -v", path_word(path))
-        )),
+        None => error
+            .with_hint(format!("to find the process: {}", command!("fuser -v", path_word(path)))),
     })
 }

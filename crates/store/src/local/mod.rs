@@ -42,12 +42,9 @@ pub const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
     create_private_dir(state_dir).map_err(|cause| {
-        Error::failed(format!(
-            "cannot create the state directory {}",
-            state_dir.display()
-        ))
-        .with_cause(cause)
-        .with_hint("run as root, or specify another directory with --state-dir")
+        Error::failed(format!("cannot create the state directory {}", state_dir.display()))
+            .with_cause(cause)
+            .with_hint("run as root, or specify another directory with --state-dir")
     })
 }
 
@@ -175,10 +172,7 @@ impl LocalKv {
         let Some((_lock, loaded)) =
             self.lock_and_load_engine(cache_slot.take(), FlockMode::Shared)?
         else {
-            return work(&MvccReader::begin(
-                &MvccTables::new(None),
-                unix_millis_now(),
-            )?);
+            return work(&MvccReader::begin(&MvccTables::new(None), unix_millis_now())?);
         };
 
         let result = loaded.engine.with_reader(unix_millis_now(), work);
@@ -226,11 +220,7 @@ impl LocalKv {
             }
         };
 
-        let loaded = CachedEngine {
-            engine,
-            file: lock.file().clone(),
-            inode: lock.inode(),
-        };
+        let loaded = CachedEngine { engine, file: lock.file().clone(), inode: lock.inode() };
         Ok(Some((lock, loaded)))
     }
 
@@ -357,11 +347,7 @@ fn sync_parent_dirs(path: &Path) -> KvResult<()> {
     for dir in parent.ancestors().take(2) {
         // The ancestors of a relative path end in the empty path, which stands for the current
         // directory.
-        let dir = if dir.as_os_str().is_empty() {
-            Path::new(".")
-        } else {
-            dir
-        };
+        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         File::open(dir)?.sync_all()?;
     }
     Ok(())

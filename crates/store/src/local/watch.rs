@@ -180,9 +180,7 @@ impl KvWatch for LocalWatch {
             self.refresh_inotify_watches()?;
         }
 
-        let history = self
-            .kv
-            .with_reader(|reader| reader.read_events(&self.request))?;
+        let history = self.kv.with_reader(|reader| reader.read_events(&self.request))?;
         // A store that is behind the watch's position has been replaced by an older one.
         if history.revision + 1 < self.request.start_revision {
             return Err(self.store_replaced_error());
@@ -192,10 +190,7 @@ impl KvWatch for LocalWatch {
         // One read is limited in size. If it has not reached the current revision, the next call
         // continues without waiting.
         self.has_unread_events = history.next_revision <= history.revision;
-        Ok(WatchBatch {
-            events: history.events,
-            revision: history.next_revision - 1,
-        })
+        Ok(WatchBatch { events: history.events, revision: history.next_revision - 1 })
     }
 }
 

@@ -66,10 +66,7 @@ impl_enum_conversions! {
 }
 
 pub fn revision_to_header(revision: i64) -> pb::ResponseHeader {
-    pb::ResponseHeader {
-        revision,
-        ..pb::ResponseHeader::default()
-    }
+    pb::ResponseHeader { revision, ..pb::ResponseHeader::default() }
 }
 
 pub fn header_to_revision(header: Option<&pb::ResponseHeader>) -> i64 {
@@ -112,11 +109,7 @@ mod tests {
             ignore_value: true,
             ignore_lease: true,
         };
-        let delete = DeleteRequest {
-            key: b"a".to_vec(),
-            range_end: b"b".to_vec(),
-            prev_kv: true,
-        };
+        let delete = DeleteRequest { key: b"a".to_vec(), range_end: b"b".to_vec(), prev_kv: true };
         let targets = [
             CompareTarget::Version(1),
             CompareTarget::Create(2),
@@ -144,10 +137,7 @@ mod tests {
     #[test]
     fn requests_survive_a_round_trip_through_protobuf() {
         let message = pb::RangeRequest::from(sample_range_request());
-        assert_eq!(
-            RangeRequest::try_from(message).unwrap(),
-            sample_range_request()
-        );
+        assert_eq!(RangeRequest::try_from(message).unwrap(), sample_range_request());
         let message = pb::TxnRequest::from(sample_txn());
         assert_eq!(Txn::try_from(message).unwrap(), sample_txn());
     }
@@ -163,28 +153,16 @@ mod tests {
             lease: 4,
         };
         let responses = vec![
-            OpResponse::Put(PutResponse {
-                revision: 9,
-                prev_kv: Some(pair.clone()),
-            }),
+            OpResponse::Put(PutResponse { revision: 9, prev_kv: Some(pair.clone()) }),
             OpResponse::Delete(DeleteResponse {
                 revision: 9,
                 deleted: 2,
                 prev_kvs: vec![pair.clone()],
             }),
-            OpResponse::Range(RangeResponse {
-                revision: 9,
-                kvs: vec![pair],
-                more: true,
-                count: 8,
-            }),
+            OpResponse::Range(RangeResponse { revision: 9, kvs: vec![pair], more: true, count: 8 }),
             OpResponse::Txn(TxnResponse::default()),
         ];
-        let response = TxnResponse {
-            revision: 9,
-            succeeded: true,
-            responses,
-        };
+        let response = TxnResponse { revision: 9, succeeded: true, responses };
 
         let message = pb::TxnResponse::from(response.clone());
         assert_eq!(TxnResponse::try_from(message).unwrap(), response);
@@ -192,10 +170,8 @@ mod tests {
 
     #[test]
     fn rejects_an_unknown_sort_order() {
-        let unknown_sort_order = pb::RangeRequest {
-            sort_order: 9,
-            ..pb::RangeRequest::from(sample_range_request())
-        };
+        let unknown_sort_order =
+            pb::RangeRequest { sort_order: 9, ..pb::RangeRequest::from(sample_range_request()) };
         let error = RangeRequest::try_from(unknown_sort_order).unwrap_err();
         assert!(matches!(error, KvError::InvalidSortOption));
     }

@@ -121,9 +121,7 @@ impl TryFrom<pb::TxnRequest> for Txn {
 fn txn_from_proto(source: pb::TxnRequest, remaining_depth: usize) -> Result<Txn, KvError> {
     let remaining_depth = remaining_depth.checked_sub(1).ok_or(KvError::TooManyOps)?;
     let convert_ops = |list: Vec<pb::RequestOp>| -> Result<Vec<Op>, KvError> {
-        list.into_iter()
-            .map(|op| op_from_proto(op, remaining_depth))
-            .collect()
+        list.into_iter().map(|op| op_from_proto(op, remaining_depth)).collect()
     };
     let compares = source.compare.into_iter().map(Compare::try_from);
     Ok(Txn {
@@ -161,8 +159,6 @@ impl From<Op> for pb::RequestOp {
             Op::DeleteRange(delete) => Request::RequestDeleteRange(delete.into()),
             Op::Txn(nested) => Request::RequestTxn(nested.into()),
         };
-        Self {
-            request: Some(request),
-        }
+        Self { request: Some(request) }
     }
 }

@@ -89,9 +89,7 @@ impl TryFrom<pb::ResponseOp> for OpResponse {
             Some(Response::ResponseTxn(nested)) => Self::Txn(nested.try_into()?),
             None => {
                 let message = "the store's answer lacks a response";
-                return Err(KvError::from_storage_error(netpipe_base::Error::failed(
-                    message,
-                )));
+                return Err(KvError::from_storage_error(netpipe_base::Error::failed(message)));
             }
         })
     }
@@ -115,9 +113,7 @@ impl From<OpResponse> for pb::ResponseOp {
             OpResponse::Delete(delete) => Response::ResponseDeleteRange(delete.into()),
             OpResponse::Txn(nested) => Response::ResponseTxn(nested.into()),
         };
-        Self {
-            response: Some(response),
-        }
+        Self { response: Some(response) }
     }
 }
 

@@ -95,8 +95,7 @@ pub fn read_meta_row(txn: &ReadTransaction, key: &[u8]) -> KvResult<Option<Vec<u
 /// Writes a row of the metadata table. The keys `store` and `generation` are reserved for this
 /// crate.
 pub fn put_meta_row(txn: &WriteTransaction, key: &[u8], row: &[u8]) -> KvResult<()> {
-    txn.open_table(redb_table_definition(META_TABLE))?
-        .insert(key, row)?;
+    txn.open_table(redb_table_definition(META_TABLE))?.insert(key, row)?;
     Ok(())
 }
 

@@ -18,16 +18,14 @@ pub(super) fn damaged_store_error(reason: &str) -> KvError {
 }
 
 pub(super) fn split_leading_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
-    let (head, rest) = bytes
-        .split_first_chunk()
-        .ok_or_else(|| damaged_store_error("a row is too short"))?;
+    let (head, rest) =
+        bytes.split_first_chunk().ok_or_else(|| damaged_store_error("a row is too short"))?;
     Ok((i64::from_be_bytes(*head), rest))
 }
 
 pub(super) fn split_leading_unix_millis(bytes: &[u8]) -> KvResult<(UnixMillis, &[u8])> {
-    let (head, rest) = bytes
-        .split_first_chunk()
-        .ok_or_else(|| damaged_store_error("a row is too short"))?;
+    let (head, rest) =
+        bytes.split_first_chunk().ok_or_else(|| damaged_store_error("a row is too short"))?;
     Ok((u64::from_be_bytes(*head), rest))
 }
 
@@ -57,14 +55,7 @@ pub(super) fn decode_mvcc_version(key: &[u8], row: &[u8], with_value: bool) -> K
     let (version, row) = split_leading_i64(row)?;
     let (lease, row) = split_leading_i64(row)?;
     let value = if with_value { row.to_vec() } else { Vec::new() };
-    Ok(KeyValue {
-        key: key.to_vec(),
-        value,
-        create_revision,
-        mod_revision,
-        version,
-        lease,
-    })
+    Ok(KeyValue { key: key.to_vec(), value, create_revision, mod_revision, version, lease })
 }
 
 // In an escaped key, a zero byte is always followed by one of these two markers.
@@ -143,12 +134,7 @@ pub(super) fn encode_lease_index_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
 
 /// Encodes the key of the `leases` row that orders a lease by its deadline.
 pub(super) fn encode_lease_deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
-    [
-        DEADLINE_ROW_PREFIX,
-        &deadline.to_be_bytes(),
-        &id.to_be_bytes(),
-    ]
-    .concat()
+    [DEADLINE_ROW_PREFIX, &deadline.to_be_bytes(), &id.to_be_bytes()].concat()
 }
 
 /// The number of bytes that precede the key in the result of [`encode_lease_index_key`].

@@ -80,14 +80,9 @@ impl MvccWriter<'_> {
         }
 
         let ttl = ttl.max(MIN_LEASE_TTL_SECS);
-        self.tables
-            .put_lease(id, LeaseRow::starting_at(ttl, self.now))?;
+        self.tables.put_lease(id, LeaseRow::starting_at(ttl, self.now))?;
         self.touched = true;
-        Ok(LeaseGrant {
-            id,
-            ttl,
-            revision: self.meta.revision,
-        })
+        Ok(LeaseGrant { id, ttl, revision: self.meta.revision })
     }
 
     /// Revokes a lease and deletes its keys in one revision. Returns the current revision.
@@ -114,8 +109,7 @@ impl MvccWriter<'_> {
             return Ok(0);
         };
 
-        self.tables
-            .put_lease(id, LeaseRow::starting_at(lease.ttl, self.now))?;
+        self.tables.put_lease(id, LeaseRow::starting_at(lease.ttl, self.now))?;
         self.touched = true;
         Ok(lease.ttl)
     }

@@ -35,24 +35,12 @@ pub struct KvEvent {
 
 impl KvEvent {
     pub fn new_put(kv: KeyValue, prev_kv: Option<KeyValue>) -> Self {
-        Self {
-            kind: KvEventKind::Put,
-            kv,
-            prev_kv,
-        }
+        Self { kind: KvEventKind::Put, kv, prev_kv }
     }
 
     pub fn new_delete(key: Vec<u8>, revision: Revision, prev_kv: Option<KeyValue>) -> Self {
-        let kv = KeyValue {
-            key,
-            mod_revision: revision,
-            ..KeyValue::default()
-        };
-        Self {
-            kind: KvEventKind::Delete,
-            kv,
-            prev_kv,
-        }
+        let kv = KeyValue { key, mod_revision: revision, ..KeyValue::default() };
+        Self { kind: KvEventKind::Delete, kv, prev_kv }
     }
 
     pub fn is_in_range(&self, key: &[u8], range_end: &[u8]) -> bool {
@@ -99,11 +87,7 @@ impl<'a> ChangeLogRow<'a> {
         let (key_len, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
         let key_len = u32::from_be_bytes(*key_len) as usize;
         let (key, record) = rest.split_at_checked(key_len).ok_or_else(too_short)?;
-        Ok(Self {
-            kind,
-            key,
-            previous_version: record,
-        })
+        Ok(Self { kind, key, previous_version: record })
     }
 }
 
@@ -217,9 +201,7 @@ impl MvccReader<'_> {
                 Ok(KvEvent::new_put(kv, prev_kv))
             }
             CHANGE_KIND_DELETE => Ok(KvEvent::new_delete(change.key.to_vec(), revision, prev_kv)),
-            _ => Err(damaged_store_error(
-                "a change is neither a put nor a delete",
-            )),
+            _ => Err(damaged_store_error("a change is neither a put nor a delete")),
         }
     }
 
@@ -242,9 +224,7 @@ impl MvccReader<'_> {
         let Some(superseded_by) = self.tables().history.get(&history_key)? else {
             return Ok(None);
         };
-        let row = self
-            .tables()
-            .find_superseding_change(superseded_by.value())?;
+        let row = self.tables().find_superseding_change(superseded_by.value())?;
         let change = ChangeLogRow::decode(row.value())?;
         decode_full_version(key, change.previous_version).map(Some)
     }

@@ -36,16 +36,11 @@ impl MvccReader<'_> {
         self.visit_pre_compaction_versions(MAX_SORT_MEMORY_BYTES, visit)?;
 
         let start = encode_change_log_key(self.compacted_revision(), 0);
-        for entry in self
-            .tables()
-            .changes
-            .range(layered_table::open_ended_bounds_from(&start))?
-        {
+        for entry in self.tables().changes.range(layered_table::open_ended_bounds_from(&start))? {
             let (change_key, row) = entry?;
             let (revision, sub_bytes) = split_leading_i64(change_key.value())?;
-            let sub_bytes = sub_bytes
-                .first_chunk()
-                .ok_or_else(|| damaged_store_error("a row is too short"))?;
+            let sub_bytes =
+                sub_bytes.first_chunk().ok_or_else(|| damaged_store_error("a row is too short"))?;
 
             let change = ChangeLogRow::decode(row.value())?;
             let with_prev_kv = false;
@@ -155,12 +150,7 @@ struct SortedBatch {
 
 impl SortedBatch {
     fn new(max_bytes: usize) -> Self {
-        Self {
-            versions: BTreeSet::new(),
-            bytes: 0,
-            max_bytes,
-            first_excluded: None,
-        }
+        Self { versions: BTreeSet::new(), bytes: 0, max_bytes, first_excluded: None }
     }
 
     /// Adds a key version. While the batch exceeds `max_bytes`, drops the versions that sort last.
@@ -210,9 +200,7 @@ mod tests {
                 versions.push((event.kv.mod_revision, sub, event.kv.key));
                 Ok(())
             };
-            reader
-                .visit_pre_compaction_versions(max_bytes, &mut collect)
-                .unwrap();
+            reader.visit_pre_compaction_versions(max_bytes, &mut collect).unwrap();
             versions
         };
 

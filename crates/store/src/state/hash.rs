@@ -44,11 +44,7 @@ struct HashAccumulator {
 
 impl HashAccumulator {
     fn new(revision: Revision, compacted: Revision) -> Self {
-        Self {
-            sum: 0,
-            revision,
-            compacted,
-        }
+        Self { sum: 0, revision, compacted }
     }
 
     /// Adds a row of `table` to the hash. Skips key versions newer than the hashed revision, and
@@ -122,11 +118,7 @@ impl MvccReader<'_> {
         let request = RangeRequest::for_prefix("").at_revision(revision);
         read::validate_range_request(&request, self.revisions())?;
 
-        let up_to_revision = if revision > 0 {
-            revision
-        } else {
-            self.revision()
-        };
+        let up_to_revision = if revision > 0 { revision } else { self.revision() };
         self.hash_tables(up_to_revision, &[CURRENT_TABLE, CHANGES_TABLE])
     }
 

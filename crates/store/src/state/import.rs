@@ -81,16 +81,9 @@ impl<'t> HistoryImporter<'t> {
         if revision < self.compacted {
             return Ok(());
         }
-        let change = ChangeLogRow {
-            kind,
-            key,
-            previous_version: old_row.as_deref().unwrap_or_default(),
-        };
-        self.log_change(
-            &encode_change_log_key(revision, sub),
-            &change,
-            old_version.mod_revision,
-        )
+        let change =
+            ChangeLogRow { kind, key, previous_version: old_row.as_deref().unwrap_or_default() };
+        self.log_change(&encode_change_log_key(revision, sub), &change, old_version.mod_revision)
     }
 
     fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> KvResult<()> {
@@ -186,15 +179,11 @@ mod tests {
     fn an_import_keeps_the_events_of_the_compacted_revision() {
         let mut tables = MvccTables::new(None);
         let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
-        writer
-            .txn(&Txn::unconditional([Op::put("k", "old")]))
-            .unwrap();
+        writer.txn(&Txn::unconditional([Op::put("k", "old")])).unwrap();
         let nested =
             [Op::put("k", "new"), Op::delete("k")].map(|op| Op::Txn(Txn::unconditional([op])));
         let revision = writer.txn(&Txn::unconditional(nested)).unwrap().revision;
-        writer
-            .txn(&Txn::unconditional([Op::put("other", "")]))
-            .unwrap();
+        writer.txn(&Txn::unconditional([Op::put("other", "")])).unwrap();
         writer.compact(revision).unwrap();
         writer.finish();
 
@@ -203,9 +192,7 @@ mod tests {
         let txn = db.begin_write().unwrap();
         let mut import = HistoryImporter::begin(&txn, revision).unwrap();
         let reader = MvccReader::begin(&tables, 0).unwrap();
-        reader
-            .for_each_change(&mut |sub, event| import.add_change(sub, &event))
-            .unwrap();
+        reader.for_each_change(&mut |sub, event| import.add_change(sub, &event)).unwrap();
         import.finish(0).unwrap();
         txn.commit().unwrap();
 

@@ -124,10 +124,7 @@ impl LayeredTable {
             frozen: frozen.map(|layer| layer.range::<[u8], _>(bounds).peekable()),
             top: self.top_layer.range::<[u8], _>(bounds).peekable(),
         };
-        Ok(MergedRowIter {
-            base,
-            layers: layers.peekable(),
-        })
+        Ok(MergedRowIter { base, layers: layers.peekable() })
     }
 
     pub(super) fn insert(&mut self, key: &[u8], row: Vec<u8>) {

@@ -30,10 +30,7 @@ pub(super) struct LeaseRow {
 impl LeaseRow {
     pub(super) fn starting_at(ttl: i64, now: UnixMillis) -> Self {
         let millis = u64::try_from(ttl).unwrap_or(0).saturating_mul(1000);
-        Self {
-            ttl,
-            deadline: now.saturating_add(millis),
-        }
+        Self { ttl, deadline: now.saturating_add(millis) }
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
@@ -68,10 +65,7 @@ pub(super) fn list_expired(
 
     let start = encode_lease_deadline_key(0, 0);
     let end = encode_lease_deadline_key(now.saturating_add(1), 0);
-    let bounds = (
-        Bound::Included(start.as_slice()),
-        Bound::Excluded(end.as_slice()),
-    );
+    let bounds = (Bound::Included(start.as_slice()), Bound::Excluded(end.as_slice()));
 
     let mut expired = Vec::new();
     for entry in leases.range(bounds)? {
@@ -101,10 +95,7 @@ pub(super) fn list_attached_keys(leases: &LayeredTable, id: LeaseId) -> KvResult
 
 /// Returns the whole seconds until a lease expires, or `None` if it has expired.
 pub(super) fn seconds_left(lease: LeaseRow, now: UnixMillis) -> Option<i64> {
-    let millis = lease
-        .deadline
-        .checked_sub(now)
-        .filter(|millis| *millis > 0)?;
+    let millis = lease.deadline.checked_sub(now).filter(|millis| *millis > 0)?;
     Some(i64::try_from(millis / 1000).unwrap_or(i64::MAX))
 }
 
@@ -148,8 +139,7 @@ impl MvccTables {
     pub(super) fn delete_lease(&mut self, id: LeaseId) -> KvResult<()> {
         if let Some(lease) = find(&self.leases, id)? {
             self.leases.remove(&encode_lease_key(id));
-            self.leases
-                .remove(&encode_lease_deadline_key(lease.deadline, id));
+            self.leases.remove(&encode_lease_deadline_key(lease.deadline, id));
         }
         Ok(())
     }
@@ -163,8 +153,7 @@ impl MvccTables {
             self.leases.remove(&encode_lease_index_key(from, key));
         }
         if to != 0 {
-            self.leases
-                .insert(&encode_lease_index_key(to, key), Vec::new());
+            self.leases.insert(&encode_lease_index_key(to, key), Vec::new());
         }
     }
 }

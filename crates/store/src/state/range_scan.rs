@@ -52,11 +52,8 @@ impl<'a> RangeScan<'a> {
     /// Starts a scan for a request that has passed [`validate_range_request`].
     pub(super) fn new(request: &'a RangeRequest, revisions: StoreRevisions) -> Self {
         // A request with revision 0 asks for the latest revision.
-        let read_revision = if request.revision > 0 {
-            request.revision
-        } else {
-            revisions.revision
-        };
+        let read_revision =
+            if request.revision > 0 { request.revision } else { revisions.revision };
         Self {
             span: KeySpan::new(&request.key, &request.range_end),
             read_revision,
@@ -197,9 +194,7 @@ impl<'a> RangeScan<'a> {
         }
 
         let start = Bound::Included(self.history_resume_key.as_slice());
-        let end = span_end
-            .as_deref()
-            .map_or(Bound::Unbounded, Bound::Excluded);
+        let end = span_end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         tables.history.range((start, end))
     }
 

@@ -79,12 +79,7 @@ impl<'t> MvccReader<'t> {
         } else {
             Vec::new()
         };
-        Ok(LeaseTtl {
-            ttl,
-            granted_ttl: lease.ttl,
-            keys,
-            ..unknown
-        })
+        Ok(LeaseTtl { ttl, granted_ttl: lease.ttl, keys, ..unknown })
     }
 
     /// Returns the ids of the leases that have not expired, ascending.
@@ -147,12 +142,7 @@ impl<'a> RangeResponseBuilder<'a> {
             Some(limit) if !must_sort_before_limiting(request) => limit.saturating_add(1),
             _ => usize::MAX,
         };
-        Self {
-            request,
-            kvs: Vec::new(),
-            count: 0,
-            max_rows,
-        }
+        Self { request, kvs: Vec::new(), count: 0, max_rows }
     }
 
     /// Counts a row, and keeps it if the request needs it. Returns how many bytes were copied.
@@ -176,16 +166,10 @@ impl<'a> RangeResponseBuilder<'a> {
     fn passes_revision_filters(&self, kv: &KeyValue) -> bool {
         let request = self.request;
         let within = |value, min, max| (min == 0 || value >= min) && (max == 0 || value <= max);
-        let mod_passes = within(
-            kv.mod_revision,
-            request.min_mod_revision,
-            request.max_mod_revision,
-        );
-        let create_passes = within(
-            kv.create_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        );
+        let mod_passes =
+            within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision);
+        let create_passes =
+            within(kv.create_revision, request.min_create_revision, request.max_create_revision);
         mod_passes && create_passes
     }
 
@@ -212,19 +196,12 @@ impl<'a> RangeResponseBuilder<'a> {
             }
         }
 
-        RangeResponse {
-            revision,
-            kvs: self.kvs,
-            more,
-            count: self.count,
-        }
+        RangeResponse { revision, kvs: self.kvs, more, count: self.count }
     }
 }
 
 fn row_limit(request: &RangeRequest) -> Option<usize> {
-    usize::try_from(request.limit)
-        .ok()
-        .filter(|limit| *limit > 0)
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
 }
 
 /// Returns whether all rows must be collected and sorted before the limit applies.

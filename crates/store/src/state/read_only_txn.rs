@@ -27,11 +27,7 @@ impl MvccReader<'_> {
             })
             .collect::<KvResult<_>>()?;
 
-        let response = TxnResponse {
-            revision: self.revision(),
-            succeeded,
-            responses: Vec::new(),
-        };
+        let response = TxnResponse { revision: self.revision(), succeeded, responses: Vec::new() };
         Ok((response, scans))
     }
 }

@@ -121,11 +121,7 @@ impl SnapshotRow {
         let (key, rest) = rest.split_at_checked(key_len).ok_or_else(damaged_error)?;
         let (row, rest) = rest.split_at_checked(row_len).ok_or_else(damaged_error)?;
         *bytes = rest;
-        Ok(Self {
-            table,
-            key: key.to_vec(),
-            row: row.to_vec(),
-        })
+        Ok(Self { table, key: key.to_vec(), row: row.to_vec() })
     }
 }
 
@@ -216,12 +212,8 @@ impl RowIter<'_> {
         self.offset = 0;
         // Cleared first, so that the iteration ends if `encode_next_rows` fails.
         self.has_more = false;
-        self.has_more = encode_next_rows(
-            self.txn,
-            &mut self.cursor,
-            READ_CHUNK_BYTES,
-            &mut self.encoded,
-        )?;
+        self.has_more =
+            encode_next_rows(self.txn, &mut self.cursor, READ_CHUNK_BYTES, &mut self.encoded)?;
         Ok(())
     }
 }
@@ -371,9 +363,6 @@ mod tests {
         let (_, has_more) = purge_compacted_rows(&txn, usize::MAX).unwrap();
         assert!(!has_more);
         txn.commit().unwrap();
-        assert_eq!(
-            uncompacted,
-            collect_rows(iter_rows_of_all_tables(&begin_read_txn(&db)))
-        );
+        assert_eq!(uncompacted, collect_rows(iter_rows_of_all_tables(&begin_read_txn(&db))));
     }
 }

@@ -39,14 +39,8 @@ const FORMAT_VERSION: i64 = 2;
 
 /// The tables' names, indexed by the table numbers that [`MvccTables::uncommitted_changes`]
 /// returns.
-pub(super) const TABLE_NAMES: [&str; 6] = [
-    CURRENT_TABLE,
-    HISTORY_TABLE,
-    CHANGES_TABLE,
-    LEASES_TABLE,
-    META_TABLE,
-    SYSTEM_TABLE,
-];
+pub(super) const TABLE_NAMES: [&str; 6] =
+    [CURRENT_TABLE, HISTORY_TABLE, CHANGES_TABLE, LEASES_TABLE, META_TABLE, SYSTEM_TABLE];
 
 pub(super) const CURRENT_TABLE: &str = "current";
 pub(super) const HISTORY_TABLE: &str = "history";
@@ -109,14 +103,7 @@ impl MvccTables {
 
     /// Returns the tables in the order of `TABLE_NAMES`.
     pub(super) fn all_tables(&self) -> [&LayeredTable; 6] {
-        [
-            &self.current,
-            &self.history,
-            &self.changes,
-            &self.leases,
-            &self.meta,
-            &self.system,
-        ]
+        [&self.current, &self.history, &self.changes, &self.leases, &self.meta, &self.system]
     }
 
     fn all_tables_mut(&mut self) -> [&mut LayeredTable; 6] {
@@ -135,9 +122,7 @@ impl MvccTables {
     pub fn uncommitted_changes(&self) -> impl Iterator<Item = (u8, &[u8], Option<&[u8]>)> {
         let numbered_tables = (0..).zip(self.all_tables());
         numbered_tables.flat_map(|(number, table)| {
-            table
-                .uncommitted_changes()
-                .map(move |(key, row)| (number, key, row))
+            table.uncommitted_changes().map(move |(key, row)| (number, key, row))
         })
     }
 
@@ -163,10 +148,7 @@ impl MvccTables {
     /// stripped.
     pub fn list_system_rows(&self, prefix: &[u8]) -> KvResult<Vec<(Vec<u8>, Vec<u8>)>> {
         let mut rows = Vec::new();
-        for entry in self
-            .system
-            .range(layered_table::open_ended_bounds_from(prefix))?
-        {
+        for entry in self.system.range(layered_table::open_ended_bounds_from(prefix))? {
             let (key, row) = entry?;
             match key.value().strip_prefix(prefix) {
                 Some(key) => rows.push((key.to_vec(), row.value().to_vec())),
@@ -209,10 +191,7 @@ impl MvccTables {
     /// Returns the approximate memory, in bytes, of the changes that no checkpoint has started to
     /// write.
     pub fn unfrozen_bytes(&self) -> usize {
-        self.all_tables()
-            .iter()
-            .map(|rows| rows.unfrozen_bytes())
-            .sum()
+        self.all_tables().iter().map(|rows| rows.unfrozen_bytes()).sum()
     }
 
     /// Sets the changes so far aside as read-only (*frozen*), for
@@ -228,8 +207,7 @@ impl MvccTables {
         &mut self,
         image: &Arc<ReadTransaction>,
     ) -> impl Sized + Send + use<> {
-        self.all_tables_mut()
-            .map(|rows| rows.rebase_on_checkpoint(image))
+        self.all_tables_mut().map(|rows| rows.rebase_on_checkpoint(image))
     }
 
     /// Returns the database's generation: how many checkpoints [`MvccTables::write_checkpoint`] has
@@ -261,10 +239,7 @@ pub(super) struct StoreRevisions {
 }
 
 impl StoreRevisions {
-    pub(super) const EMPTY: Self = Self {
-        revision: 1,
-        compacted: 0,
-    };
+    pub(super) const EMPTY: Self = Self { revision: 1, compacted: 0 };
 
     /// Loads the revisions from the `meta` table. Fails if the row has a newer format.
     pub(super) fn load(table: &LayeredTable) -> KvResult<Self> {
@@ -286,10 +261,7 @@ impl StoreRevisions {
             return Err(damaged_store_error("its revisions contradict each other"));
         }
 
-        Ok(Self {
-            revision,
-            compacted,
-        })
+        Ok(Self { revision, compacted })
     }
 
     pub(super) fn encode(self) -> Vec<u8> {

@@ -45,11 +45,7 @@ pub(super) fn choose_branches(
 }
 
 pub(super) fn success_or_failure_ops(txn: &Txn, succeeded: bool) -> &[Op] {
-    if succeeded {
-        &txn.success
-    } else {
-        &txn.failure
-    }
+    if succeeded { &txn.success } else { &txn.failure }
 }
 
 /// Returns whether every key in the compare's range meets its condition.

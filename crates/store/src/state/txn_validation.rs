@@ -49,11 +49,7 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
 /// of its parent's longest list. One walk does all of this, so that the first fault decides the
 /// error.
 fn check_requests(txn: &Txn, limit: usize) -> KvResult<()> {
-    let longest = txn
-        .compares
-        .len()
-        .max(txn.success.len())
-        .max(txn.failure.len());
+    let longest = txn.compares.len().max(txn.success.len()).max(txn.failure.len());
     let remaining = limit.checked_sub(longest).ok_or(KvError::TooManyOps)?;
     if txn.compares.iter().any(|compare| compare.key.is_empty()) {
         return Err(KvError::EmptyKey);
@@ -105,9 +101,7 @@ fn collect_distinct_writes(ops: &[Op]) -> KvResult<WriteSet<'_>> {
     // First the deletes, so that every put is checked against them.
     for op in ops {
         if let Op::DeleteRange(delete) = op {
-            writes
-                .deletes
-                .push(KeySpan::new(&delete.key, &delete.range_end));
+            writes.deletes.push(KeySpan::new(&delete.key, &delete.range_end));
         }
     }
 

@@ -72,9 +72,7 @@ impl<'t> MvccWriter<'t> {
             return self.touched;
         }
 
-        self.tables
-            .meta
-            .insert(REVISIONS_ROW_KEY, self.meta.encode());
+        self.tables.meta.insert(REVISIONS_ROW_KEY, self.meta.encode());
         true
     }
 
@@ -171,10 +169,7 @@ impl<'t> MvccWriter<'t> {
 
     /// Reads a range, including the changes that the transaction has made so far.
     fn read_range(&self, request: &RangeRequest) -> KvResult<crate::RangeResponse> {
-        let revisions = StoreRevisions {
-            revision: self.visible_revision(),
-            ..self.meta
-        };
+        let revisions = StoreRevisions { revision: self.visible_revision(), ..self.meta };
         // The set of expired leases, whose keys a read hides, is empty: this write began by
         // revoking them.
         read::read_range(self.tables, revisions, request, &HashSet::new())
@@ -189,13 +184,9 @@ impl<'t> MvccWriter<'t> {
         }
 
         self.tables.current.insert(&put.key, prepared.new_row);
-        self.tables
-            .move_key_to_lease(&put.key, prepared.old_lease, prepared.new_lease);
+        self.tables.move_key_to_lease(&put.key, prepared.old_lease, prepared.new_lease);
         self.append_to_change_log(&put.key, prepared.old_mod_revision, prepared.change);
-        Ok(PutResponse {
-            revision,
-            prev_kv: if put.prev_kv { prepared.prev_kv } else { None },
-        })
+        Ok(PutResponse { revision, prev_kv: if put.prev_kv { prepared.prev_kv } else { None } })
     }
 
     fn prepare_put(&self, put: &PutRequest, revision: Revision) -> KvResult<PreparedPut> {
@@ -220,11 +211,8 @@ impl<'t> MvccWriter<'t> {
         };
 
         // For a new key, the defaults give lease 0 and revision 0, which both mean none.
-        let KeyValue {
-            lease: old_lease,
-            mod_revision: old_mod_revision,
-            ..
-        } = old_metadata.unwrap_or_default();
+        let KeyValue { lease: old_lease, mod_revision: old_mod_revision, .. } =
+            old_metadata.unwrap_or_default();
         Ok(PreparedPut {
             new_row: encode_mvcc_version(&new_metadata, value),
             change: change.encode(),
@@ -263,11 +251,7 @@ impl<'t> MvccWriter<'t> {
         };
         self.append_to_change_log(&kv.key, kv.mod_revision, change.encode());
         if let Some(events) = &mut self.events {
-            events.push(KvEvent::new_delete(
-                kv.key.clone(),
-                revision,
-                Some(kv.clone()),
-            ));
+            events.push(KvEvent::new_delete(kv.key.clone(), revision, Some(kv.clone())));
         }
     }
 
@@ -285,11 +269,7 @@ impl<'t> MvccWriter<'t> {
 
     /// Returns the revision that a read inside the transaction sees.
     fn visible_revision(&self) -> Revision {
-        if self.change_count > 0 {
-            self.meta.revision + 1
-        } else {
-            self.meta.revision
-        }
+        if self.change_count > 0 { self.meta.revision + 1 } else { self.meta.revision }
     }
 
     pub(super) fn end_revision(&mut self) {
@@ -298,11 +278,7 @@ impl<'t> MvccWriter<'t> {
     }
 
     pub(super) fn find_key(&self, key: &[u8]) -> KvResult<Option<KeyValue>> {
-        self.tables
-            .current
-            .get(key)?
-            .map(|row| decode_full_version(key, row.value()))
-            .transpose()
+        self.tables.current.get(key)?.map(|row| decode_full_version(key, row.value())).transpose()
     }
 }
 
@@ -328,11 +304,7 @@ fn metadata_after_put(put: &PutRequest, old: Option<&KeyValue>, revision: Revisi
         create_revision: old.map_or(revision, |old| old.create_revision),
         mod_revision: revision,
         version: old.map_or(0, |old| old.version) + 1,
-        lease: if put.ignore_lease {
-            old.map_or(0, |old| old.lease)
-        } else {
-            put.lease
-        },
+        lease: if put.ignore_lease { old.map_or(0, |old| old.lease) } else { put.lease },
         ..KeyValue::default()
     }
 }

@@ -10,10 +10,7 @@ use netpipe_store::{Kv, KvCacheEvent, LocalKv, StoreLocation};
 use crate::conformance::cache::{self, ObservedCache};
 
 fn embedded_location(state_dir: &Path) -> StoreLocation {
-    StoreLocation::Host {
-        state_dir: state_dir.to_owned(),
-        marker_key: Vec::new(),
-    }
+    StoreLocation::Host { state_dir: state_dir.to_owned(), marker_key: Vec::new() }
 }
 
 #[test]
@@ -36,10 +33,7 @@ fn a_cache_makes_no_store_and_finds_the_one_that_comes() {
     assert_eq!(observed.cache.get(b"outside").unwrap(), None);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 
-    LocalKv::open(&state_dir)
-        .unwrap()
-        .put(b"a/1", b"1")
-        .unwrap();
+    LocalKv::open(&state_dir).unwrap().put(b"a/1", b"1").unwrap();
     // The event means: the key `a/1` had no value before, and now has the value `1`.
     observed.expect_events(&["a/1 - 1"]);
 }
@@ -98,10 +92,7 @@ fn a_cache_follows_a_store_from_a_backup() {
 fn a_cache_keeps_its_contents_while_the_file_is_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join(STORE_FILE_NAME);
-    LocalKv::open(dir.path())
-        .unwrap()
-        .put(b"a/1", b"1")
-        .unwrap();
+    LocalKv::open(dir.path()).unwrap().put(b"a/1", b"1").unwrap();
     let observed = ObservedCache::start(embedded_location(dir.path()));
     observed.expect_events(&["Listed"]);
 
@@ -136,10 +127,7 @@ fn wait_for_sleep_and_count_switches(status_path: &Path) -> String {
 #[test]
 fn readers_do_not_wake_a_cache() {
     let dir = tempfile::tempdir().unwrap();
-    LocalKv::open(dir.path())
-        .unwrap()
-        .put(b"a/1", b"1")
-        .unwrap();
+    LocalKv::open(dir.path()).unwrap().put(b"a/1", b"1").unwrap();
     let observed = ObservedCache::start(embedded_location(dir.path()));
     observed.expect_events(&["Listed"]);
 
@@ -150,10 +138,7 @@ fn readers_do_not_wake_a_cache() {
             let _ = sender.send(fs::canonicalize("/proc/thread-self").unwrap());
         }
     });
-    LocalKv::open(dir.path())
-        .unwrap()
-        .put(b"a/1", b"2")
-        .unwrap();
+    LocalKv::open(dir.path()).unwrap().put(b"a/1", b"2").unwrap();
     let status = thread_dirs.recv().unwrap().join("status");
 
     let sleep_count = || wait_for_sleep_and_count_switches(&status);

@@ -61,18 +61,11 @@ fn verify_last_commit(engine: &StorageEngine<FaultDisk>) -> u64 {
             assert_eq!(counter, value_of(b"mirror"), "half a commit");
             let number = counter.map_or(0, |text| text.parse().unwrap());
 
-            let key_count = entries
-                .iter()
-                .filter(|kv| kv.key.starts_with(b"key/"))
-                .count() as u64;
+            let key_count = entries.iter().filter(|kv| kv.key.starts_with(b"key/")).count() as u64;
             assert_eq!(key_count, number.min(3), "half a commit");
             assert_eq!(reader.revision() as u64, number + 1);
             for kv in entries.iter().filter(|kv| kv.key.starts_with(b"key/")) {
-                assert!(
-                    kv.value
-                        .iter()
-                        .all(|byte| u64::from(*byte) == kv.mod_revision as u64 - 1)
-                );
+                assert!(kv.value.iter().all(|byte| u64::from(*byte) == kv.mod_revision as u64 - 1));
             }
 
             Ok(number)
@@ -152,9 +145,8 @@ fn cut_power_at_each_op(start: &FaultDisk, from: u64, to: u64, stride: usize) {
         disk.fail_after_ops(operations);
         let acknowledged = commit_until_failure(&disk, from, to);
 
-        for (number, image) in disks_after_power_cut(&disk, operations as u64)
-            .into_iter()
-            .enumerate()
+        for (number, image) in
+            disks_after_power_cut(&disk, operations as u64).into_iter().enumerate()
         {
             let scenario = format!("cut {number} after {operations} operations");
             assert_recovers(image, acknowledged, (acknowledged + 1).min(to), &scenario);
@@ -253,9 +245,8 @@ fn kill_then_cut_power(start: &FaultDisk, from: u64) {
                 number => number,
             };
 
-            for (number, image) in disks_after_power_cut(&disk, operations as u64)
-                .into_iter()
-                .enumerate()
+            for (number, image) in
+                disks_after_power_cut(&disk, operations as u64).into_iter().enumerate()
             {
                 let scenario = format!(
                     "kill after {operations}, cut {number} after {further_operations} more"
@@ -277,11 +268,7 @@ struct LastCommits {
 
 impl LastCommits {
     fn all_at(number: u64) -> Self {
-        Self {
-            synced: number,
-            succeeded: number,
-            begun: number,
-        }
+        Self { synced: number, succeeded: number, begun: number }
     }
 }
 
@@ -303,11 +290,8 @@ fn commit_mixed_until_failure(disk: &FaultDisk, from: u64, to: u64, reopen: bool
 
         last.begun = number;
         let is_synced = number.is_multiple_of(3);
-        let result = if is_synced {
-            commit_synced(engine, number)
-        } else {
-            commit_unsynced(engine, number)
-        };
+        let result =
+            if is_synced { commit_synced(engine, number) } else { commit_unsynced(engine, number) };
         if result.is_err() {
             break;
         }
@@ -346,21 +330,15 @@ fn cut_power_around_unsynced(start: &FaultDisk, from: u64, reopen: bool) {
         disk.fail_after_ops(operations);
         let last = commit_mixed_until_failure(&disk, from, to, reopen);
 
-        for (number, image) in disks_after_power_cut(&disk, operations as u64)
-            .into_iter()
-            .enumerate()
+        for (number, image) in
+            disks_after_power_cut(&disk, operations as u64).into_iter().enumerate()
         {
             let scenario = format!("cut {number} after {operations} operations");
             assert_recovers(image, last.synced, last.begun, &scenario);
         }
 
         let scenario = format!("kill after {operations} operations");
-        assert_recovers(
-            disk.page_cache_contents(),
-            last.succeeded,
-            last.begun,
-            &scenario,
-        );
+        assert_recovers(disk.page_cache_contents(), last.succeeded, last.begun, &scenario);
     }
 }
 
@@ -376,21 +354,10 @@ fn a_commit_that_may_follow_is_one_write_and_synced_by_the_next() {
     let last_commit_in = |image| {
         verify_last_commit(&StorageEngine::open_or_create(FaultDisk::with_contents(image)).unwrap())
     };
-    assert_eq!(
-        (
-            disk.sync_count(),
-            last_commit_in(disk.page_cache_contents())
-        ),
-        (syncs, 6)
-    );
+    assert_eq!((disk.sync_count(), last_commit_in(disk.page_cache_contents())), (syncs, 6));
 
-    let read_only_engine = StorageEngine::open_read_only(disk.clone())
-        .unwrap()
-        .unwrap();
-    assert_eq!(
-        (verify_last_commit(&read_only_engine), disk.sync_count()),
-        (6, syncs)
-    );
+    let read_only_engine = StorageEngine::open_read_only(disk.clone()).unwrap().unwrap();
+    assert_eq!((verify_last_commit(&read_only_engine), disk.sync_count()), (6, syncs));
 
     // A power cut may lose the unsynced commit, but no earlier commit.
     assert_eq!(last_commit_in(disk.contents_after_power_cut(|_| false)), 5);
@@ -438,23 +405,13 @@ fn a_commit_is_one_sync_open_and_close_included() {
     assert!((1..=5).contains(&checkpoints), "{checkpoints}");
 
     let syncs_before = disk.sync_count();
-    let read_only_engine = StorageEngine::open_read_only(disk.clone())
-        .unwrap()
-        .unwrap();
+    let read_only_engine = StorageEngine::open_read_only(disk.clone()).unwrap().unwrap();
     assert_eq!(verify_last_commit(&read_only_engine), 60);
     let mut engine = StorageEngine::open_or_create(disk.clone()).unwrap();
-    engine
-        .write(0, |writer| {
-            writer.txn(&Txn::unconditional([Op::get("counter")]))
-        })
-        .unwrap();
+    engine.write(0, |writer| writer.txn(&Txn::unconditional([Op::get("counter")]))).unwrap();
     drop(engine);
 
-    assert_eq!(
-        disk.sync_count(),
-        syncs_before,
-        "reads and empty transactions sync nothing"
-    );
+    assert_eq!(disk.sync_count(), syncs_before, "reads and empty transactions sync nothing");
 }
 
 #[test]
@@ -468,20 +425,10 @@ fn a_full_disk_refuses_the_commit_and_nothing_is_half_done() {
     let error = engine.write(0, |writer| writer.txn(&put)).unwrap_err();
     let error = netpipe_base::Error::from(error);
     assert!(error.to_string().contains("disk is full"), "{error}");
-    assert!(
-        error
-            .hints()
-            .iter()
-            .any(|hint| hint.contains("free some space")),
-        "{error:?}"
-    );
+    assert!(error.hints().iter().any(|hint| hint.contains("free some space")), "{error:?}");
 
     drop(engine);
-    assert_eq!(
-        commit_until_failure(&disk, 3, 4),
-        4,
-        "a small commit still fits"
-    );
+    assert_eq!(commit_until_failure(&disk, 3, 4), 4, "a small commit still fits");
 
     disk.set_capacity(None);
     let mut engine = StorageEngine::open_or_create(disk.clone()).unwrap();
@@ -493,9 +440,7 @@ fn a_full_disk_refuses_the_commit_and_nothing_is_half_done() {
     // readable.
     disk.set_capacity(Some(disk.page_cache_contents().len()));
     let bigger_put = Txn::unconditional([Op::put("bigger", vec![1; 1 << 20])]);
-    engine
-        .write(0, |writer| writer.txn(&bigger_put))
-        .unwrap_err();
+    engine.write(0, |writer| writer.txn(&bigger_put)).unwrap_err();
     drop(engine);
     let engine = StorageEngine::open_or_create(disk.clone()).unwrap();
     let count = |reader: &netpipe_store::state::MvccReader<'_>| {
@@ -534,17 +479,13 @@ fn a_disk_that_is_full_in_a_checkpoint_is_called_full() {
                 }
             };
 
-            let is_reported_as_full = failure
-                .as_ref()
-                .is_none_or(|message| message.contains("the disk is full"));
+            let is_reported_as_full =
+                failure.as_ref().is_none_or(|message| message.contains("the disk is full"));
             assert!(is_reported_as_full, "with {capacity} bytes: {failure:?}");
 
             disk.set_capacity(None);
             let last_commit = verify_last_commit(&StorageEngine::open_or_create(disk).unwrap());
-            assert!(
-                last_commit >= acknowledged,
-                "with {capacity} bytes: {last_commit}"
-            );
+            assert!(last_commit >= acknowledged, "with {capacity} bytes: {last_commit}");
         }
     }
 }

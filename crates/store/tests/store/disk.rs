@@ -30,11 +30,7 @@ struct DiskState {
 
 impl FaultDisk {
     pub fn with_contents(bytes: Vec<u8>) -> Self {
-        let state = DiskState {
-            durable: bytes.clone(),
-            cached: bytes,
-            ..DiskState::default()
-        };
+        let state = DiskState { durable: bytes.clone(), cached: bytes, ..DiskState::default() };
         Self(Arc::new(Mutex::new(state)))
     }
 
@@ -86,9 +82,7 @@ impl FaultDisk {
 
         for &sector in state.unsynced.keys() {
             let start = sector * SECTOR_BYTES;
-            let end = (start + SECTOR_BYTES)
-                .min(state.cached.len())
-                .min(contents.len());
+            let end = (start + SECTOR_BYTES).min(state.cached.len()).min(contents.len());
             if start < end && keeps(sector) {
                 contents[start..end].copy_from_slice(&state.cached[start..end]);
             }

@@ -9,10 +9,7 @@ use crate::disk::FaultDisk;
 fn put_and_delete_repeatedly(engine: &mut StorageEngine<FaultDisk>, times: u32) {
     for number in 0..times {
         let key = format!("record/{}", number % 7);
-        for op in [
-            Op::put(key.clone(), vec![number as u8; 500]),
-            Op::delete(key),
-        ] {
+        for op in [Op::put(key.clone(), vec![number as u8; 500]), Op::delete(key)] {
             let txn = Txn::unconditional([op]);
             engine.write_unsynced(0, |writer| writer.txn(&txn)).unwrap();
         }
@@ -39,10 +36,7 @@ fn the_last_revisions_can_be_read() {
     let mut engine = StorageEngine::open_or_create(FaultDisk::default()).unwrap();
     put_and_delete_repeatedly(&mut engine, 2000);
     let key_count_at = |revision| {
-        let request = RangeRequest {
-            revision,
-            ..RangeRequest::for_prefix("")
-        };
+        let request = RangeRequest { revision, ..RangeRequest::for_prefix("") };
         let response = engine.with_reader(0, |reader| reader.range(&request));
         response.map(|response| response.kvs.len())
     };

@@ -6,9 +6,8 @@ use netpipe_store::{Op, RangeRequest, Txn};
 use crate::disk::FaultDisk;
 
 fn key_count_and_revision(engine: &StorageEngine<FaultDisk>, now: u64) -> (i64, i64) {
-    let response = engine
-        .with_reader(now, |reader| reader.range(&RangeRequest::for_prefix("")))
-        .unwrap();
+    let response =
+        engine.with_reader(now, |reader| reader.range(&RangeRequest::for_prefix(""))).unwrap();
     (response.count, response.revision)
 }
 
@@ -21,9 +20,7 @@ fn store_with_leased_keys() -> StorageEngine<FaultDisk> {
             writer.lease_grant(10, 1)?;
             writer.lease_grant(20, 2)?;
             let ops = [("b", 1), ("a", 1), ("c", 2), ("d", 0)];
-            writer.txn(&Txn::unconditional(
-                ops.map(|(key, lease)| Op::put_leased(key, "", lease)),
-            ))
+            writer.txn(&Txn::unconditional(ops.map(|(key, lease)| Op::put_leased(key, "", lease))))
         })
         .unwrap();
     engine
@@ -50,19 +47,13 @@ fn reads_do_not_show_the_keys_of_expired_leases() {
 #[test]
 fn the_first_writer_after_expiry_revokes_each_lease_in_one_revision() {
     let mut engine = store_with_leased_keys();
-    let response = engine
-        .write(25_000, |writer| {
-            writer.txn(&Txn::unconditional([Op::put("e", "")]))
-        })
-        .unwrap();
+    let response =
+        engine.write(25_000, |writer| writer.txn(&Txn::unconditional([Op::put("e", "")]))).unwrap();
     assert_eq!(response.revision, 5, "one for each lease, one for the put");
 
     let key_count_at = |revision| {
         let request = RangeRequest::for_prefix("").at_revision(revision);
-        engine
-            .with_reader(25_000, |reader| reader.range(&request))
-            .unwrap()
-            .count
+        engine.with_reader(25_000, |reader| reader.range(&request)).unwrap().count
     };
     assert_eq!([2, 3, 4, 5].map(key_count_at), [4, 2, 1, 2]);
     let lease_ids = engine.with_reader(0, |reader| reader.list_leases());

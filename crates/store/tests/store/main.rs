@@ -1,10 +1,5 @@
 //! Tests of the embedded store: etcd's semantics, with many processes, crashes and damaged files.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::print_stderr
-)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 
 mod cache;
 mod conformance;

@@ -69,18 +69,15 @@ fn job() {
 
 fn read_number(store: &LocalKv, key: &[u8]) -> usize {
     let kv = store.get(key).unwrap();
-    kv.map_or(0, |kv| {
-        String::from_utf8(kv.value).unwrap().parse().unwrap()
-    })
+    kv.map_or(0, |kv| String::from_utf8(kv.value).unwrap().parse().unwrap())
 }
 
 fn increment_counter(store: &LocalKv) {
     loop {
         let current = store.get(b"counter").unwrap();
         let revision = current.as_ref().map_or(0, |kv| kv.mod_revision);
-        let next = current.map_or(0, |kv| {
-            String::from_utf8(kv.value).unwrap().parse().unwrap()
-        }) + 1;
+        let next =
+            current.map_or(0, |kv| String::from_utf8(kv.value).unwrap().parse().unwrap()) + 1;
         let txn = Txn::when([Compare::mod_revision_equals("counter", revision)])
             .then([Op::put("counter", next.to_string())]);
         if store.txn(&txn).unwrap().succeeded {
@@ -92,11 +89,7 @@ fn increment_counter(store: &LocalKv) {
 #[test]
 fn no_increment_is_lost() {
     let dir = tempfile::tempdir().unwrap();
-    wait_for_jobs(
-        (0..6)
-            .map(|_| spawn_job("increment", dir.path(), 25))
-            .collect(),
-    );
+    wait_for_jobs((0..6).map(|_| spawn_job("increment", dir.path(), 25)).collect());
 
     let store = LocalKv::open(dir.path()).unwrap();
     assert_eq!(read_number(&store, b"counter"), 150);
@@ -126,11 +119,7 @@ fn no_increment_is_lost_between_threads() {
 #[test]
 fn forty_cold_puts_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    wait_for_jobs(
-        (0..40)
-            .map(|number| spawn_job("put", dir.path(), number))
-            .collect(),
-    );
+    wait_for_jobs((0..40).map(|number| spawn_job("put", dir.path(), number)).collect());
 
     let store = LocalKv::open(dir.path()).unwrap();
     assert_eq!(store.get_prefix(b"key/").unwrap().len(), 40);
@@ -166,10 +155,7 @@ fn a_killed_writer_loses_nothing_it_was_told_of() {
 
         let store = LocalKv::open(dir.path()).unwrap();
         let stored = read_number(&store, b"counter");
-        assert!(
-            stored >= acknowledged,
-            "told of {acknowledged}, found {stored}"
-        );
+        assert!(stored >= acknowledged, "told of {acknowledged}, found {stored}");
         assert_eq!(read_number(&store, b"mirror"), stored, "half a commit");
         last = stored;
     }
@@ -178,29 +164,16 @@ fn a_killed_writer_loses_nothing_it_was_told_of() {
 #[test]
 fn a_lock_held_too_long_names_the_file_and_the_holder() {
     let dir = tempfile::tempdir().unwrap();
-    let store = LocalKv::open(dir.path())
-        .unwrap()
-        .with_lock_timeout(Duration::from_millis(50));
+    let store = LocalKv::open(dir.path()).unwrap().with_lock_timeout(Duration::from_millis(50));
     store.put(b"a", b"").unwrap();
 
     let locked_file = File::open(store.path()).unwrap();
     locked_file.lock().unwrap();
 
-    for error in [
-        store.put(b"b", b"").unwrap_err(),
-        store.get(b"a").unwrap_err(),
-    ] {
+    for error in [store.put(b"b", b"").unwrap_err(), store.get(b"a").unwrap_err()] {
         let error = netpipe_base::Error::from(error);
-        assert!(
-            error
-                .to_string()
-                .contains(&store.path().display().to_string()),
-            "{error}"
-        );
-        assert!(
-            error.to_string().contains(&std::process::id().to_string()),
-            "{error}"
-        );
+        assert!(error.to_string().contains(&store.path().display().to_string()), "{error}");
+        assert!(error.to_string().contains(&std::process::id().to_string()), "{error}");
         assert_eq!(error.hints().len(), 1);
     }
 
@@ -264,12 +237,5 @@ fn a_file_that_was_replaced_is_opened_anew() {
     std::fs::remove_file(store.path()).unwrap();
     assert_eq!(store.get_prefix(b"").unwrap(), []);
     assert_eq!(store.put(b"b", b"").unwrap(), 2);
-    assert_eq!(
-        LocalKv::open(dir.path())
-            .unwrap()
-            .get_prefix(b"")
-            .unwrap()
-            .len(),
-        1
-    );
+    assert_eq!(LocalKv::open(dir.path()).unwrap().get_prefix(b"").unwrap().len(), 1);
 }

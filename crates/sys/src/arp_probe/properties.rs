@@ -40,19 +40,12 @@ fn sample_arp_reply() -> Vec<u8> {
     );
 
     let mut frame = Vec::new();
-    PacketBuilder::ethernet2(SAMPLE_MAC.0, ANY_MAC)
-        .arp(body.unwrap())
-        .write(&mut frame)
-        .unwrap();
+    PacketBuilder::ethernet2(SAMPLE_MAC.0, ANY_MAC).arp(body.unwrap()).write(&mut frame).unwrap();
     frame
 }
 
 fn sample_neighbour_advertisement() -> Vec<u8> {
-    let flags = NeighborAdvertisementHeader {
-        router: false,
-        solicited: true,
-        r#override: true,
-    };
+    let flags = NeighborAdvertisementHeader { router: false, solicited: true, r#override: true };
     let hop_limit = 255;
 
     let mut frame = Vec::new();
@@ -127,10 +120,7 @@ fn reply_parser_agrees_with_etherparse() {
         (sample_neighbour_advertisement(), IpAddr::V6(SAMPLE_IPV6)),
     ] {
         let query = NeighbourQuery::new_dad_probe(ip).build_frame(SAMPLE_MAC);
-        assert_eq!(
-            classify_with_etherparse(&reply),
-            Verdict::Reply(ip, SAMPLE_MAC)
-        );
+        assert_eq!(classify_with_etherparse(&reply), Verdict::Reply(ip, SAMPLE_MAC));
         assert_eq!(classify_with_etherparse(&query), Verdict::NotAReply);
         samples.extend([reply, query]);
     }

@@ -69,19 +69,12 @@ impl Acquisition {
             Some(address) => Purpose::Reboot { address },
             None => Purpose::Discover,
         };
-        let reboot_timeout = if request.stop_on_silence {
-            SERVER_SILENCE_TIMEOUT / 3
-        } else {
-            INIT_REBOOT_TIMEOUT
-        };
+        let reboot_timeout =
+            if request.stop_on_silence { SERVER_SILENCE_TIMEOUT / 3 } else { INIT_REBOOT_TIMEOUT };
         Self {
             request,
             started_at: now,
-            message: ClientMessage {
-                purpose,
-                xid,
-                secs: 0,
-            },
+            message: ClientMessage { purpose, xid, secs: 0 },
             send_at: now,
             retransmit_delay: FIRST_RETRANSMIT_DELAY,
             restart_at: request.previous_address.map(|_| now + reboot_timeout),
@@ -157,11 +150,7 @@ impl Acquisition {
             }
             (Answer::Nak { .. }, _) => {
                 // One refusal is normal, when the previous address is no longer valid.
-                self.restart(if self.was_refused {
-                    now + RETRY_DELAY
-                } else {
-                    now
-                });
+                self.restart(if self.was_refused { now + RETRY_DELAY } else { now });
                 self.was_refused = true;
                 REFUSED.into()
             }

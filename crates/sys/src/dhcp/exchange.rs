@@ -85,10 +85,7 @@ impl Renewal {
     ) -> Result<Option<Dhcp4Lease>> {
         loop {
             match self.schedule.next_step(read_boottime_clock()?) {
-                RenewalStep::Send {
-                    message,
-                    destination,
-                } => {
+                RenewalStep::Send { message, destination } => {
                     // Any other failure is retried, because a link that is down may come up again.
                     let sent =
                         self.send(client_config, &message.encode(client_config), destination);
@@ -120,9 +117,7 @@ impl Renewal {
             None => open_udp_socket(client_config, self.schedule.address())?,
         };
         let socket = self.udp_socket.insert(socket);
-        socket
-            .send_to(message, (destination, SERVER_PORT))
-            .map(drop)
+        socket.send_to(message, (destination, SERVER_PORT)).map(drop)
     }
 }
 
@@ -161,8 +156,7 @@ async fn receive_until(socket: &ClientSocket, time: Duration) -> Result<Option<S
 
 fn read_boottime_clock() -> Result<Duration> {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME);
-    now.map(Duration::from)
-        .or_fail_with(|| "cannot read the clock".into())
+    now.map(Duration::from).or_fail_with(|| "cannot read the clock".into())
 }
 
 /// Sleeps until `CLOCK_BOOTTIME` reaches `time`. A timerfd is used because tokio's timers do not
@@ -173,9 +167,7 @@ async fn sleep_until_boottime(time: Duration) -> Result<()> {
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
     let timer = TimerFd::new(clock, flags).or_fail_with(error_context)?;
     let expiration = Expiration::OneShot(TimeSpec::from_duration(time));
-    timer
-        .set(expiration, TimerSetTimeFlags::TFD_TIMER_ABSTIME)
-        .or_fail_with(error_context)?;
+    timer.set(expiration, TimerSetTimeFlags::TFD_TIMER_ABSTIME).or_fail_with(error_context)?;
 
     let timer = register_async_fd(OwnedFd::from(timer)).or_fail_with(error_context)?;
     timer.readable().await.map(drop).or_fail_with(error_context)

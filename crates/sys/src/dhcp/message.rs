@@ -128,11 +128,7 @@ impl ClientMessage {
             if let Some(name) = &client_config.hostname {
                 append_option(&mut bytes, OPTION_HOSTNAME, name.as_bytes());
             }
-            append_option(
-                &mut bytes,
-                OPTION_PARAMETER_REQUEST_LIST,
-                &PARAMETER_REQUEST_LIST,
-            );
+            append_option(&mut bytes, OPTION_PARAMETER_REQUEST_LIST, &PARAMETER_REQUEST_LIST);
         }
 
         bytes.push(OPTION_END);
@@ -194,10 +190,7 @@ impl ServerReply {
             DHCPNAK => Answer::Nak { server: server_id },
             kind => unusable(format!("sent a message of type {kind}")),
         };
-        Some(Self {
-            xid: word_at(XID_FIELD)?,
-            answer,
-        })
+        Some(Self { xid: word_at(XID_FIELD)?, answer })
     }
 }
 
@@ -213,11 +206,7 @@ fn parse_lease(
     // The defaults are from RFC 2131 section 4.4.5. They also replace timers that are out of order.
     let default_renew = seconds / 2;
     let default_rebind = (u64::from(seconds) * 7 / 8) as u32;
-    let timer = |code| {
-        options
-            .be_u32(code)
-            .filter(|secs| (1..seconds).contains(secs))
-    };
+    let timer = |code| options.be_u32(code).filter(|secs| (1..seconds).contains(secs));
     let given = (
         timer(OPTION_RENEWAL_TIME).unwrap_or(default_renew),
         timer(OPTION_REBINDING_TIME).unwrap_or(default_rebind),
@@ -272,12 +261,7 @@ mod tests {
         let server = Ipv4Addr::new(10, 9, 0, 1);
         let rows: [(Purpose, u8, bool, &[u8]); 6] = [
             (Purpose::Discover, 1, false, &[12, 55]),
-            (
-                Purpose::Select { address, server },
-                3,
-                false,
-                &[50, 54, 12, 55],
-            ),
+            (Purpose::Select { address, server }, 3, false, &[50, 54, 12, 55]),
             (Purpose::Reboot { address }, 3, false, &[50, 12, 55]),
             (Purpose::Extend { address }, 3, true, &[12, 55]),
             (Purpose::Decline { address, server }, 4, false, &[50, 54]),
@@ -339,10 +323,9 @@ mod tests {
 
     #[test]
     fn a_missing_or_short_lease_time_is_described() {
-        for (times, flaw) in [
-            (&[][..], "without a lease time"),
-            (&[1], "for 1 s, which is too short to renew"),
-        ] {
+        for (times, flaw) in
+            [(&[][..], "without a lease time"), (&[1], "for 1 s, which is too short to renew")]
+        {
             let expected = format!("server 10.9.0.1 gave 10.9.0.70 {flaw}");
             assert_eq!(parse_ack(times), Answer::Unusable(expected));
         }

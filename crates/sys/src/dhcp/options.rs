@@ -164,9 +164,7 @@ fn take_classless_route(bytes: &mut &[u8]) -> Option<ClasslessRoute> {
     // The omitted octets are zero. A prefix length above 32 would need more than four octets, and
     // makes `get_mut` fail.
     let mut destination = [0_u8; 4];
-    destination
-        .get_mut(..octet_count)?
-        .copy_from_slice(significant_octets);
+    destination.get_mut(..octet_count)?.copy_from_slice(significant_octets);
     *bytes = rest;
     Some((destination.into(), prefix_length, router.into()))
 }
@@ -227,11 +225,7 @@ fn parse_label_run(bytes: &[u8], mut offset: usize) -> Option<LabelRun<'_>> {
         // two-byte pointer.
         match *bytes.get(offset)? {
             0 => {
-                return Some(LabelRun {
-                    labels,
-                    end: offset + 1,
-                    pointer: None,
-                });
+                return Some(LabelRun { labels, end: offset + 1, pointer: None });
             }
             length @ 1..=MAX_LABEL_BYTES => {
                 let label = bytes.get(offset + 1..=offset + usize::from(length))?;
@@ -241,11 +235,7 @@ fn parse_label_run(bytes: &[u8], mut offset: usize) -> Option<LabelRun<'_>> {
             high @ POINTER_MARK.. => {
                 let low = *bytes.get(offset + 1)?;
                 let target = u16::from_be_bytes([high & !POINTER_MARK, low]);
-                return Some(LabelRun {
-                    labels,
-                    end: offset + 2,
-                    pointer: Some(target.into()),
-                });
+                return Some(LabelRun { labels, end: offset + 2, pointer: Some(target.into()) });
             }
             _ => return None,
         }
@@ -289,10 +279,7 @@ mod tests {
     #[test]
     fn search_domains_follow_compression_pointers() {
         let bytes = b"\x03lan\x04test\x00\x03eng\xc0\x00\x01a\xc0\x04\x00";
-        assert_eq!(
-            parse_domain_search_list(bytes),
-            ["lan.test", "eng.lan.test", "a.test"]
-        );
+        assert_eq!(parse_domain_search_list(bytes), ["lan.test", "eng.lan.test", "a.test"]);
         // Malformed names: pointers that loop, a pointer that points forward, and a truncated
         // label.
         for malformed in [&b"\xc0\x00"[..], b"\x01a\xc0\x00", b"\xc0\x09", b"\x05ab"] {

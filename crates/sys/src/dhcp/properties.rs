@@ -18,10 +18,7 @@ fn leases_round_trip_through_an_ack() {
     netpipe_fuzz::fuzz_generated(400, &|generator| {
         let lease = gen_lease(generator);
         let message = encode_lease_as_ack(&lease, generator);
-        assert_eq!(
-            ServerReply::parse(&message).unwrap().answer,
-            Answer::Ack(lease)
-        );
+        assert_eq!(ServerReply::parse(&message).unwrap().answer, Answer::Ack(lease));
     });
 }
 
@@ -41,11 +38,7 @@ fn damaged_messages_yield_only_valid_leases() {
 
         assert!(0 < lease.renew && lease.renew < lease.rebind && lease.rebind < lease.seconds);
         let routes = lease.routes.unwrap_or_default();
-        assert!(
-            routes
-                .iter()
-                .all(|(_, prefix_length, _)| *prefix_length <= 32)
-        );
+        assert!(routes.iter().all(|(_, prefix_length, _)| *prefix_length <= 32));
         // A route takes at least 5 bytes, a name server 4, and a search domain 2.
         let min_encoded_bytes = 5 * routes.len() + 4 * lease.dns.len() + 2 * lease.search.len();
         assert!(min_encoded_bytes <= message.len());
@@ -88,10 +81,7 @@ fn client_requests_round_trip() {
             client_config.hostname.unwrap_or_default()
         );
         let client_id = options.bytes(option::CLIENT_ID).unwrap().split_first();
-        assert_eq!(
-            client_id,
-            Some((&client_config.id.type_byte(), client_config.id.value()))
-        );
+        assert_eq!(client_id, Some((&client_config.id.type_byte(), client_config.id.value())));
     });
 }
 
@@ -195,10 +185,7 @@ fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> V
         (option::REBINDING_TIME, lease.rebind.to_be_bytes().into()),
         (option::ROUTERS, octets(&lease.routers)),
         (option::NAME_SERVERS, octets(&lease.dns)),
-        (
-            option::SEARCH_LIST,
-            encode_domain_search_list(&lease.search),
-        ),
+        (option::SEARCH_LIST, encode_domain_search_list(&lease.search)),
     ];
     if let Some(mtu) = lease.mtu {
         options.push((option::MTU, mtu.to_be_bytes().into()));
@@ -209,12 +196,8 @@ fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> V
     if let Some(routes) = &lease.routes {
         let encoded_routes = routes.iter().flat_map(|(destination, length, router)| {
             let significant_octets = usize::from(length.div_ceil(8));
-            [
-                &[*length][..],
-                &destination.octets()[..significant_octets],
-                &router.octets()[..],
-            ]
-            .concat()
+            [&[*length][..], &destination.octets()[..significant_octets], &router.octets()[..]]
+                .concat()
         });
         let code =
             generator.pick_one(&[option::CLASSLESS_ROUTES, option::MICROSOFT_CLASSLESS_ROUTES]);
@@ -259,16 +242,8 @@ struct OverflowField {
     capacity: usize,
 }
 
-const SNAME_FIELD: OverflowField = OverflowField {
-    overload_bit: 2,
-    offset: 44,
-    capacity: 64,
-};
-const FILE_FIELD: OverflowField = OverflowField {
-    overload_bit: 1,
-    offset: 108,
-    capacity: 128,
-};
+const SNAME_FIELD: OverflowField = OverflowField { overload_bit: 2, offset: 44, capacity: 64 };
+const FILE_FIELD: OverflowField = OverflowField { overload_bit: 1, offset: 108, capacity: 128 };
 
 /// Removes a random number of the last `parts`, as far as they fit into a field of `capacity` bytes
 /// together with an end option. Returns them concatenated, in their order.

@@ -166,11 +166,7 @@ impl Dhcp4RenewalClient {
     }
 
     async fn run_until_event(&mut self) -> Result<DhcpClientEvent> {
-        let Self {
-            client_config,
-            socket,
-            state,
-        } = self;
+        let Self { client_config, socket, state } = self;
         let lease = loop {
             match state {
                 Dhcp4ClientState::Bound(renewal) => {
@@ -203,10 +199,8 @@ pub fn renew_lease_now(
     let renew_secs = 0;
     let rebind_secs = 2;
     let give_up_secs = 4;
-    let binding = Dhcp4Binding {
-        remaining_secs: (renew_secs, rebind_secs, give_up_secs),
-        ..*binding
-    };
+    let binding =
+        Dhcp4Binding { remaining_secs: (renew_secs, rebind_secs, give_up_secs), ..*binding };
 
     let mut renewal = Renewal::new(&binding)?;
     run_exchange(client_config, interrupt, async |socket| {

@@ -14,10 +14,7 @@ const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RenewalStep {
-    Send {
-        message: ClientMessage,
-        destination: Ipv4Addr,
-    },
+    Send { message: ClientMessage, destination: Ipv4Addr },
     ListenUntil(Duration),
     Expire,
 }
@@ -80,16 +77,11 @@ impl RenewalSchedule {
 
         let elapsed = now.saturating_sub(self.renew_at);
         let message = ClientMessage {
-            purpose: Purpose::Extend {
-                address: self.binding.address,
-            },
+            purpose: Purpose::Extend { address: self.binding.address },
             xid: self.xid,
             secs: elapsed.as_secs().try_into().unwrap_or(u16::MAX),
         };
-        RenewalStep::Send {
-            message,
-            destination,
-        }
+        RenewalStep::Send { message, destination }
     }
 
     /// Returns `None` for a reply that leaves the lease as it is.
@@ -117,11 +109,8 @@ mod tests {
 
     /// Returns the second and the destination of each request, if nobody answers.
     fn list_requests(remaining_secs: (u32, u32, u32)) -> Vec<(u64, Ipv4Addr)> {
-        let binding = Dhcp4Binding {
-            address: Ipv4Addr::new(10, 9, 0, 70),
-            server: SERVER,
-            remaining_secs,
-        };
+        let binding =
+            Dhcp4Binding { address: Ipv4Addr::new(10, 9, 0, 70), server: SERVER, remaining_secs };
         let mut now = Duration::ZERO;
         let mut schedule = RenewalSchedule::new(&binding, 7, now);
         let mut requests = Vec::new();
@@ -142,18 +131,12 @@ mod tests {
     fn each_request_waits_half_of_its_phase_and_at_least_a_minute() {
         let renewals = [400, 550, 625, 685].map(|second| (second, SERVER));
         let rebindings = [700, 760].map(|second| (second, ANY));
-        assert_eq!(
-            list_requests((400, 700, 800)),
-            [&renewals[..], &rebindings].concat()
-        );
+        assert_eq!(list_requests((400, 700, 800)), [&renewals[..], &rebindings].concat());
     }
 
     #[test]
     fn an_overdue_lease_is_rebound_at_short_intervals() {
         let seconds = [0, 3, 9, 21, 45, 93, 153];
-        assert_eq!(
-            list_requests((0, 0, 200)),
-            seconds.map(|second| (second, ANY))
-        );
+        assert_eq!(list_requests((0, 0, 200)), seconds.map(|second| (second, ANY)));
     }
 }

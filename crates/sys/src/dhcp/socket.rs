@@ -94,11 +94,7 @@ pub(super) fn build_ethernet_frame(mac: Mac, path: FramePath, message: &[u8]) ->
     const TIME_TO_LIVE: u8 = 64;
 
     let builder = PacketBuilder::ethernet2(mac.0, path.next_hop.0)
-        .ipv4(
-            path.source.octets(),
-            path.destination.octets(),
-            TIME_TO_LIVE,
-        )
+        .ipv4(path.source.octets(), path.destination.octets(), TIME_TO_LIVE)
         .udp(CLIENT_PORT, SERVER_PORT);
     let mut frame = Vec::with_capacity(builder.size(message.len()));
     // Writing into a vector cannot fail.

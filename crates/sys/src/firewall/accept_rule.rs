@@ -35,13 +35,7 @@ impl ForwardAcceptRule {
         chain: IptablesChainName,
         subject: AcceptRuleMatch,
     ) -> Self {
-        Self {
-            family,
-            backend,
-            table: IptablesFilterTable::Filter,
-            chain,
-            subject,
-        }
+        Self { family, backend, table: IptablesFilterTable::Filter, chain, subject }
     }
 
     /// Returns whether both rules accept the same packets in the same backend. Their chains may
@@ -152,10 +146,7 @@ impl AcceptRuleMatch {
                 ["-i", bridge, "-o", bridge].map(str::to_owned).to_vec()
             }
             Self::Route(subnet, direction) => {
-                vec![
-                    direction.iptables_address_flag().to_owned(),
-                    subnet.to_string(),
-                ]
+                vec![direction.iptables_address_flag().to_owned(), subnet.to_string()]
             }
             Self::Nat(flow) => flow.iptables_match_args(),
         }
@@ -303,62 +294,36 @@ mod tests {
         chain: IptablesChainName,
     ) -> BridgeAcceptRule {
         let bridge = IptablesSafeBridgeName::new("br0").unwrap();
-        BridgeAcceptRule {
-            family,
-            backend,
-            table: IptablesFilterTable::Filter,
-            chain,
-            bridge,
-        }
+        BridgeAcceptRule { family, backend, table: IptablesFilterTable::Filter, chain, bridge }
     }
 
     #[test]
     fn shows_the_command_it_equals() {
-        let nft = sample_bridge_rule(
-            IpFamily::V4,
-            FirewallBackend::Nft,
-            IptablesChainName::DockerUser,
-        );
+        let nft =
+            sample_bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::DockerUser);
         assert_eq!(
             nft.to_string(),
             "iptables -A DOCKER-USER -i br0 -o br0 -m comment --comment netpipe:br0 -j ACCEPT"
         );
 
-        let legacy = sample_bridge_rule(
-            IpFamily::V6,
-            FirewallBackend::Legacy,
-            IptablesChainName::Forward,
-        );
-        assert!(
-            legacy
-                .to_string()
-                .starts_with("ip6tables-legacy -A FORWARD -i br0 ")
-        );
+        let legacy =
+            sample_bridge_rule(IpFamily::V6, FirewallBackend::Legacy, IptablesChainName::Forward);
+        assert!(legacy.to_string().starts_with("ip6tables-legacy -A FORWARD -i br0 "));
     }
 
     #[test]
     fn a_record_cannot_smuggle_an_option_in() {
-        let rule = sample_bridge_rule(
-            IpFamily::V6,
-            FirewallBackend::Nft,
-            IptablesChainName::DockerUser,
-        );
+        let rule =
+            sample_bridge_rule(IpFamily::V6, FirewallBackend::Nft, IptablesChainName::DockerUser);
 
         let json = serde_json::to_string(&rule).unwrap();
         assert_eq!(
             json,
             r#"{"family":"v6","backend":"nft","table":"filter","chain":"DOCKER-USER","bridge":"br0"}"#
         );
-        assert_eq!(
-            serde_json::from_str::<BridgeAcceptRule>(&json).unwrap(),
-            rule
-        );
+        assert_eq!(serde_json::from_str::<BridgeAcceptRule>(&json).unwrap(), rule);
 
-        for (from, to) in [
-            ("DOCKER-USER", "--modprobe=/tmp/x"),
-            ("br0", "-j"),
-            ("filter", "nat"),
-        ] {
+        for (from, to) in [("DOCKER-USER", "--modprobe=/tmp/x"), ("br0", "-j"), ("filter", "nat")] {
             assert!(serde_json::from_str::<BridgeAcceptRule>(&json.replace(from, to)).is_err());
         }
     }

@@ -44,10 +44,7 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
         NftExpr::Accept.encode(list);
     });
 
-    body.put(
-        NFTA_RULE_USERDATA,
-        &encode_userdata_comment(&subject.owner_comment()),
-    );
+    body.put(NFTA_RULE_USERDATA, &encode_userdata_comment(&subject.owner_comment()));
 }
 
 /// Encodes a match of the input or output link's name. A trailing `*` in `name` makes it a prefix
@@ -83,10 +80,7 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
     }
 
     // The comment is in the rule's user data, or failing that in a `comment` match.
-    let mark = rule
-        .find(NFTA_RULE_USERDATA)
-        .and_then(parse_userdata_comment)
-        .or(parser.comment)?;
+    let mark = rule.find(NFTA_RULE_USERDATA).and_then(parse_userdata_comment).or(parser.comment)?;
     let subject = parser.matched_traffic()?;
     (parser.accepts && mark == subject.owner_comment()).then_some((handle, subject))
 }
@@ -142,9 +136,7 @@ impl<'a> AcceptRuleParser<'a> {
             if input != output {
                 return None;
             }
-            return Some(AcceptRuleMatch::Bridge(
-                IptablesSafeBridgeName::new(input?).ok()?,
-            ));
+            return Some(AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(input?).ok()?));
         };
 
         // A route's rule matches just a subnet. A NAT subnet's rule also matches a link on the same
@@ -241,11 +233,7 @@ impl<'a> AcceptRuleParser<'a> {
 
         match self.loaded.take()? {
             LoadedRegister::Meta(key) => self.consume_ifname_cmp(key, value),
-            LoadedRegister::Header {
-                offset,
-                length,
-                bits,
-            } => {
+            LoadedRegister::Header { offset, length, bits } => {
                 if value.len() != length as usize {
                     return None;
                 }
@@ -332,9 +320,7 @@ fn parse_subnet_match(
 
 fn pad_with_zeros<const N: usize>(prefix_bytes: &[u8]) -> Option<[u8; N]> {
     let mut padded = [0; N];
-    padded
-        .get_mut(..prefix_bytes.len())?
-        .copy_from_slice(prefix_bytes);
+    padded.get_mut(..prefix_bytes.len())?.copy_from_slice(prefix_bytes);
     Some(padded)
 }
 
@@ -380,13 +366,7 @@ mod tests {
 
     #[test]
     fn knows_the_rules_of_its_routes() {
-        for subnet in [
-            "10.2.0.0/24",
-            "10.2.0.0/22",
-            "128.0.0.0/1",
-            "10.2.3.4/32",
-            "fd02::/61",
-        ] {
+        for subnet in ["10.2.0.0/24", "10.2.0.0/22", "128.0.0.0/1", "10.2.3.4/32", "fd02::/61"] {
             for direction in MatchDirection::BOTH {
                 let subject = route_traffic(subnet, direction);
                 assert_eq!(round_trip_rule(&subject, |_| {}), Some(subject));
@@ -415,10 +395,7 @@ mod tests {
         for offset in 0..encode_rule_with_handle(&subject).len() {
             for value in 0..=u8::MAX {
                 let parsed = round_trip_bridge_rule("br0", |bytes| bytes[offset] = value);
-                assert!(
-                    matches!(parsed.as_deref(), None | Some("br0")),
-                    "byte {offset} = {value}"
-                );
+                assert!(matches!(parsed.as_deref(), None | Some("br0")), "byte {offset} = {value}");
             }
         }
     }

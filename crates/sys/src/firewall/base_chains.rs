@@ -74,9 +74,7 @@ fn query_chain_policy(
 
 /// Returns a chain's policy, or `None` unless it is a base chain on the forward hook.
 fn parse_forward_policy(chain: AttributeReader<'_>) -> Option<ChainPolicy> {
-    let hook = chain
-        .find_nested(NFTA_CHAIN_HOOK)?
-        .find_be32(NFTA_HOOK_HOOKNUM)?;
+    let hook = chain.find_nested(NFTA_CHAIN_HOOK)?.find_be32(NFTA_HOOK_HOOKNUM)?;
     if hook != HOOK_FORWARD {
         return None;
     }
@@ -120,10 +118,7 @@ pub(super) fn list_foreign_tables(
     let parse = |family, table: AttributeReader<'_>| {
         let is_active = table.find_be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
         let name = table.find_str(NFTA_TABLE)?;
-        let sees_ip = matches!(
-            family,
-            NFPROTO_INET | NFPROTO_BRIDGE | NFPROTO_IPV4 | NFPROTO_IPV6
-        );
+        let sees_ip = matches!(family, NFPROTO_INET | NFPROTO_BRIDGE | NFPROTO_IPV4 | NFPROTO_IPV6);
         let is_listed = is_active && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
         is_listed.then(|| (nfproto_to_nft_family_name(family), name.to_owned()))
     };
@@ -141,9 +136,7 @@ pub(super) fn list_foreign_base_chains(nf: &mut NfnetlinkSocket) -> KernelResult
             family,
             table,
             name: chain.find_str(NFTA_CHAIN_NAME)?.to_owned(),
-            hook: chain
-                .find_nested(NFTA_CHAIN_HOOK)?
-                .find_be32(NFTA_HOOK_HOOKNUM)?,
+            hook: chain.find_nested(NFTA_CHAIN_HOOK)?.find_be32(NFTA_HOOK_HOOKNUM)?,
             drops: chain.find_be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
         })
     };

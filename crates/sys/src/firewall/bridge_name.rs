@@ -47,10 +47,7 @@ fn invalid_name_reason(name: &str) -> Option<&'static str> {
     if name == "." || name == ".." {
         return Some("it is a directory's name");
     }
-    if name
-        .chars()
-        .any(|c| c == '/' || c == ':' || c.is_whitespace() || c.is_control())
-    {
+    if name.chars().any(|c| c == '/' || c == ':' || c.is_whitespace() || c.is_control()) {
         return Some("it has a slash, a colon, a space or a control character");
     }
 
@@ -88,9 +85,9 @@ mod tests {
     #[test]
     fn refuses_names_a_rule_would_misread() {
         let too_long = "a".repeat(16);
-        for invalid_name in [
-            "", ".", "..", "a/b", "a b", "a\tb", "a\u{a0}b", "a\0", "-j", "!x", "br+", "*",
-        ] {
+        for invalid_name in
+            ["", ".", "..", "a/b", "a b", "a\tb", "a\u{a0}b", "a\0", "-j", "!x", "br+", "*"]
+        {
             assert!(
                 IptablesSafeBridgeName::new(invalid_name).is_err(),
                 "{invalid_name:?} was accepted"
@@ -99,10 +96,7 @@ mod tests {
         assert!(IptablesSafeBridgeName::new(&too_long).is_err());
 
         for valid_name in ["br0", "br-1a2b3c", "a+b", "lan.10", &too_long[1..]] {
-            assert!(
-                IptablesSafeBridgeName::new(valid_name).is_ok(),
-                "{valid_name:?} was refused"
-            );
+            assert!(IptablesSafeBridgeName::new(valid_name).is_ok(), "{valid_name:?} was refused");
         }
     }
 }

@@ -32,16 +32,8 @@ impl ConntrackHelper {
     /// The supported helpers. The SIP helper is omitted, because it breaks phones that handle NAT
     /// themselves.
     const ALL: [Self; 2] = [
-        Self {
-            name: "ftp",
-            transport: L4Protocol::Tcp,
-            port: 21,
-        },
-        Self {
-            name: "tftp",
-            transport: L4Protocol::Udp,
-            port: 69,
-        },
+        Self { name: "ftp", transport: L4Protocol::Tcp, port: 21 },
+        Self { name: "tftp", transport: L4Protocol::Udp, port: 69 },
     ];
 
     /// Lists the helpers whose kernel module is loaded, or all helpers on a kernel without module

@@ -40,14 +40,8 @@ impl DropRule {
 /// Lists the drop and reject rules that have a counter, in the calling thread's network namespace.
 pub fn list_counted_drop_rules() -> Result<Vec<DropRule>> {
     let error_context = || "cannot list the nf_tables rules".to_owned();
-    let result = NfnetlinkSocket::open().and_then(|mut nf| {
-        nf.dump(
-            NFT_MSG_GETRULE,
-            ALL_FAMILIES,
-            no_attributes,
-            parse_drop_rule,
-        )
-    });
+    let result = NfnetlinkSocket::open()
+        .and_then(|mut nf| nf.dump(NFT_MSG_GETRULE, ALL_FAMILIES, no_attributes, parse_drop_rule));
     match result {
         Err(error) if is_nftables_unsupported(&error) => Ok(Vec::new()),
         result => result.or_fail_with(error_context),
@@ -73,14 +67,9 @@ pub fn rules_with_new_drops(
 fn is_drop_expression(name: &str, data: Option<AttributeReader<'_>>) -> Option<bool> {
     match name {
         "reject" => Some(true),
-        "target" => Some(matches!(
-            data?.find_str(NFTA_TARGET_NAME),
-            Some("REJECT" | "DROP")
-        )),
+        "target" => Some(matches!(data?.find_str(NFTA_TARGET_NAME), Some("REJECT" | "DROP"))),
         "immediate" => {
-            let verdict = data?
-                .find_nested(NFTA_IMMEDIATE_DATA)?
-                .find_nested(NFTA_DATA_VERDICT);
+            let verdict = data?.find_nested(NFTA_IMMEDIATE_DATA)?.find_nested(NFTA_DATA_VERDICT);
             let code = verdict.and_then(|verdict| verdict.find_be32(NFTA_VERDICT_CODE));
             Some(code == Some(NF_DROP))
         }

@@ -65,11 +65,8 @@ impl ForwardChainEntry {
         target: Option<&str>,
         blocking_rule: ForeignBlockingRule,
     ) -> Option<Self> {
-        let is_engine_chain = |name: &str| {
-            ENGINE_CHAIN_PREFIXES
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
-        };
+        let is_engine_chain =
+            |name: &str| ENGINE_CHAIN_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         // The order matters: `DOCKER-USER` has the prefix of an engine's chain, but holds the
         // administrator's rules. Whatever is not known to be harmless, such as `DROP` or a user's
         // own chain, may block.
@@ -167,17 +164,11 @@ pub(super) fn is_own_rule_after_blockers(
     subject: &AcceptRuleMatch,
 ) -> bool {
     for (position, rule) in rules.iter().enumerate() {
-        if let ForwardChainEntry::Own {
-            chain,
-            subject: own_subject,
-            ..
-        } = rule
+        if let ForwardChainEntry::Own { chain, subject: own_subject, .. } = rule
             && own_subject == subject
         {
             let later_rules = &rules[position + 1..];
-            return !later_rules
-                .iter()
-                .any(|later| is_bypassed_blocker(later, *chain, subject));
+            return !later_rules.iter().any(|later| is_bypassed_blocker(later, *chain, subject));
         }
     }
     false
@@ -265,9 +256,7 @@ impl<'a> ForeignRuleParser<'a> {
 pub(super) fn find_verdict_attribute(
     immediate: AttributeReader<'_>,
 ) -> Option<AttributeReader<'_>> {
-    immediate
-        .find_nested(NFTA_IMMEDIATE_DATA)?
-        .find_nested(NFTA_DATA_VERDICT)
+    immediate.find_nested(NFTA_IMMEDIATE_DATA)?.find_nested(NFTA_DATA_VERDICT)
 }
 
 /// Converts a verdict to its iptables target name. Returns `None` for a verdict such as drop, which
@@ -310,10 +299,7 @@ mod tests {
             assert!(classify(target).is_none(), "{target}");
         }
         for target in ["DROP", "REJECT", "my-chain"] {
-            assert!(
-                matches!(classify(target), Some(ForwardChainEntry::Foreign(_))),
-                "{target}"
-            );
+            assert!(matches!(classify(target), Some(ForwardChainEntry::Foreign(_))), "{target}");
         }
     }
 
@@ -340,18 +326,11 @@ mod tests {
             (vec![own_rule(), foreign_rule(any_input)], false),
             (vec![own_rule(), foreign_rule("br+")], false),
             (vec![own_rule(), foreign_rule("br0")], false),
-            (
-                vec![own_rule(), foreign_rule("br01"), foreign_rule("eth+")],
-                true,
-            ),
+            (vec![own_rule(), foreign_rule("br01"), foreign_rule("eth+")], true),
             // Only the position of netpipe's first rule counts.
             (vec![own_rule(), foreign_rule(any_input), own_rule()], false),
         ] {
-            assert_eq!(
-                is_own_rule_after_blockers(&rules, &subject),
-                expected,
-                "{rules:?}"
-            );
+            assert_eq!(is_own_rule_after_blockers(&rules, &subject), expected, "{rules:?}");
         }
 
         // The jump to DOCKER-USER must come before netpipe's rule, unless that rule is in

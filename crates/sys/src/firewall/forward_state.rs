@@ -35,9 +35,7 @@ impl ForwardFilterState {
         let families = IpFamily::ALL
             .into_iter()
             .map(|family| read_policy_and_br_netfilter(family, &links, &mut nft));
-        Ok(Self {
-            families: families.collect::<Result<_>>()?,
-        })
+        Ok(Self { families: families.collect::<Result<_>>()? })
     }
 }
 
@@ -98,10 +96,8 @@ fn read_policy_and_br_netfilter(
     links: &[Link],
     nft: &mut NftBackend,
 ) -> Result<IpFamilyFilterState> {
-    let mut filters: Vec<FilterTableForwardPolicy> = nft
-        .read_filter_forward_policy(family)?
-        .into_iter()
-        .collect();
+    let mut filters: Vec<FilterTableForwardPolicy> =
+        nft.read_filter_forward_policy(family)?.into_iter().collect();
     let mut unread = None;
     match iptables_legacy::read_forward_policy_and_rules(family) {
         Ok(Some(legacy)) => filters.push(legacy.filter),

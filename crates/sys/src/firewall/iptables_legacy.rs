@@ -47,9 +47,7 @@ pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
         IpFamily::V6 => "/proc/thread-self/net/ip6_tables_names",
     };
     match procfile::read(path) {
-        Ok(names) => Ok(names
-            .lines()
-            .any(|name| name == IptablesFilterTable::Filter.as_str())),
+        Ok(names) => Ok(names.lines().any(|name| name == IptablesFilterTable::Filter.as_str())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(Error::failed(format!("cannot read {path}"))
             .with_cause(error)
@@ -81,12 +79,7 @@ pub(super) fn dump_filter_table(family: IpFamily) -> Result<Option<String>> {
         run_iptables(&save, &[], TableChoice::Filter, LockFile::Default)
     } else {
         let private_lock = LockFile::At("/proc/self/comm".into());
-        run_iptables(
-            &program,
-            &["-S".to_owned()],
-            TableChoice::Filter,
-            private_lock,
-        )
+        run_iptables(&program, &["-S".to_owned()], TableChoice::Filter, private_lock)
     };
     listing.map(Some)
 }
@@ -103,13 +96,7 @@ pub(super) fn dump_ipv4_nat_table() -> Option<String> {
 
     let save = format!("{}-save", find_iptables_binary(IpFamily::V4)?.display());
     let args = [NAT_TABLE_ARG.into()];
-    run_iptables(
-        save.as_ref(),
-        &args,
-        TableChoice::NamedInArgs,
-        LockFile::Default,
-    )
-    .ok()
+    run_iptables(save.as_ref(), &args, TableChoice::NamedInArgs, LockFile::Default).ok()
 }
 
 /// Lists netpipe's own legacy rules. Without `iptables-legacy` the list is empty, because netpipe
@@ -121,11 +108,7 @@ pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAccep
 
     let entries =
         read_forward_policy_and_rules(family)?.map_or(Vec::new(), |snapshot| snapshot.entries);
-    Ok(foreign_rules::select_own_rules(
-        entries,
-        family,
-        FirewallBackend::Legacy,
-    ))
+    Ok(foreign_rules::select_own_rules(entries, family, FirewallBackend::Legacy))
 }
 
 /// Appends the rule to its chain and deletes netpipe's earlier rules for the same traffic. Does
@@ -166,11 +149,7 @@ pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
         if let Err(error) = delete_rule(rule) {
             // Ignore the error if another process has deleted the rule since it was listed.
             let is_still_installed = list_own_accept_rules(rule.family)?.contains(rule);
-            return if is_still_installed {
-                Err(error)
-            } else {
-                Ok(())
-            };
+            return if is_still_installed { Err(error) } else { Ok(()) };
         }
     }
     Ok(())
@@ -230,11 +209,7 @@ pub(super) fn parse_forward_policy_and_rules(
     // listing.
     let mut entries = Vec::new();
     for chain in IptablesChainName::ALL {
-        entries.extend(
-            listing
-                .lines()
-                .filter_map(|line| parse_chain_entry(family, chain, line)),
-        );
+        entries.extend(listing.lines().filter_map(|line| parse_chain_entry(family, chain, line)));
     }
 
     ForwardRulesSnapshot { filter, entries }
@@ -265,11 +240,9 @@ fn parse_chain_entry(
     let options = strip_append_command(line, chain)?;
     match parse_own_rule(family, line) {
         // Legacy rules have no handles.
-        Some(rule) => Some(ForwardChainEntry::Own {
-            chain: rule.chain,
-            handle: 0,
-            subject: rule.subject,
-        }),
+        Some(rule) => {
+            Some(ForwardChainEntry::Own { chain: rule.chain, handle: 0, subject: rule.subject })
+        }
         None => parse_foreign_rule(options),
     }
 }
@@ -279,9 +252,7 @@ fn parse_chain_entry(
 fn parse_foreign_rule(options: &str) -> Option<ForwardChainEntry> {
     // The target follows the last `-j` (jump) or `-g` (goto). Searching from the end skips such
     // text inside a comment.
-    let (_, after_jump) = options
-        .rsplit_once(" -j ")
-        .or_else(|| options.rsplit_once(" -g "))?;
+    let (_, after_jump) = options.rsplit_once(" -j ").or_else(|| options.rsplit_once(" -g "))?;
     let target = after_jump.split(' ').next();
 
     // iptables lists the interfaces before any `-m` module match.
@@ -370,9 +341,7 @@ fn require_iptables_binary(family: IpFamily) -> Result<PathBuf> {
         Error::failed(format!(
             "{family} has rules in a legacy filter table, but there is no {name}-legacy program"
         ))
-        .with_hint(format!(
-            "install {name}-legacy, or leave the firewall alone with --no-firewall"
-        ))
+        .with_hint(format!("install {name}-legacy, or leave the firewall alone with --no-firewall"))
     })
 }
 
@@ -417,13 +386,8 @@ fn run_iptables(
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
 
-    let stderr = String::from_utf8_lossy(&output.stderr)
-        .trim()
-        .replace('\n', "; ");
-    Err(Error::failed(format!(
-        "`{command_line}` failed ({}): {stderr}",
-        output.status
-    )))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    Err(Error::failed(format!("`{command_line}` failed ({}): {stderr}", output.status)))
 }
 
 /// Returns the path of the host's xtables lock, or `None` if this process shares the host's /run.
@@ -464,9 +428,7 @@ fn is_iptables_nft(program: &Path) -> bool {
         .arg("-V")
         .stdin(Stdio::null())
         .output()
-        .map_or(true, |output| {
-            String::from_utf8_lossy(&output.stdout).contains("nf_tables")
-        })
+        .map_or(true, |output| String::from_utf8_lossy(&output.stdout).contains("nf_tables"))
 }
 
 #[cfg(test)]
@@ -476,9 +438,7 @@ mod tests {
     #[test]
     fn a_rule_that_may_stop_packets_is_known_by_its_interfaces() {
         let parse_interfaces = |rule: &str| {
-            let entry = parse_forward_policy_and_rules(IpFamily::V4, rule)
-                .entries
-                .pop()?;
+            let entry = parse_forward_policy_and_rules(IpFamily::V4, rule).entries.pop()?;
             match entry {
                 ForwardChainEntry::Foreign(foreign_rule) => {
                     Some((foreign_rule.input, foreign_rule.output))
@@ -494,10 +454,7 @@ mod tests {
                 "-A FORWARD -s 10.0.0.5/32 -i br0 ! -o br0 -m comment --comment \"-o x -j RETURN\" -j REJECT",
                 Some((interface("br0"), None)),
             ),
-            (
-                "-A DOCKER-USER -o eth+ -g mine",
-                Some((None, interface("eth+"))),
-            ),
+            ("-A DOCKER-USER -o eth+ -g mine", Some((None, interface("eth+")))),
             ("-A FORWARD -i br0 -j ACCEPT", None),
             ("-A FORWARD -j DOCKER-FORWARD", None),
             ("-A FORWARD -i br0", None),
@@ -545,10 +502,8 @@ mod tests {
             IpFamily::V4,
             FirewallBackend::Legacy,
         );
-        let marks: Vec<_> = own_rules
-            .iter()
-            .map(|rule| (rule.chain, rule.subject.owner_comment()))
-            .collect();
+        let marks: Vec<_> =
+            own_rules.iter().map(|rule| (rule.chain, rule.subject.owner_comment())).collect();
         let expected = |chain, mark: &str| (chain, mark.to_owned());
         assert_eq!(
             marks,

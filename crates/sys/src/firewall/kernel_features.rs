@@ -42,12 +42,7 @@ struct TestRule {
 
 impl TestRule {
     fn filter(family: NftFamily, hook: NfHook, expression: NftExpr) -> Self {
-        Self {
-            expression,
-            family,
-            hook,
-            is_nat: false,
-        }
+        Self { expression, family, hook, is_nat: false }
     }
 
     fn inet_input(expression: NftExpr) -> Self {
@@ -55,12 +50,7 @@ impl TestRule {
     }
 
     fn nat(hook: NfHook, expression: NftExpr) -> Self {
-        Self {
-            expression,
-            family: NftFamily::Inet,
-            hook,
-            is_nat: true,
-        }
+        Self { expression, family: NftFamily::Inet, hook, is_nat: true }
     }
 }
 
@@ -70,13 +60,8 @@ const CONNECTION_GROUPS: &str = "groups";
 
 impl NftFeature {
     /// The features that netpipe requires. All the others depend on the first, `Tables`.
-    pub const REQUIRED: [Self; 5] = [
-        Self::Tables,
-        Self::Conntrack,
-        Self::FibLookup,
-        Self::Dnat,
-        Self::Masquerade,
-    ];
+    pub const REQUIRED: [Self; 5] =
+        [Self::Tables, Self::Conntrack, Self::FibLookup, Self::Dnat, Self::Masquerade];
 
     /// The optional nftables features. Each is paired with the message that tells the user what
     /// stops working if the kernel lacks it. "A route by a container" is one whose gateway is a
@@ -143,11 +128,9 @@ impl NftFeature {
         match self {
             Self::Tables => TestRule::inet_input(NftExpr::Accept),
             Self::Conntrack => TestRule::inet_input(NftExpr::Established),
-            Self::FibLookup => TestRule::filter(
-                NftFamily::Inet,
-                NfHook::Prerouting,
-                NftExpr::FailsReversePath,
-            ),
+            Self::FibLookup => {
+                TestRule::filter(NftFamily::Inet, NfHook::Prerouting, NftExpr::FailsReversePath)
+            }
             Self::Dnat => {
                 let key = vec![SetKeyField::Port(PacketSide::Destination)];
                 TestRule::nat(
@@ -165,10 +148,9 @@ impl NftFeature {
                     limit,
                 ))
             }
-            Self::RateLimit => TestRule::inet_input(NftExpr::OverRateLimit {
-                per_minute: 1,
-                burst: 1,
-            }),
+            Self::RateLimit => {
+                TestRule::inet_input(NftExpr::OverRateLimit { per_minute: 1, burst: 1 })
+            }
             Self::PayloadRewrite => {
                 let ttl = 1;
                 TestRule::inet_input(NftExpr::SetHops(IpFamily::V4, ttl))

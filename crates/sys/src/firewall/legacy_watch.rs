@@ -38,10 +38,7 @@ impl XtablesLockWatcher {
         // Ignore failure: without /run there is no lock file to watch.
         let _ = inotify.add_watch(XTABLES_LOCK_DIR, AddWatchFlags::IN_CREATE);
 
-        let watcher = Self {
-            inotify,
-            unreported_uses: None,
-        };
+        let watcher = Self { inotify, unreported_uses: None };
         watcher.add_lock_file_watch();
         Ok(watcher)
     }
@@ -50,9 +47,7 @@ impl XtablesLockWatcher {
     /// this method is called again.
     fn add_lock_file_watch(&self) {
         let lock = format!("{XTABLES_LOCK_DIR}/{XTABLES_LOCK_FILE}");
-        let _ = self
-            .inotify
-            .add_watch(lock.as_str(), AddWatchFlags::IN_CLOSE);
+        let _ = self.inotify.add_watch(lock.as_str(), AddWatchFlags::IN_CLOSE);
     }
 
     /// Reads the pending events, and returns whether the lock file was used or created.
@@ -60,12 +55,7 @@ impl XtablesLockWatcher {
         let events = self.inotify.read_events().unwrap_or_default();
         // An event without a name comes from the watch on the lock file; an event with a name comes
         // from the watch on /run.
-        events.iter().any(|event| {
-            event
-                .name
-                .as_ref()
-                .is_none_or(|name| name == XTABLES_LOCK_FILE)
-        })
+        events.iter().any(|event| event.name.as_ref().is_none_or(|name| name == XTABLES_LOCK_FILE))
     }
 
     pub fn as_fd(&self) -> BorrowedFd<'_> {
@@ -88,9 +78,7 @@ impl XtablesLockWatcher {
             self.unreported_uses = Some(LockUses { first, last: now });
         }
 
-        let is_due = self
-            .debounce_deadline()
-            .is_some_and(|deadline| deadline <= now);
+        let is_due = self.debounce_deadline().is_some_and(|deadline| deadline <= now);
         if is_due {
             self.unreported_uses = None;
         }

@@ -117,11 +117,7 @@ pub fn missing_bridge_accept_rules(
             Ok(vec![AcceptRuleMatch::Bridge(name)])
         };
         let rules = plan_forward_accept_rules(family, subjects, RuleSelection::MissingOrMisplaced)?;
-        missing.extend(
-            rules
-                .into_iter()
-                .filter_map(ForwardAcceptRule::into_bridge_rule),
-        );
+        missing.extend(rules.into_iter().filter_map(ForwardAcceptRule::into_bridge_rule));
     }
     Ok(missing)
 }
@@ -140,20 +136,11 @@ pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags)
 /// Returns whether nf_tables has an active table that is not netpipe's, and whose name is not one
 /// that iptables or a container engine uses. Costs one request, regardless of the number of chains.
 pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
-    const IPTABLES_AND_ENGINE_TABLES: [&str; 7] = [
-        "filter",
-        "nat",
-        "mangle",
-        "raw",
-        "security",
-        "netavark",
-        "docker-bridges",
-    ];
+    const IPTABLES_AND_ENGINE_TABLES: [&str; 7] =
+        ["filter", "nat", "mangle", "raw", "security", "netavark", "docker-bridges"];
 
-    let tables = NftBackend::open()?.query_or_default(
-        "cannot list the nf_tables tables",
-        base_chains::list_foreign_tables,
-    )?;
+    let tables = NftBackend::open()?
+        .query_or_default("cannot list the nf_tables tables", base_chains::list_foreign_tables)?;
 
     let is_iptables_or_engine_table = |(family, name): &(&str, String)| {
         // iptables and Docker use only the families `ip` and `ip6`. Podman's `netavark` is `inet`.
@@ -180,10 +167,7 @@ fn plan_route_accept_rules(
 ) -> Result<Vec<RouteAcceptRule>> {
     let subjects = MatchDirection::BOTH.map(|direction| AcceptRuleMatch::Route(subnet, direction));
     let rules = plan_forward_accept_rules(subnet.family(), || Ok(subjects.to_vec()), selection)?;
-    Ok(rules
-        .into_iter()
-        .filter_map(ForwardAcceptRule::into_route_rule)
-        .collect())
+    Ok(rules.into_iter().filter_map(ForwardAcceptRule::into_route_rule).collect())
 }
 
 /// Returns the accept rules for the traffic of these NAT subnets that are missing or misplaced.
@@ -278,10 +262,7 @@ fn read_dropping_chains(nft: &mut NftBackend, family: IpFamily) -> Result<Vec<Dr
     if let Some(legacy) = iptables_legacy::read_forward_policy_and_rules(family)?
         && legacy.filter.is_forward_policy_drop()
     {
-        chains.push(DroppingChain {
-            backend: FirewallBackend::Legacy,
-            entries: legacy.entries,
-        });
+        chains.push(DroppingChain { backend: FirewallBackend::Legacy, entries: legacy.entries });
     }
     Ok(chains)
 }
@@ -296,9 +277,7 @@ where
     let installed = list_own_accept_rules()?;
     let is_new = |rule: &&R| {
         let rule = ForwardAcceptRule::from(*rule);
-        !installed
-            .iter()
-            .any(|installed_rule| installed_rule.accepts_same_traffic(&rule))
+        !installed.iter().any(|installed_rule| installed_rule.accepts_same_traffic(&rule))
     };
     Ok(rules.iter().filter(is_new).cloned().collect())
 }
@@ -320,10 +299,7 @@ where
     let chain = IptablesChainName::Forward;
     let rules: BTreeSet<_> = rules
         .iter()
-        .map(|rule| ForwardAcceptRule {
-            chain,
-            ..ForwardAcceptRule::from(rule)
-        })
+        .map(|rule| ForwardAcceptRule { chain, ..ForwardAcceptRule::from(rule) })
         .collect();
 
     let (nft_rules, legacy_rules) = partition_by_backend(&rules);
@@ -364,9 +340,7 @@ where
 fn partition_by_backend(
     rules: &BTreeSet<ForwardAcceptRule>,
 ) -> (Vec<&ForwardAcceptRule>, Vec<&ForwardAcceptRule>) {
-    rules
-        .iter()
-        .partition(|rule| rule.backend == FirewallBackend::Nft)
+    rules.iter().partition(|rule| rule.backend == FirewallBackend::Nft)
 }
 
 fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {

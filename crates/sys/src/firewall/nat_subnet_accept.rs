@@ -29,11 +29,7 @@ impl LinkAndSubnetMatch {
     ) -> Result<Self> {
         // Any link's name has the same restrictions as a bridge's, so reuse that check.
         IptablesSafeBridgeName::new(link.strip_suffix('*').unwrap_or(link))?;
-        Ok(Self {
-            link: link.to_owned(),
-            subnet: RuleSubnet::new(subnet)?.get(),
-            direction,
-        })
+        Ok(Self { link: link.to_owned(), subnet: RuleSubnet::new(subnet)?.get(), direction })
     }
 
     pub(super) fn owner_comment(&self) -> String {

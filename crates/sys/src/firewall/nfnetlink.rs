@@ -61,14 +61,9 @@ fn build_nft_request(
 }
 
 fn is_deletion(request: &NetlinkRequest) -> bool {
-    [
-        NFT_MSG_DELTABLE,
-        NFT_MSG_DELCHAIN,
-        NFT_MSG_DELRULE,
-        NFT_MSG_DELSETELEM,
-    ]
-    .iter()
-    .any(|kind| request.kind == NFNL_SUBSYS_NFTABLES << 8 | kind)
+    [NFT_MSG_DELTABLE, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSETELEM]
+        .iter()
+        .any(|kind| request.kind == NFNL_SUBSYS_NFTABLES << 8 | kind)
 }
 
 /// Returns whether the error means that the kernel lacks nf_tables, or netfilter netlink
@@ -131,10 +126,7 @@ impl Drop for NfnetlinkSocket {
 impl NfnetlinkSocket {
     /// Wraps a socket that owns a table, and so must be closed at once.
     pub(super) fn for_table_owner(netlink: NetlinkSocket) -> Self {
-        Self {
-            netlink,
-            closer: None,
-        }
+        Self { netlink, closer: None }
     }
 
     pub(super) fn open() -> KernelResult<Self> {
@@ -148,10 +140,7 @@ impl NfnetlinkSocket {
                 NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)?
             }
         };
-        Ok(Self {
-            netlink: socket,
-            closer: Some(BackgroundCloser::default()),
-        })
+        Ok(Self { netlink: socket, closer: Some(BackgroundCloser::default()) })
     }
 
     /// For a namespace in which another program may just have deleted something.
@@ -177,10 +166,7 @@ impl NfnetlinkSocket {
     ) -> KernelResult<Vec<T>> {
         let request = build_nft_request(kind, NLM_F_DUMP, family, write_attributes);
         let result = self.netlink.send_request(request, |reply| {
-            parse(
-                *reply.first()?,
-                AttributeReader(reply.get(NFGENMSG_BYTES..)?),
-            )
+            parse(*reply.first()?, AttributeReader(reply.get(NFGENMSG_BYTES..)?))
         });
         match result {
             Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
@@ -197,9 +183,9 @@ impl NfnetlinkSocket {
         parse: impl Fn(AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Option<T>> {
         let request = build_nft_request(kind, 0, family, write_attributes);
-        let result = self.netlink.send_request(request, |reply| {
-            parse(AttributeReader(reply.get(NFGENMSG_BYTES..)?))
-        });
+        let result = self
+            .netlink
+            .send_request(request, |reply| parse(AttributeReader(reply.get(NFGENMSG_BYTES..)?)));
         match result {
             Err(error) if error.errno == libc::ENOENT => Ok(None),
             result => Ok(result?.pop()),

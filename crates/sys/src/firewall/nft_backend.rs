@@ -34,10 +34,7 @@ impl NftBackend {
         match NfnetlinkSocket::open() {
             Ok(nf) => Ok(Self { nf: Some(nf) }),
             Err(error) if is_nftables_unsupported(&error) => Ok(Self { nf: None }),
-            Err(error) => Err(error_with_root_hint(
-                "cannot open a netfilter socket",
-                error,
-            )),
+            Err(error) => Err(error_with_root_hint("cannot open a netfilter socket", error)),
         }
     }
 
@@ -106,12 +103,8 @@ impl NftBackend {
             build_own_rule_delete_requests(rule, entries, &[rule.chain])
         });
 
-        let error_context = || {
-            format!(
-                "cannot remove what was added by {}",
-                format_as_iptables_commands(rules)
-            )
-        };
+        let error_context =
+            || format!("cannot remove what was added by {}", format_as_iptables_commands(rules));
         match outcome {
             // A kernel without nf_tables has no such rules, so there is nothing to remove.
             Err(error) if is_nftables_unsupported(&error) => Ok(()),
@@ -205,11 +198,7 @@ fn parse_chain_entry(
     rule: AttributeReader<'_>,
 ) -> Option<ForwardChainEntry> {
     match accept_rule_codec::parse_own_rule(rule) {
-        Some((handle, subject)) => Some(ForwardChainEntry::Own {
-            chain,
-            handle,
-            subject,
-        }),
+        Some((handle, subject)) => Some(ForwardChainEntry::Own { chain, handle, subject }),
         None => foreign_rules::parse_rule_if_it_may_block(rule),
     }
 }
@@ -222,11 +211,7 @@ fn build_own_rule_delete_requests(
 ) -> Vec<NetlinkRequest> {
     let mut requests = Vec::new();
     for entry in entries {
-        if let ForwardChainEntry::Own {
-            chain,
-            handle,
-            subject,
-        } = entry
+        if let ForwardChainEntry::Own { chain, handle, subject } = entry
             && *subject == rule.subject
             && chains.contains(chain)
         {
@@ -272,9 +257,5 @@ fn format_as_iptables_commands(rules: &[&ForwardAcceptRule]) -> String {
 fn error_with_root_hint(error_context: &str, error: KernelError) -> Error {
     let is_denied = matches!(error.errno, libc::EPERM | libc::EACCES);
     let failed = Error::failed(error_context).with_cause(error);
-    if is_denied {
-        failed.with_hint("run it as root (CAP_NET_ADMIN)")
-    } else {
-        failed
-    }
+    if is_denied { failed.with_hint("run it as root (CAP_NET_ADMIN)") } else { failed }
 }

@@ -131,16 +131,9 @@ mod tests {
         );
 
         let json = serde_json::to_string(&rule).unwrap();
-        assert_eq!(
-            serde_json::from_str::<RouteAcceptRule>(&json).unwrap(),
-            rule
-        );
+        assert_eq!(serde_json::from_str::<RouteAcceptRule>(&json).unwrap(), rule);
 
-        for (from, to) in [
-            ("10.2.0.0/24", "-j"),
-            ("10.2.0.0/24", "0.0.0.0/0"),
-            ("filter", "nat"),
-        ] {
+        for (from, to) in [("10.2.0.0/24", "-j"), ("10.2.0.0/24", "0.0.0.0/0"), ("filter", "nat")] {
             assert!(serde_json::from_str::<RouteAcceptRule>(&json.replace(from, to)).is_err());
         }
     }

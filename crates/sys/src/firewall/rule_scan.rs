@@ -26,26 +26,15 @@ pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, I
     let nft_addresses = scan_all_nft_rules(|rule| addresses_in_nft_rule(rule, family))?;
 
     let listing = iptables_legacy::dump_filter_table(family)?.unwrap_or_default();
-    let lines = listing
-        .lines()
-        .filter(|line| !line.contains(OWNER_MARK_PREFIX));
-    Ok(Vec::from_iter(
-        lines
-            .flat_map(addresses_in_iptables_line)
-            .chain(nft_addresses.concat()),
-    ))
+    let lines = listing.lines().filter(|line| !line.contains(OWNER_MARK_PREFIX));
+    Ok(Vec::from_iter(lines.flat_map(addresses_in_iptables_line).chain(nft_addresses.concat())))
 }
 
 /// Parses the rules of all nf_tables tables, and skips those for which `parse` returns `None`.
 fn scan_all_nft_rules<T>(parse: impl Fn(AttributeReader<'_>) -> Option<T>) -> Result<Vec<T>> {
     NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
         let any_family = 0;
-        nf.dump(
-            NFT_MSG_GETRULE,
-            any_family,
-            |_no_filter| {},
-            |_, rule| parse(rule),
-        )
+        nf.dump(NFT_MSG_GETRULE, any_family, |_no_filter| {}, |_, rule| parse(rule))
     })
 }
 
@@ -55,9 +44,7 @@ fn addresses_in_nft_rule(
     family: IpFamily,
 ) -> Option<Vec<(PacketSide, IpAddr)>> {
     let is_netpipes = contains_owner_mark(rule)
-        || rule
-            .find_str(NFTA_TABLE)?
-            .starts_with(table::TABLE_NAME_PREFIX);
+        || rule.find_str(NFTA_TABLE)?.starts_with(table::TABLE_NAME_PREFIX);
     if is_netpipes {
         return None;
     }
@@ -96,11 +83,7 @@ fn loaded_packet_side(payload: AttributeReader<'_>, family: IpFamily) -> PacketS
     let loads_source = payload.find_be32(NFTA_PAYLOAD_BASE) == Some(NFT_PAYLOAD_NETWORK_HEADER)
         && payload.find_be32(NFTA_PAYLOAD_OFFSET)
             == Some(PacketSide::Source.ip_header_offset(family));
-    if loads_source {
-        PacketSide::Source
-    } else {
-        PacketSide::Destination
-    }
+    if loads_source { PacketSide::Source } else { PacketSide::Destination }
 }
 
 fn parse_compared_address(cmp: AttributeReader<'_>, family: IpFamily) -> Option<IpAddr> {
@@ -120,17 +103,10 @@ fn parse_compared_address(cmp: AttributeReader<'_>, family: IpFamily) -> Option<
 /// if it follows `-s`, and otherwise as a destination.
 fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, IpAddr)> {
     let words = line.split_whitespace();
-    words
-        .clone()
-        .zip(words.skip(1))
-        .filter_map(|(option, value)| {
-            let side = if option == "-s" {
-                PacketSide::Source
-            } else {
-                PacketSide::Destination
-            };
-            Some((side, value.parse::<IpNetwork>().ok()?.ip()))
-        })
+    words.clone().zip(words.skip(1)).filter_map(|(option, value)| {
+        let side = if option == "-s" { PacketSide::Source } else { PacketSide::Destination };
+        Some((side, value.parse::<IpNetwork>().ok()?.ip()))
+    })
 }
 
 /// An IP protocol number, a first port and a last port.
@@ -151,11 +127,7 @@ fn parse_legacy_dnat_port_range(line: &str) -> Option<ProtocolAndPorts> {
     let (_, after_option) = matches.split_once(" --dport ")?;
     let ports = after_option.split(' ').next()?;
     let (first, last) = ports.split_once(':').unwrap_or((ports, ports));
-    let protocol = if line.contains(" -p udp ") {
-        libc::IPPROTO_UDP
-    } else {
-        libc::IPPROTO_TCP
-    };
+    let protocol = if line.contains(" -p udp ") { libc::IPPROTO_UDP } else { libc::IPPROTO_TCP };
     Some((protocol as u8, first.parse().ok()?, last.parse().ok()?))
 }
 
@@ -182,11 +154,7 @@ fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<ProtocolAndPorts> 
     if !is_dnat {
         return None;
     }
-    Some((
-        matched.protocol,
-        *matched.ports.first()?,
-        *matched.ports.last()?,
-    ))
+    Some((matched.protocol, *matched.ports.first()?, *matched.ports.last()?))
 }
 
 #[derive(Default)]
@@ -201,12 +169,7 @@ impl MatchedPorts {
     /// two-byte comparisons after it are ports.
     fn record_comparison(&mut self, value: &[u8]) {
         match *value {
-            [protocol] => {
-                *self = Self {
-                    protocol,
-                    ports: Vec::new(),
-                }
-            }
+            [protocol] => *self = Self { protocol, ports: Vec::new() },
             [high, low] => self.ports.push(u16::from_be_bytes([high, low])),
             _ => {}
         }

@@ -22,11 +22,7 @@ pub(super) struct NftTableReader<'a> {
 
 impl NfnetlinkSocket {
     pub(super) fn table_reader<'a>(&'a mut self, family: u8, name: &'a str) -> NftTableReader<'a> {
-        NftTableReader {
-            nf: self,
-            family,
-            name,
-        }
+        NftTableReader { nf: self, family, name }
     }
 }
 
@@ -46,8 +42,7 @@ fn table_and_object_name_writer(
 impl NftTableReader<'_> {
     pub(super) fn get_table<T>(&mut self, decode: DecodeFn<'_, T>) -> KernelResult<Option<T>> {
         let write_request = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
-        self.nf
-            .get_object(NFT_MSG_GETTABLE, self.family, write_request, decode)
+        self.nf.get_object(NFT_MSG_GETTABLE, self.family, write_request, decode)
     }
 
     /// Lists all of the table's chains, rules or sets. `kind` is the `NFT_MSG_GET*` message type.
@@ -71,8 +66,7 @@ impl NftTableReader<'_> {
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
         let write_request = table_and_object_name_writer(self.name, NFTA_CHAIN_NAME, name);
-        self.nf
-            .get_object(NFT_MSG_GETCHAIN, self.family, write_request, decode)
+        self.nf.get_object(NFT_MSG_GETCHAIN, self.family, write_request, decode)
     }
 
     pub(super) fn list_rules<T>(
@@ -82,8 +76,7 @@ impl NftTableReader<'_> {
     ) -> KernelResult<Vec<T>> {
         let write_request = table_and_object_name_writer(self.name, NFTA_RULE_CHAIN, chain);
         let decode_reply = |_, rule: AttributeReader<'_>| decode(rule);
-        self.nf
-            .dump(NFT_MSG_GETRULE, self.family, write_request, decode_reply)
+        self.nf.dump(NFT_MSG_GETRULE, self.family, write_request, decode_reply)
     }
 
     pub(super) fn get_set<T>(
@@ -92,8 +85,7 @@ impl NftTableReader<'_> {
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
         let write_request = table_and_object_name_writer(self.name, NFTA_SET_NAME, name);
-        self.nf
-            .get_object(NFT_MSG_GETSET, self.family, write_request, decode)
+        self.nf.get_object(NFT_MSG_GETSET, self.family, write_request, decode)
     }
 
     pub(super) fn list_set_elements<T>(
@@ -108,8 +100,7 @@ impl NftTableReader<'_> {
             Some(Vec::from_iter(elements))
         };
         let messages =
-            self.nf
-                .dump(NFT_MSG_GETSETELEM, self.family, write_request, decode_reply)?;
+            self.nf.dump(NFT_MSG_GETSETELEM, self.family, write_request, decode_reply)?;
         Ok(messages.into_iter().flatten().collect())
     }
 
@@ -134,7 +125,6 @@ impl NftTableReader<'_> {
             let list = reply.find_nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
             decode(list.find_nested(NFTA_LIST_ELEM)?)
         };
-        self.nf
-            .get_object(NFT_MSG_GETSETELEM, self.family, write_request, decode_first)
+        self.nf.get_object(NFT_MSG_GETSETELEM, self.family, write_request, decode_first)
     }
 }

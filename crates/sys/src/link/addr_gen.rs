@@ -22,9 +22,7 @@ impl AddrGenMode {
 /// Returns the mode with which a new link starts.
 pub fn get_default_mode() -> AddrGenMode {
     let value = sysctl::get("net/ipv6/conf/default/addr_gen_mode");
-    value
-        .and_then(|text| text.parse().ok())
-        .map_or(AddrGenMode::EUI64, AddrGenMode)
+    value.and_then(|text| text.parse().ok()).map_or(AddrGenMode::EUI64, AddrGenMode)
 }
 
 /// Sets the mode, which neither adds nor deletes an address (`inet6_set_link_af` in
@@ -35,8 +33,5 @@ pub fn get_default_mode() -> AddrGenMode {
 pub fn set_mode(netlink: &mut NetlinkSocket, name: &IfName, mode: AddrGenMode) -> KernelResult<()> {
     let ipv6 = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(mode.0.into())]);
     let attribute = LinkAttribute::AfSpecUnspec(vec![ipv6]);
-    send_setlink(
-        netlink,
-        message_builder_for_name(name).append_attribute(attribute),
-    )
+    send_setlink(netlink, message_builder_for_name(name).append_attribute(attribute))
 }

@@ -199,9 +199,7 @@ pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Opt
 
 /// Returns the index of the named interface, or ENODEV if it does not exist.
 pub fn require_index_by_name(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
-    find(netlink, name)?
-        .map(|link| link.index)
-        .ok_or_else(|| Errno::ENODEV.into())
+    find(netlink, name)?.map(|link| link.index).ok_or_else(|| Errno::ENODEV.into())
 }
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
@@ -221,10 +219,8 @@ pub fn list_shared(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<Link>>> {
 pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     let kind = InfoKind::Bridge;
     let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
-    let links = netlink.dump_with_parser(
-        &RouteNetlinkMessage::GetLink(message.build()),
-        parse_link_message,
-    )?;
+    let links = netlink
+        .dump_with_parser(&RouteNetlinkMessage::GetLink(message.build()), parse_link_message)?;
     Ok(links.into_iter().filter(Link::is_bridge).collect())
 }
 
@@ -389,10 +385,7 @@ pub fn set_down(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> 
 pub fn set_alias(netlink: &mut NetlinkSocket, name: &IfName, alias: &str) -> KernelResult<()> {
     let alias = DefaultNla::new(libc::IFLA_IFALIAS, alias.as_bytes().to_vec());
     let attribute = LinkAttribute::Other(alias);
-    send_setlink(
-        netlink,
-        message_builder_for_name(name).append_attribute(attribute),
-    )
+    send_setlink(netlink, message_builder_for_name(name).append_attribute(attribute))
 }
 
 pub fn set_group(netlink: &mut NetlinkSocket, name: &IfName, group: u32) -> KernelResult<()> {
@@ -411,11 +404,7 @@ pub fn set_mtu(netlink: &mut NetlinkSocket, name: &IfName, mtu: u32) -> KernelRe
 /// Turns a bridge's spanning tree protocol on or off. Uses RTM_NEWLINK, because RTM_SETLINK ignores
 /// bridge-specific attributes (`do_setlink` in net/core/rtnetlink.c).
 pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
-    let state = if on {
-        BridgeStpState::KernelStp
-    } else {
-        BridgeStpState::Disabled
-    };
+    let state = if on { BridgeStpState::KernelStp } else { BridgeStpState::Disabled };
     let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
@@ -468,10 +457,7 @@ pub fn set_hairpin_isolated_or_promisc(
 }
 
 pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelResult<()> {
-    send_setlink(
-        netlink,
-        message_builder_for_name(name).address(mac.0.to_vec()),
-    )
+    send_setlink(netlink, message_builder_for_name(name).address(mac.0.to_vec()))
 }
 
 /// Renames the interface with this index.
@@ -479,10 +465,7 @@ pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelRe
 /// # Errors
 /// EEXIST if the name is in use, EBUSY if the interface is up and the kernel is older than 6.2.
 pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> KernelResult<()> {
-    send_setlink(
-        netlink,
-        LinkUnspec::new_with_ifindex(index).name(name.as_str()),
-    )
+    send_setlink(netlink, LinkUnspec::new_with_ifindex(index).name(name.as_str()))
 }
 
 /// Sets an interface's name, alias and MAC in one message, so that a crash of this process cannot
@@ -523,8 +506,7 @@ pub fn move_to_netns_and_rename(
     netns: BorrowedFd<'_>,
     name: &IfName,
 ) -> KernelResult<()> {
-    let message = LinkUnspec::new_with_ifindex(index)
-        .setns_by_fd(netns.as_raw_fd())
-        .name(name.as_str());
+    let message =
+        LinkUnspec::new_with_ifindex(index).setns_by_fd(netns.as_raw_fd()).name(name.as_str());
     send_setlink(netlink, message)
 }

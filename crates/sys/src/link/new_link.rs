@@ -79,10 +79,9 @@ pub fn add_macvlan_or_ipvlan(
     sources: &[Mac],
 ) -> KernelResult<()> {
     match nic_mode_to_ipvlan_mode(mode) {
-        Some(ipvlan_mode) => link.create_link(
-            netlink,
-            LinkIpVlan::new(link.name.as_str(), parent, ipvlan_mode),
-        ),
+        Some(ipvlan_mode) => {
+            link.create_link(netlink, LinkIpVlan::new(link.name.as_str(), parent, ipvlan_mode))
+        }
         None => {
             let builder = LinkMessageBuilder::<LinkMacVlan>::new(link.name.as_str()).link(parent);
             link.create_link(netlink, builder_with_macvlan_mode(builder, mode, sources))
@@ -141,9 +140,9 @@ pub fn change_existing_macvlan_or_ipvlan_mode(
     sources: &[Mac],
 ) -> KernelResult<()> {
     let message = match nic_mode_to_ipvlan_mode(mode) {
-        Some(ipvlan_mode) => LinkMessageBuilder::<LinkIpVlan>::new(name.as_str())
-            .mode(ipvlan_mode)
-            .build(),
+        Some(ipvlan_mode) => {
+            LinkMessageBuilder::<LinkIpVlan>::new(name.as_str()).mode(ipvlan_mode).build()
+        }
         None => {
             let builder = LinkMessageBuilder::<LinkMacVlan>::new(name.as_str());
             builder_with_macvlan_mode(builder, mode, sources).build()
@@ -195,10 +194,8 @@ pub fn set_or_clear_owner_mark(
         MarkChange::Clear => ("", link_creation_group_for_owner_mark(mark)),
     };
 
-    let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())
-        .alias(alias)
-        .link_group(group)
-        .build();
+    let message: LinkMessage =
+        LinkUnspec::new_with_name(name.as_str()).alias(alias).link_group(group).build();
     netlink.send_change(&RouteNetlinkMessage::SetLink(message), 0)
 }
 
@@ -233,9 +230,7 @@ pub fn add_ipoib(
         info.put(libc::IFLA_INFO_DATA, &data.0);
     }
 
-    let netns = link
-        .netns
-        .map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd()));
+    let netns = link.netns.map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd()));
     let mut message = LinkMessage::default();
     message.attributes.extend(netns);
     message.attributes.extend(link.mtu.map(LinkAttribute::Mtu));

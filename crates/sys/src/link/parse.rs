@@ -175,10 +175,8 @@ fn parse_snooping(attrs: AttributeReader<'_>) -> MulticastSnooping {
     }
 
     // `struct br_boolopt_multi` starts with one bit for the value of each boolean option.
-    let option_bits = attrs
-        .find(IFLA_BR_MULTI_BOOLOPT)
-        .and_then(|value| parse_u32(value.get(..4)?))
-        .unwrap_or(0);
+    let option_bits =
+        attrs.find(IFLA_BR_MULTI_BOOLOPT).and_then(|value| parse_u32(value.get(..4)?)).unwrap_or(0);
     let per_vlan_bit = 1 << BR_BOOLOPT_MCAST_VLAN_SNOOPING;
     if option_bits & per_vlan_bit != 0 {
         MulticastSnooping::PerVlan
@@ -239,10 +237,7 @@ fn find_two_byte_attribute(attrs: AttributeReader<'_>, kind: u16) -> Option<[u8;
 }
 
 fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
-    value
-        .map(u16::from_be_bytes)
-        .and_then(VlanProtocol::from_ethertype)
-        .unwrap_or_default()
+    value.map(u16::from_be_bytes).and_then(VlanProtocol::from_ethertype).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -361,10 +356,7 @@ mod tests {
             )]))
             .unwrap()
         };
-        assert_eq!(
-            (link_with_parent(0).peer, link_with_parent(3).peer),
-            (None, Some(3))
-        );
+        assert_eq!((link_with_parent(0).peer, link_with_parent(3).peer), (None, Some(3)));
     }
 
     #[test]

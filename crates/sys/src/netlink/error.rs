@@ -49,10 +49,7 @@ impl From<io::Error> for KernelError {
 
 impl From<Errno> for KernelError {
     fn from(error: Errno) -> Self {
-        Self {
-            errno: error as i32,
-            text: None,
-        }
+        Self { errno: error as i32, text: None }
     }
 }
 

@@ -77,10 +77,7 @@ impl NetlinkRequest {
         let mut request = Self::new(message.message_type(), flags, &[]);
         message
             .emit(&mut request.bytes)
-            .map_err(|error| KernelError {
-                errno: libc::EINVAL,
-                text: Some(error.to_string()),
-            })?;
+            .map_err(|error| KernelError { errno: libc::EINVAL, text: Some(error.to_string()) })?;
         Ok(request)
     }
 
@@ -163,11 +160,7 @@ impl NetlinkSocket {
         let _ = socket.set_cap_ack(true);
         let _ = socket.set_ext_ack(true);
 
-        Ok(Self {
-            socket,
-            sequence: 0,
-            buffer: vec![0; RECEIVE_BUFFER_BYTES],
-        })
+        Ok(Self { socket, sequence: 0, buffer: vec![0; RECEIVE_BUFFER_BYTES] })
     }
 
     /// Wraps a descriptor from [`Self::duplicate_fd`], which may have been inherited from an
@@ -216,13 +209,10 @@ impl NetlinkSocket {
         mut on_echo: impl FnMut(&[u8]),
     ) -> KernelResult<()> {
         let flags = NLM_F_ACK | NLM_F_ECHO | NLM_F_CREATE | NLM_F_EXCL;
-        self.exchange_once(
-            &mut NetlinkRequest::from_rtnetlink(message, flags)?,
-            |reply| {
-                on_echo(reply.body);
-                Ok(())
-            },
-        )
+        self.exchange_once(&mut NetlinkRequest::from_rtnetlink(message, flags)?, |reply| {
+            on_echo(reply.body);
+            Ok(())
+        })
     }
 
     /// Queries one object, and returns the kernel's fully parsed reply messages. Unlike
@@ -319,9 +309,7 @@ impl NetlinkSocket {
             }
         }
 
-        last_error
-            .text
-            .get_or_insert_with(|| "the table kept changing".into());
+        last_error.text.get_or_insert_with(|| "the table kept changing".into());
         Err(last_error)
     }
 
@@ -355,11 +343,7 @@ impl NetlinkSocket {
                 return Ok(Replies::Incomplete);
             }
             on_reply(reply)?;
-            Ok(if expects_single_reply {
-                Replies::Complete
-            } else {
-                Replies::Incomplete
-            })
+            Ok(if expects_single_reply { Replies::Complete } else { Replies::Incomplete })
         })?;
 
         if was_dump_interrupted {
@@ -479,9 +463,7 @@ impl NetlinkSocket {
 /// Clears `NLM_F_ACK` in all requests but the last that has it, so that a successful batch is
 /// answered by a single acknowledgement.
 fn keep_only_last_ack(requests: &mut [NetlinkRequest]) {
-    let acked_requests = requests
-        .iter_mut()
-        .filter(|request| request.flags & NLM_F_ACK != 0);
+    let acked_requests = requests.iter_mut().filter(|request| request.flags & NLM_F_ACK != 0);
     for request in acked_requests.rev().skip(1) {
         request.flags &= !NLM_F_ACK;
     }
@@ -507,19 +489,14 @@ mod tests {
 
     #[test]
     fn a_socket_has_the_cookie_of_its_namespace() {
-        assert_eq!(
-            NetlinkSocket::open().unwrap().netns_cookie(),
-            current_netns_cookie()
-        );
+        assert_eq!(NetlinkSocket::open().unwrap().netns_cookie(), current_netns_cookie());
     }
 
     #[test]
     fn a_missing_link_is_absent() {
         let mut netlink = NetlinkSocket::open().unwrap();
         let mut message = LinkMessage::default();
-        message
-            .attributes
-            .push(LinkAttribute::IfName("np-none".into()));
+        message.attributes.push(LinkAttribute::IfName("np-none".into()));
         let message = RouteNetlinkMessage::GetLink(message);
 
         let error = netlink.get_object(&message).unwrap_err();
@@ -530,9 +507,7 @@ mod tests {
     #[test]
     fn a_dump_has_the_loopback() {
         let mut netlink = NetlinkSocket::open().unwrap();
-        let links = netlink
-            .dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()))
-            .unwrap();
+        let links = netlink.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default())).unwrap();
         assert!(!links.is_empty());
     }
 }

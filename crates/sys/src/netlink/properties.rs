@@ -42,14 +42,7 @@ fn gen_error_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let mut body = AttributeWriter::with_header(&(-libc::EINVAL).to_ne_bytes());
     if kind == NLMSG_ERROR {
         let mut echo = (REQUEST_BYTES as u32).to_ne_bytes().to_vec();
-        echo.resize(
-            if is_capped {
-                NLMSGHDR_BYTES
-            } else {
-                REQUEST_BYTES
-            },
-            0,
-        );
+        echo.resize(if is_capped { NLMSGHDR_BYTES } else { REQUEST_BYTES }, 0);
         body.0.extend(echo);
     }
     body.put_str(NLMSGERR_ATTR_MSG, "no");
@@ -58,13 +51,7 @@ fn gen_error_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let length = (NLMSGHDR_BYTES + body.0.len()) as u32;
     let kind_and_flags = [kind, flags].map(u16::to_ne_bytes).concat();
     let sequence_and_port_id = vec![0; 8];
-    [
-        length.to_ne_bytes().into(),
-        kind_and_flags,
-        sequence_and_port_id,
-        body.0,
-    ]
-    .concat()
+    [length.to_ne_bytes().into(), kind_and_flags, sequence_and_port_id, body.0].concat()
 }
 
 #[test]
@@ -82,21 +69,10 @@ fn message_framing_agrees_with_netlink_crate() {
         for frame in RawMessageIter(datagram) {
             let reference = NetlinkBuffer::new(rest).unwrap();
             let header = (frame.kind, frame.flags, frame.sequence);
-            let reference_header = (
-                reference.message_type(),
-                reference.flags(),
-                reference.sequence_number(),
-            );
-            assert_eq!(
-                (header, frame.body),
-                (reference_header, reference.payload())
-            );
-            assert!(
-                frame
-                    .parse_ack_or_error()
-                    .err()
-                    .is_none_or(|error| error.errno > 0)
-            );
+            let reference_header =
+                (reference.message_type(), reference.flags(), reference.sequence_number());
+            assert_eq!((header, frame.body), (reference_header, reference.payload()));
+            assert!(frame.parse_ack_or_error().err().is_none_or(|error| error.errno > 0));
             let next_offset = (reference.length() as usize).next_multiple_of(4);
             rest = rest.get(next_offset..).unwrap_or_default();
         }
@@ -175,11 +151,7 @@ fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let has_id = !kind.is_gre() || generator.gen_bool();
     let encap = TunnelEncapParams {
         kind,
-        local: if kind == TunnelKind::Geneve {
-            None
-        } else {
-            local
-        },
+        local: if kind == TunnelKind::Geneve { None } else { local },
         remote,
         id: has_id.then_some(id),
         ttl: generator.gen_byte(),
@@ -191,10 +163,7 @@ fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let mut body = AttributeWriter::with_header(&[0; IFINFOMSG_BYTES]);
     body.put_nested(libc::IFLA_LINKINFO, |info| {
         info.put_str(libc::IFLA_INFO_KIND, encap.link_kind());
-        info.put(
-            libc::IFLA_INFO_DATA,
-            &tunnel::encode_info_data(&encap, None).0,
-        );
+        info.put(libc::IFLA_INFO_DATA, &tunnel::encode_info_data(&encap, None).0);
     });
 
     assert_eq!(tunnel::parse_tunnel_message(&body.0).unwrap().encap, encap);
@@ -206,11 +175,7 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
         let first = generator.gen_below(4096) as u16;
         first..=first + u16::from(generator.gen_byte() % 4)
     });
-    let tagged: VlanSet = ranges
-        .into_iter()
-        .flatten()
-        .filter_map(VlanId::new)
-        .collect();
+    let tagged: VlanSet = ranges.into_iter().flatten().filter_map(VlanId::new).collect();
 
     let mut builder = LinkBridgeVlan::new(SAMPLE_LINK);
     let flags = BridgeVlanInfoFlags::empty();
@@ -222,14 +187,8 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
     message.attributes.push(LinkAttribute::Controller(1));
     let body = encode_link_message(message);
 
-    let vlans = PortVlans {
-        tagged,
-        ..PortVlans::default()
-    };
-    assert_eq!(
-        bridge_vlan::parse_port_with_vlans(&body).unwrap().vlans,
-        vlans
-    );
+    let vlans = PortVlans { tagged, ..PortVlans::default() };
+    assert_eq!(bridge_vlan::parse_port_with_vlans(&body).unwrap().vlans, vlans);
     body
 }
 
@@ -260,19 +219,12 @@ fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         encode_root_qdisc("tbf", qdisc::TBF_HANDLE, &qdisc::encode_tbf_options(&tbf))
     } else {
         expected.netem = Some(netem);
-        encode_root_qdisc(
-            "netem",
-            qdisc::NETEM_HANDLE,
-            &qdisc::encode_netem_options(&netem),
-        )
+        encode_root_qdisc("netem", qdisc::NETEM_HANDLE, &qdisc::encode_netem_options(&netem))
     };
 
     let parsed = qdisc::parse_qdisc_message(&body).unwrap();
     let actual = qdisc::classify_root_qdisc_ownership(&[parsed], SAMPLE_LINK).netpipe_shaping();
-    assert!(
-        expected.matches_within_rounding(&actual),
-        "{expected:?} {actual:?}"
-    );
+    assert!(expected.matches_within_rounding(&actual), "{expected:?} {actual:?}");
     body
 }
 
@@ -280,9 +232,7 @@ fn encode_root_qdisc(kind: &str, handle: u32, options: &[u8]) -> Vec<u8> {
     const TC_H_ROOT: u32 = u32::MAX;
 
     // `struct tcmsg`: family, link, handle, parent and info.
-    let header = [0, SAMPLE_LINK, handle, TC_H_ROOT, 0]
-        .map(u32::to_ne_bytes)
-        .concat();
+    let header = [0, SAMPLE_LINK, handle, TC_H_ROOT, 0].map(u32::to_ne_bytes).concat();
     let mut body = AttributeWriter(header);
     body.put_str(libc::TCA_KIND, kind);
     body.put(libc::TCA_OPTIONS, options);

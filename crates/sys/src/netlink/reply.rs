@@ -25,10 +25,7 @@ impl RawMessage<'_> {
         let parse = |body: &[u8]| RouteNetlinkMessage::deserialize(&header, body);
         let parsed = parse(self.body)
             .or_else(|_| parse(&attribute::copy_with_ascii_ifnames(self.kind, self.body)));
-        parsed.map_err(|error| KernelError {
-            errno: libc::EBADMSG,
-            text: Some(error.to_string()),
-        })
+        parsed.map_err(|error| KernelError { errno: libc::EBADMSG, text: Some(error.to_string()) })
     }
 
     /// Parses the status in an NLMSG_ERROR or NLMSG_DONE message. An NLMSG_ERROR with code 0 is an
@@ -38,10 +35,9 @@ impl RawMessage<'_> {
         // The kernel reports a failure as a negative errno.
         match code.ok_or(Errno::EBADMSG)? {
             0.. => Ok(()),
-            code => Err(KernelError {
-                errno: code.saturating_neg(),
-                text: self.extended_ack_text(),
-            }),
+            code => {
+                Err(KernelError { errno: code.saturating_neg(), text: self.extended_ack_text() })
+            }
         }
     }
 
@@ -62,9 +58,7 @@ impl RawMessage<'_> {
             _ => u32::from_ne_bytes(*after_errno.first_chunk()?) as usize,
         };
         let attributes = AttributeReader(after_errno.get(echoed_bytes.next_multiple_of(4)..)?);
-        attributes
-            .find(NLMSGERR_ATTR_MSG)
-            .map(attribute::parse_string_lossy)
+        attributes.find(NLMSGERR_ATTR_MSG).map(attribute::parse_string_lossy)
     }
 }
 
@@ -108,25 +102,14 @@ mod tests {
         let done_body = [&(-1i32).to_ne_bytes()[..], &text_attribute].concat();
         let error_text = |kind, flags, body| {
             let sequence = 1;
-            let message = RawMessage {
-                kind,
-                flags,
-                sequence,
-                body,
-            };
+            let message = RawMessage { kind, flags, sequence, body };
             message.parse_ack_or_error().unwrap_err().text
         };
 
         let capped = NLM_F_ACK_TLVS | NLM_F_CAPPED;
-        assert_eq!(
-            error_text(NLMSG_ERROR, capped, &error_body),
-            Some("no!".into())
-        );
+        assert_eq!(error_text(NLMSG_ERROR, capped, &error_body), Some("no!".into()));
         assert_eq!(error_text(NLMSG_ERROR, capped, &error_body[..22]), None);
         assert_eq!(error_text(NLMSG_ERROR, 0, &error_body), None);
-        assert_eq!(
-            error_text(NLMSG_DONE, NLM_F_ACK_TLVS, &done_body),
-            Some("no!".into())
-        );
+        assert_eq!(error_text(NLMSG_DONE, NLM_F_ACK_TLVS, &done_body), Some("no!".into()));
     }
 }

@@ -136,9 +136,7 @@ impl Netns {
         // new thread, which never needs to return.
         let thread_result = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("netns".into());
-            thread
-                .spawn_scoped(scope, enter)
-                .map(|handle| handle.join())
+            thread.spawn_scoped(scope, enter).map(|handle| handle.join())
         });
         let joined = thread_result
             .map_err(|error| Error::failed("cannot start a thread").with_cause(error))?;
@@ -189,10 +187,7 @@ impl OriginalThreadNetns {
         if let Some(original) = ORIGINAL_THREAD_NETNS.take() {
             return Ok(original);
         }
-        Ok(Self {
-            netns: Netns::from_fd_unchecked(open_current()?)?,
-            may_return: false,
-        })
+        Ok(Self { netns: Netns::from_fd_unchecked(open_current()?)?, may_return: false })
     }
 
     fn return_to_cache(self) {
@@ -278,11 +273,7 @@ fn namespace_type(fd: BorrowedFd<'_>) -> Option<i32> {
 }
 
 fn open_current() -> nix::Result<OwnedFd> {
-    open(
-        CURRENT_NETNS_PATH,
-        OFlag::O_RDONLY | OFlag::O_CLOEXEC,
-        Mode::empty(),
-    )
+    open(CURRENT_NETNS_PATH, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
 /// Returns the number that identifies the calling thread's network namespace for this boot, or 0 if
@@ -336,12 +327,7 @@ impl PinnedProcDir {
     }
 
     fn open_proc_file(&self, name: &str) -> nix::Result<OwnedFd> {
-        nix::fcntl::openat(
-            &self.directory,
-            name,
-            OFlag::O_RDONLY | OFlag::O_CLOEXEC,
-            Mode::empty(),
-        )
+        nix::fcntl::openat(&self.directory, name, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())
     }
 
     pub fn open_netns(&self) -> Result<Netns> {
@@ -403,10 +389,8 @@ mod tests {
 
     #[test]
     fn a_process_that_has_ended_is_not_alive() {
-        let mut child = std::process::Command::new("cat")
-            .stdin(std::process::Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
         let pinned = super::PinnedProcDir::open(child.id()).unwrap();
         assert!(pinned.is_alive());
 

@@ -24,21 +24,14 @@ pub fn add(name: &str) -> Result<()> {
 
     // Create the file on which the namespace will be mounted. If two processes want the same name,
     // only one succeeds here.
-    let created = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o000)
-        .open(&path);
+    let created = OpenOptions::new().write(true).create_new(true).mode(0o000).open(&path);
     match created {
         Ok(file) => drop(file),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             return Err(already_exists_error(name));
         }
         Err(error) => {
-            return Err(error_with_root_hint(
-                format!("cannot create `{}`", path.display()),
-                error,
-            ));
+            return Err(error_with_root_hint(format!("cannot create `{}`", path.display()), error));
         }
     }
 
@@ -88,9 +81,7 @@ pub fn list_names() -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in entries {
         let name = entry.or_fail_with(error_context)?.file_name();
-        names.push(crate::procfile::escape_invalid_utf8(
-            name.as_encoded_bytes(),
-        ));
+        names.push(crate::procfile::escape_invalid_utf8(name.as_encoded_bytes()));
     }
     names.sort_unstable();
     Ok(names)
@@ -153,9 +144,5 @@ fn error_with_root_hint(message: String, error: impl Into<std::io::Error>) -> Er
     let error = error.into();
     let is_denied = error.kind() == ErrorKind::PermissionDenied;
     let failed = Error::failed(message).with_cause(error);
-    if is_denied {
-        failed.with_hint("run as root, or with CAP_SYS_ADMIN")
-    } else {
-        failed
-    }
+    if is_denied { failed.with_hint("run as root, or with CAP_SYS_ADMIN") } else { failed }
 }

@@ -69,22 +69,12 @@ fn remount_sysfs() -> Result<Vec<String>> {
 fn replace_sysfs() -> Result<()> {
     // If /sys is read-only, as it is in a container, the replacement must be too.
     let read_only = statvfs(SYSFS_DIR).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY));
-    let flags = if read_only {
-        MsFlags::MS_RDONLY
-    } else {
-        MsFlags::empty()
-    };
+    let flags = if read_only { MsFlags::MS_RDONLY } else { MsFlags::empty() };
 
     // Ignore failure: /sys may not be mounted.
     let _ = umount2(SYSFS_DIR, MntFlags::MNT_DETACH);
-    mount(
-        Some("netpipe"),
-        SYSFS_DIR,
-        Some("sysfs"),
-        flags,
-        None::<&str>,
-    )
-    .map_err(|errno| error_with_root_hint("cannot mount the namespace's /sys", errno))
+    mount(Some("netpipe"), SYSFS_DIR, Some("sysfs"), flags, None::<&str>)
+        .map_err(|errno| error_with_root_hint("cannot mount the namespace's /sys", errno))
 }
 
 fn sysfs_submount_lost_warning(point: &Path, errno: Errno) -> String {
@@ -102,13 +92,9 @@ pub fn bind_mount_etc_netns(name: &str) -> Vec<String> {
     for entry in entries.flatten() {
         let source = entry.path();
         let target = Path::new("/etc").join(entry.file_name());
-        if let Err(errno) = mount(
-            Some(source.as_path()),
-            target.as_path(),
-            None::<&str>,
-            flags,
-            None::<&str>,
-        ) {
+        if let Err(errno) =
+            mount(Some(source.as_path()), target.as_path(), None::<&str>, flags, None::<&str>)
+        {
             warnings.push(format!("cannot mount over `{}`: {errno}", target.display()));
         }
     }

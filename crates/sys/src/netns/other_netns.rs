@@ -110,9 +110,7 @@ impl CookieScan {
     /// Returns whether this scan found a path for `cookie`, and that path still leads to the same
     /// namespace.
     fn still_has_cookie(&self, cookie: u64) -> bool {
-        self.paths
-            .get(&cookie)
-            .is_some_and(|path| read_cookie(path) == Some(cookie))
+        self.paths.get(&cookie).is_some_and(|path| read_cookie(path) == Some(cookie))
     }
 }
 
@@ -140,9 +138,7 @@ pub fn find_upper_links_of_any(parents: &HashSet<u32>) -> Result<Vec<Link>> {
     };
 
     let paths = list_netns_paths_except_current().into_iter();
-    Ok(run_on_helper_thread(|| {
-        paths.filter_map(visit).flatten().collect()
-    }))
+    Ok(run_on_helper_thread(|| paths.filter_map(visit).flatten().collect()))
 }
 
 /// Lists the current namespace's links whose parent is one of `parents` in `parent_netns`.

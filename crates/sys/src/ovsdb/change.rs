@@ -236,17 +236,10 @@ pub fn delete_bridge_if_owned(
 pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<()> {
     let by_name = json!([["name", "==", name.as_str()]]);
     // OVSDB's `insert` does not overwrite a key of a map, so any old mark is deleted first.
-    let mut mutations = vec![json!([
-        "external_ids",
-        "delete",
-        value::encode_set([json!(OWNER_MARK_EXTERNAL_ID)])
-    ])];
+    let mut mutations =
+        vec![json!(["external_ids", "delete", value::encode_set([json!(OWNER_MARK_EXTERNAL_ID)])])];
     if !mark.is_empty() {
-        mutations.push(json!([
-            "external_ids",
-            "insert",
-            owner_mark_external_ids(mark)
-        ]));
+        mutations.push(json!(["external_ids", "insert", owner_mark_external_ids(mark)]));
     }
 
     let operations = [
@@ -304,9 +297,7 @@ fn commit_and_bump_next_cfg(
     };
 
     // The last result belongs to the `select` above, and has the incremented number.
-    let cfg_number = results
-        .last()
-        .and_then(|last| last.pointer("/rows/0/next_cfg")?.as_i64());
+    let cfg_number = results.last().and_then(|last| last.pointer("/rows/0/next_cfg")?.as_i64());
     let Some(cfg_number) = cfg_number else {
         return Err(Error::failed(format!(
             "the database at `{}` has no row Open_vSwitch",
@@ -390,10 +381,9 @@ fn with_failed_undo_hint<T>(error: Error, undo_result: Result<T>) -> Error {
 /// name it.
 fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
     let bridge = match read::find_port_and_bridge(client, name) {
-        Ok(Some((bridge, _))) => format!(
-            " of the Open vSwitch bridge `{}`",
-            escape_and_truncate(&bridge)
-        ),
+        Ok(Some((bridge, _))) => {
+            format!(" of the Open vSwitch bridge `{}`", escape_and_truncate(&bridge))
+        }
         _ => " of Open vSwitch".into(),
     };
     Error::conflict(format!("`{name}` is already a port{bridge}")).with_hint(format!(
@@ -469,11 +459,7 @@ impl OvsBridgeConfig {
             build_insert_op("Interface", "interface", &interface),
             build_insert_op("Port", "port", &port),
             build_insert_op("Bridge", "bridge", &bridge_row),
-            build_mutate_op(
-                "Open_vSwitch",
-                &all_rows(),
-                &json!([["bridges", "insert", bridges]]),
-            ),
+            build_mutate_op("Open_vSwitch", &all_rows(), &json!([["bridges", "insert", bridges]])),
         ]
     }
 }
@@ -528,11 +514,8 @@ impl OvsPortConfig {
         vlan::fill_port_row_vlan_columns(&self.vlan, &mut port_row);
 
         let by_name = json!([["name", "==", bridge]]);
-        let insert = json!([[
-            "ports",
-            "insert",
-            value::encode_set([value::encode_named_uuid("port")])
-        ]]);
+        let insert =
+            json!([["ports", "insert", value::encode_set([value::encode_named_uuid("port")])]]);
         [
             // Make the transaction fail if the bridge does not exist. Otherwise adding the port to
             // the bridge would silently do nothing, and OVSDB would discard the unreferenced port.
@@ -546,10 +529,7 @@ impl OvsPortConfig {
 }
 
 fn owner_mark_external_ids(mark: &str) -> Value {
-    value::encode_map(&BTreeMap::from([(
-        OWNER_MARK_EXTERNAL_ID.to_owned(),
-        mark.to_owned(),
-    )]))
+    value::encode_map(&BTreeMap::from([(OWNER_MARK_EXTERNAL_ID.to_owned(), mark.to_owned())]))
 }
 
 fn all_rows() -> Value {

@@ -65,12 +65,7 @@ impl fmt::Display for OvsdbTransactionError {
         if self.details.is_empty() {
             write!(f, "{}", escape_and_truncate(&self.name))
         } else {
-            write!(
-                f,
-                "{}: {}",
-                escape_and_truncate(&self.name),
-                escape_and_truncate(&self.details)
-            )
+            write!(f, "{}: {}", escape_and_truncate(&self.name), escape_and_truncate(&self.details))
         }
     }
 }
@@ -192,9 +187,7 @@ impl OvsdbClient {
         let send_deadline = || Instant::now() + REQUEST_TIMEOUT;
         self.transport.send(&request, send_deadline())?;
         loop {
-            let message = self
-                .transport
-                .receive(Instant::now() + WATCH_IDLE_TIMEOUT)?;
+            let message = self.transport.receive(Instant::now() + WATCH_IDLE_TIMEOUT)?;
             let table_updates = match message["method"].as_str() {
                 Some("echo") => {
                     self.answer_echo(&message, send_deadline())?;
@@ -292,9 +285,7 @@ impl OvsdbClient {
     fn request_refused_error(&self, error: &Value) -> Error {
         // The error is either an object with an `error` field, or a bare value such as a string.
         let text = error.get("error").unwrap_or(error);
-        let reason = text
-            .as_str()
-            .map_or_else(|| text.to_string(), str::to_owned);
+        let reason = text.as_str().map_or_else(|| text.to_string(), str::to_owned);
         Error::failed(format!(
             "the OVSDB server at `{}` refuses: {}",
             self.remote,

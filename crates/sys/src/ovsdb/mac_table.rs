@@ -29,13 +29,7 @@ pub fn list_learned_macs(
         let interface = interfaces.find(|interface| interface.ofport == Some(ofport))?;
         Some((mac, interface.name.clone()))
     };
-    Some(
-        table
-            .lines()
-            .filter_map(parse_row)
-            .filter_map(name_port)
-            .collect(),
-    )
+    Some(table.lines().filter_map(parse_row).filter_map(name_port).collect())
 }
 
 /// Returns false if ovs-vswitchd cannot be asked, or is older than 2.16.
@@ -68,17 +62,10 @@ pub fn pin_mac(
     mac: Mac,
     interrupt: &Interrupt,
 ) -> Result<()> {
-    let arguments = [
-        bridge.as_str(),
-        port.as_str(),
-        &vlan.to_string(),
-        &mac.to_string(),
-    ];
+    let arguments = [bridge.as_str(), port.as_str(), &vlan.to_string(), &mac.to_string()];
     match run_command(db, "fdb/add", &arguments, interrupt) {
         Some(_) => Ok(()),
-        None => Err(Error::failed(format!(
-            "ovs-vswitchd does not pin {mac} to `{port}`"
-        ))),
+        None => Err(Error::failed(format!("ovs-vswitchd does not pin {mac} to `{port}`"))),
     }
 }
 

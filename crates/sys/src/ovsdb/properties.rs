@@ -61,10 +61,7 @@ fn splitter_agrees_with_serde_for_any_chunking() {
         assert!(messages.starts_with(&expected), "{messages:?}");
 
         let small_chunk_bytes = 1 + stream.len() % 7;
-        assert_eq!(
-            split_stream_into_messages(stream, small_chunk_bytes),
-            messages
-        );
+        assert_eq!(split_stream_into_messages(stream, small_chunk_bytes), messages);
     });
 }
 

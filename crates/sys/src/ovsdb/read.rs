@@ -67,9 +67,7 @@ impl OvsBridgeRow {
     }
 
     pub fn owner_mark(&self) -> Option<&str> {
-        self.external_ids
-            .get(OWNER_MARK_EXTERNAL_ID)
-            .map(String::as_str)
+        self.external_ids.get(OWNER_MARK_EXTERNAL_ID).map(String::as_str)
     }
 
     /// Returns the bridge's ports, except the internal port that has the bridge's own name.
@@ -97,9 +95,7 @@ impl OvsPortRow {
     }
 
     pub fn owner_mark(&self) -> Option<&str> {
-        self.external_ids
-            .get(OWNER_MARK_EXTERNAL_ID)
-            .map(String::as_str)
+        self.external_ids.get(OWNER_MARK_EXTERNAL_ID).map(String::as_str)
     }
 
     pub fn first_interface(&self) -> Option<&OvsInterfaceRow> {
@@ -109,9 +105,7 @@ impl OvsPortRow {
     /// Returns whether all of the port's interfaces are existing links on the host, rather than
     /// tunnels or internal interfaces.
     pub fn is_system_port(&self) -> bool {
-        self.interfaces
-            .iter()
-            .all(|interface| matches!(interface.kind.as_str(), "" | "system"))
+        self.interfaces.iter().all(|interface| matches!(interface.kind.as_str(), "" | "system"))
     }
 }
 
@@ -178,11 +172,7 @@ pub fn query_bridge_and_datapaths(
 
     let types = switch_row.map_or_default(|row| value::parse_set(&row["datapath_types"]));
     Ok(OvsBridgeAndDatapathTypes {
-        datapath_types: types
-            .into_iter()
-            .filter_map(Value::as_str)
-            .map(str::to_owned)
-            .collect(),
+        datapath_types: types.into_iter().filter_map(Value::as_str).map(str::to_owned).collect(),
         bridge: bridge_row.map(|row| parse_bridge_row(row, Vec::new())),
         tunnels: has_tunnels,
     })
@@ -211,10 +201,8 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
     let mut bridges = Vec::new();
     for row in select_result_rows(&bridge_result) {
         let port_uuids = parse_uuid_set(&row["ports"]);
-        let mut bridge_ports: Vec<_> = port_uuids
-            .iter()
-            .filter_map(|uuid| ports.remove(uuid))
-            .collect();
+        let mut bridge_ports: Vec<_> =
+            port_uuids.iter().filter_map(|uuid| ports.remove(uuid)).collect();
         bridge_ports.sort_by(|a, b| a.name.cmp(&b.name));
         bridges.push(parse_bridge_row(row, bridge_ports));
     }
@@ -260,19 +248,10 @@ pub(super) fn find_bridge_with_port_uuids(
     let by_name = json!([["name", "==", name]]);
     let [result] = run_fixed_selects(
         client,
-        &[build_select_op(
-            "Bridge",
-            &by_name,
-            BRIDGE_COLUMNS_WITH_PORTS,
-        )],
+        &[build_select_op("Bridge", &by_name, BRIDGE_COLUMNS_WITH_PORTS)],
     )?;
     let row = first_row(&result);
-    Ok(row.map(|row| {
-        (
-            parse_bridge_row(row, Vec::new()),
-            parse_uuid_set(&row["ports"]),
-        )
-    }))
+    Ok(row.map(|row| (parse_bridge_row(row, Vec::new()), parse_uuid_set(&row["ports"]))))
 }
 
 pub(super) fn find_interface(
@@ -280,10 +259,8 @@ pub(super) fn find_interface(
     name: &str,
 ) -> Result<Option<OvsInterfaceRow>> {
     let by_name = json!([["name", "==", name]]);
-    let [result] = run_fixed_selects(
-        client,
-        &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)],
-    )?;
+    let [result] =
+        run_fixed_selects(client, &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)])?;
     Ok(first_row(&result).map(parse_interface_row))
 }
 
@@ -304,12 +281,11 @@ fn build_select_ports_op(condition: &Value) -> Value {
 fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Value>> {
     match client.transact(operations)? {
         TransactionOutcome::Committed(results) => Ok(results),
-        TransactionOutcome::Rejected(transaction_error) => Err(Error::failed(format!(
-            "cannot read the database at `{}`",
-            client.remote()
-        ))
-        .with_cause(transaction_error)
-        .with_hint("it may be older than Open vSwitch 2.4, or belong to another program")),
+        TransactionOutcome::Rejected(transaction_error) => {
+            Err(Error::failed(format!("cannot read the database at `{}`", client.remote()))
+                .with_cause(transaction_error)
+                .with_hint("it may be older than Open vSwitch 2.4, or belong to another program"))
+        }
     }
 }
 
@@ -340,10 +316,7 @@ fn string_or_empty(value: &Value) -> String {
 }
 
 fn parse_uuid_set(set: &Value) -> Vec<String> {
-    value::parse_set(set)
-        .into_iter()
-        .filter_map(value::parse_uuid)
-        .collect()
+    value::parse_set(set).into_iter().filter_map(value::parse_uuid).collect()
 }
 
 fn parse_vlan_id(value: &Value) -> Option<u16> {
@@ -371,10 +344,7 @@ pub(super) fn parse_port_row(
         uuid: row_uuid(row),
         name: string_or_empty(&row["name"]),
         tag: value::parse_optional(&row["tag"]).and_then(parse_vlan_id),
-        trunks: value::parse_set(&row["trunks"])
-            .into_iter()
-            .filter_map(parse_vlan_id)
-            .collect(),
+        trunks: value::parse_set(&row["trunks"]).into_iter().filter_map(parse_vlan_id).collect(),
         vlan_mode: value::parse_optional(&row["vlan_mode"]).map(string_or_empty),
         protected: row["protected"] == true,
         external_ids: value::parse_string_map(&row["external_ids"]),

@@ -78,10 +78,8 @@ impl OvsdbConnection {
                 Ok(None) => {}
                 Err(JsonFramingError::NotJson) => return Err(self.protocol_error()),
                 Err(JsonFramingError::TooLong) => {
-                    let problem = format!(
-                        "sends a message of more than {} MiB",
-                        MAX_MESSAGE_BYTES >> 20
-                    );
+                    let problem =
+                        format!("sends a message of more than {} MiB", MAX_MESSAGE_BYTES >> 20);
                     return Err(self.wrong_server_error(&problem));
                 }
             }
@@ -210,11 +208,7 @@ impl JsonMessageSplitter {
             self.bytes.clear();
             self.scanned_bytes = 0;
         }
-        if self.bytes.len() > MAX_MESSAGE_BYTES {
-            Err(JsonFramingError::TooLong)
-        } else {
-            Ok(None)
-        }
+        if self.bytes.len() > MAX_MESSAGE_BYTES { Err(JsonFramingError::TooLong) } else { Ok(None) }
     }
 
     /// Advances the scan by one byte. Returns whether that byte ends a message.
@@ -245,11 +239,7 @@ impl JsonMessageSplitter {
             _ => {}
         }
 
-        if self.depth > MAX_JSON_DEPTH {
-            Err(JsonFramingError::NotJson)
-        } else {
-            Ok(false)
-        }
+        if self.depth > MAX_JSON_DEPTH { Err(JsonFramingError::NotJson) } else { Ok(false) }
     }
 }
 
@@ -277,18 +267,10 @@ mod tests {
 
         for cut in 0..text.len() {
             let (head, tail) = text.split_at(cut);
-            assert_eq!(
-                split_into_messages(&[head, tail]).unwrap(),
-                expected,
-                "cut at {cut}"
-            );
+            assert_eq!(split_into_messages(&[head, tail]).unwrap(), expected, "cut at {cut}");
         }
 
-        assert!(
-            split_into_messages(&[r#"{"never": ["ends""#])
-                .unwrap()
-                .is_empty()
-        );
+        assert!(split_into_messages(&[r#"{"never": ["ends""#]).unwrap().is_empty());
     }
 
     #[test]
@@ -302,14 +284,8 @@ mod tests {
         }
 
         let too_deep = format!("{{\"a\":{}", "[".repeat(1000));
-        assert_eq!(
-            split_into_messages(&[&too_deep]),
-            Err(JsonFramingError::NotJson)
-        );
+        assert_eq!(split_into_messages(&[&too_deep]), Err(JsonFramingError::NotJson));
         let too_long = format!("{{\"a\":\"{}", "x".repeat(MAX_MESSAGE_BYTES));
-        assert_eq!(
-            split_into_messages(&[&too_long]),
-            Err(JsonFramingError::TooLong)
-        );
+        assert_eq!(split_into_messages(&[&too_long]), Err(JsonFramingError::TooLong));
     }
 }

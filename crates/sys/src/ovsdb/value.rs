@@ -55,10 +55,7 @@ pub fn encode_named_uuid(name: &str) -> Value {
 }
 
 pub fn encode_map<'a>(pairs: impl IntoIterator<Item = (&'a String, &'a String)>) -> Value {
-    let pairs: Vec<_> = pairs
-        .into_iter()
-        .map(|(key, value)| json!([key, value]))
-        .collect();
+    let pairs: Vec<_> = pairs.into_iter().map(|(key, value)| json!([key, value])).collect();
     json!(["map", pairs])
 }
 

@@ -64,11 +64,7 @@ pub fn vsctl_vlan_column_values(vlan: &OvsPortVlans) -> Vec<(&'static str, Strin
             columns.push(("trunks", tagged_ids.join(",")));
             columns
         }
-        OvsPortVlans::Custom {
-            tag,
-            trunks,
-            vlan_mode,
-        } => {
+        OvsPortVlans::Custom { tag, trunks, vlan_mode } => {
             let trunks: Vec<_> = trunks.iter().map(u16::to_string).collect();
             let mut columns = Vec::from_iter(vlan_mode.clone().map(|mode| ("vlan_mode", mode)));
             columns.extend(tag.map(|tag| ("tag", tag.to_string())));
@@ -91,11 +87,7 @@ pub(super) fn fill_port_row_vlan_columns(vlan: &OvsPortVlans, row: &mut Value) {
                 row["tag"] = json!(native.get());
             }
         }
-        OvsPortVlans::Custom {
-            tag,
-            trunks,
-            vlan_mode,
-        } => {
+        OvsPortVlans::Custom { tag, trunks, vlan_mode } => {
             row["tag"] = value::encode_set(tag.iter().map(|tag| json!(tag)));
             row["trunks"] = value::encode_set(trunks.iter().map(|id| json!(id)));
             row["vlan_mode"] = value::encode_set(vlan_mode.iter().map(|mode| json!(mode)));
@@ -203,24 +195,15 @@ mod tests {
     use netpipe_spec::PortVlanMode;
 
     fn tagged_port(tag: u16) -> OvsPortRow {
-        OvsPortRow {
-            tag: Some(tag),
-            ..OvsPortRow::default()
-        }
+        OvsPortRow { tag: Some(tag), ..OvsPortRow::default() }
     }
 
     fn trunk_port(trunks: &[u16]) -> OvsPortRow {
-        OvsPortRow {
-            trunks: trunks.to_vec(),
-            ..OvsPortRow::default()
-        }
+        OvsPortRow { trunks: trunks.to_vec(), ..OvsPortRow::default() }
     }
 
     fn with_mode(port: OvsPortRow, mode: &str) -> OvsPortRow {
-        OvsPortRow {
-            vlan_mode: Some(mode.to_owned()),
-            ..port
-        }
+        OvsPortRow { vlan_mode: Some(mode.to_owned()), ..port }
     }
 
     #[test]
@@ -229,10 +212,7 @@ mod tests {
             ("native-tagged", "10,20 tagged, PVID 10"),
             ("native-untagged", "20 tagged, 10 untagged, PVID 10"),
         ] {
-            let port = OvsPortRow {
-                tag: Some(10),
-                ..with_mode(trunk_port(&[20]), mode)
-            };
+            let port = OvsPortRow { tag: Some(10), ..with_mode(trunk_port(&[20]), mode) };
             assert_eq!(port.to_linux_bridge_vlans().unwrap().to_string(), expected);
         }
     }
@@ -254,18 +234,12 @@ mod tests {
 
         assert!(!matches_spec(&trunk_port(&[0, 10]), "trunk:10"));
         assert!(matches_spec(&tagged_port(10), "10"));
-        assert!(!matches_spec(
-            &with_mode(tagged_port(10), "native-tagged"),
-            "10"
-        ));
+        assert!(!matches_spec(&with_mode(tagged_port(10), "native-tagged"), "10"));
         assert!(!matches_spec(&tagged_port(11), "10"));
 
         assert!(matches_spec(&trunk_port(&[20, 10]), "trunk:10,20"));
         assert!(!matches_spec(&trunk_port(&[20]), "trunk:10,20"));
-        let native = OvsPortRow {
-            tag: Some(5),
-            ..with_mode(trunk_port(&[10]), "native-untagged")
-        };
+        let native = OvsPortRow { tag: Some(5), ..with_mode(trunk_port(&[10]), "native-untagged") };
         assert!(matches_spec(&native, "trunk:10,native=5"));
         assert!(!matches_spec(&native, "trunk:10"));
     }

@@ -25,10 +25,7 @@ const CHILD_STACK_WORDS: usize = 2048;
 
 /// How long a child sleeps, so that the parent closes its descriptors first. Whichever process
 /// closes a socket last must wait for the kernel.
-static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec {
-    tv_sec: 0,
-    tv_nsec: 1_000_000,
-};
+static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
 
 /// Marks this process as long-running. It then uses threads, because a child process would remain
 /// as a zombie.
@@ -47,10 +44,7 @@ pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
 /// returned, and also if it could not be made.
 pub(crate) fn send_in_background(socket: OwnedFd, bytes: Vec<u8>) -> io::Result<PipeReader> {
     let (reader, writer) = io::pipe()?;
-    let datagram = Datagram {
-        socket: socket.as_raw_fd(),
-        bytes,
-    };
+    let datagram = Datagram { socket: socket.as_raw_fd(), bytes };
     run_in_background(vec![socket, writer.into()], Some(datagram));
     Ok(reader)
 }
@@ -88,15 +82,7 @@ impl Datagram {
         #[allow(unsafe_code)]
         unsafe {
             let no_address = std::ptr::null::<c_void>();
-            libc::syscall(
-                libc::SYS_sendto,
-                self.socket,
-                start,
-                length,
-                0,
-                no_address,
-                0,
-            );
+            libc::syscall(libc::SYS_sendto, self.socket, start, length, 0, no_address, 0);
         }
     }
 }
@@ -126,16 +112,11 @@ impl BackgroundChild {
         if !supports_close_range() {
             return None;
         }
-        let mut child = Box::new(Self {
-            pid: 0,
-            job,
-            stack: Box::new_uninit_slice(CHILD_STACK_WORDS),
-        });
+        let mut child =
+            Box::new(Self { pid: 0, job, stack: Box::new_uninit_slice(CHILD_STACK_WORDS) });
 
         // The child inherits this thread's signal mask.
-        let previous_mask = SigSet::all()
-            .thread_swap_mask(SigmaskHow::SIG_SETMASK)
-            .ok()?;
+        let previous_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK).ok()?;
         // A stack grows downwards.
         let stack_top = child.stack.as_mut_ptr_range().end;
         // SAFETY: the child only makes a few system calls. Its stack and its job live until it is
@@ -198,11 +179,7 @@ extern "C" fn run_job_in_child(job: *mut c_void) -> c_int {
     #[allow(unsafe_code)]
     unsafe {
         let no_remainder = std::ptr::null::<c_void>();
-        libc::syscall(
-            libc::SYS_nanosleep,
-            &raw const CHILD_CLOSE_DELAY,
-            no_remainder,
-        );
+        libc::syscall(libc::SYS_nanosleep, &raw const CHILD_CLOSE_DELAY, no_remainder);
     }
     0
 }
@@ -217,10 +194,7 @@ mod tests {
     #[test]
     fn the_child_blocks_signals_and_the_parent_keeps_its_mask() {
         let original_mask = SigSet::thread_get_mask().unwrap();
-        let job = super::ChildJob {
-            kept_fds: Vec::new(),
-            datagram: None,
-        };
+        let job = super::ChildJob { kept_fds: Vec::new(), datagram: None };
 
         let child = super::BackgroundChild::start(job).unwrap();
         assert_eq!(SigSet::thread_get_mask().unwrap(), original_mask);

@@ -27,11 +27,7 @@ pub fn exec_program(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
 pub fn list_ancestor_arguments() -> Vec<Vec<String>> {
     let read_arguments = |pid| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        Vec::from_iter(
-            String::from_utf8_lossy(&line)
-                .split_terminator('\0')
-                .map(String::from),
-        )
+        Vec::from_iter(String::from_utf8_lossy(&line).split_terminator('\0').map(String::from))
     };
     let parent = Some(std::os::unix::process::parent_id());
     let ancestors = std::iter::successors(parent, |pid| crate::sudo_user::parent_of(*pid));
@@ -49,10 +45,7 @@ pub fn spawn_self_detached(
 ) -> std::io::Result<Child> {
     let mut command = set_cloexec_and_build_self_command(ParentDeathPolicy::None)?;
     command.args(arguments).envs(variable);
-    command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,14 +66,9 @@ pub fn set_cloexec_and_build_self_command(
 
     // Prefer the executable's real path, so that `ps` and `pgrep` show its name, unless the file
     // has been replaced since.
-    let path = std::env::current_exe()
-        .ok()
-        .filter(|path| is_path_of_own_executable(path));
+    let path = std::env::current_exe().ok().filter(|path| is_path_of_own_executable(path));
     let mut command = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()));
-    command
-        .arg0("netpipe")
-        .current_dir("/")
-        .stdin(Stdio::null());
+    command.arg0("netpipe").current_dir("/").stdin(Stdio::null());
     // systemd has set these variables for this process, and they do not apply to the child.
     for name in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "LISTEN_FDS"] {
         command.env_remove(name);
@@ -179,12 +167,7 @@ impl ListenerFd {
             if let Ok(socket) = std::fs::read_link(&fd)
                 && sockets.contains(&socket)
             {
-                return Ok(Some(Self {
-                    pid,
-                    path: path.into(),
-                    fd,
-                    socket,
-                }));
+                return Ok(Some(Self { pid, path: path.into(), fd, socket }));
             }
         }
         Ok(None)

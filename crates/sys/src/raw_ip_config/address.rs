@@ -123,10 +123,7 @@ impl RawAddress {
     }
 
     fn prefix_route_metric(&self) -> Option<u32> {
-        let (_, hex) = self
-            .kept
-            .iter()
-            .find(|(kind, _)| *kind == IFA_RT_PRIORITY)?;
+        let (_, hex) = self.kept.iter().find(|(kind, _)| *kind == IFA_RT_PRIORITY)?;
         parse_u32(&super::from_hex(hex)?)
     }
 
@@ -135,10 +132,7 @@ impl RawAddress {
     /// not start with `old_link`.
     #[must_use]
     pub fn with_label_for_link(&self, old_link: &str, new_link: &str) -> Self {
-        Self {
-            label: self.label_for_link(old_link, new_link),
-            ..self.clone()
-        }
+        Self { label: self.label_for_link(old_link, new_link), ..self.clone() }
     }
 
     /// Returns the label for the new link, such as `br0:1` for `eth0:1`.
@@ -198,10 +192,7 @@ pub fn list_addresses_of_all_links(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<LinkAndAddress>> {
     let request = AddressMessage::default();
-    netlink.dump_with_parser(
-        &RouteNetlinkMessage::GetAddress(request),
-        parse_address_message,
-    )
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(request), parse_address_message)
 }
 
 /// Parses one message of an address dump into the link's index and the address. Returns `None` if
@@ -241,11 +232,7 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
 
     let local_ip = local.or(peer_or_local)?;
     // Drop the status flags, such as "tentative", which the kernel sets by itself.
-    let settable_flags = if local_ip.is_ipv4() {
-        SETTABLE_IPV4_FLAGS
-    } else {
-        SETTABLE_IPV6_FLAGS
-    };
+    let settable_flags = if local_ip.is_ipv4() { SETTABLE_IPV4_FLAGS } else { SETTABLE_IPV6_FLAGS };
     let address = RawAddress {
         ip: IpNetwork::new(local_ip, prefix).ok()?,
         peer: peer_or_local.filter(|peer| *peer != local_ip),
@@ -303,9 +290,7 @@ pub fn add_address(
     link: u32,
     address: &RawAddress,
 ) -> KernelResult<()> {
-    netlink.create_object(&RouteNetlinkMessage::NewAddress(build_address_message(
-        link, address,
-    )))
+    netlink.create_object(&RouteNetlinkMessage::NewAddress(build_address_message(link, address)))
 }
 
 /// Updates an existing address's lifetimes, without disturbing its routes. Adds the address if it

@@ -36,10 +36,8 @@ pub fn list_static_neighbours(
 ) -> KernelResult<Vec<(u32, StaticNeighbour)>> {
     let mut request = NeighbourMessage::default();
     request.header.flags = NeighbourFlags::Proxy;
-    let mut entries = netlink.dump_with_parser(
-        &RouteNetlinkMessage::GetNeighbour(request),
-        parse_proxy_entry,
-    )?;
+    let mut entries =
+        netlink.dump_with_parser(&RouteNetlinkMessage::GetNeighbour(request), parse_proxy_entry)?;
 
     for (link, ip, mac) in neigh::list_permanent(netlink)? {
         entries.push((link, StaticNeighbour { ip, mac: Some(mac) }));
@@ -75,10 +73,8 @@ pub fn delete_neighbour(
     if neighbour.mac.is_some() {
         return neigh::delete(netlink, link, neighbour.ip);
     }
-    netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(build_proxy_message(
-        link,
-        neighbour.ip,
-    )))
+    netlink
+        .delete_object(&RouteNetlinkMessage::DelNeighbour(build_proxy_message(link, neighbour.ip)))
 }
 
 fn build_proxy_message(link: u32, ip: IpAddr) -> NeighbourMessage {

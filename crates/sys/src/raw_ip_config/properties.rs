@@ -75,11 +75,7 @@ fn expiring_ipv6_address() -> Vec<u8> {
 fn addresses_round_trip_through_a_record() {
     let samples = [labelled_point_to_point_address(), expiring_ipv6_address()];
 
-    assert!(
-        samples
-            .iter()
-            .all(|body| address::parse_address_message(body).is_some())
-    );
+    assert!(samples.iter().all(|body| address::parse_address_message(body).is_some()));
 
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|body| {
         let Some((link, mut parsed)) = address::parse_address_message(body) else {
@@ -141,11 +137,7 @@ fn default_route_with_two_next_hops() -> Vec<u8> {
 
     build_sample_message(
         &route_header(AF_INET, 0),
-        &[
-            (RTA_PRIORITY, &[1; 4]),
-            (RTA_MULTIPATH, &hop.repeat(2)),
-            (RTA_TABLE, &[1; 4]),
-        ],
+        &[(RTA_PRIORITY, &[1; 4]), (RTA_MULTIPATH, &hop.repeat(2)), (RTA_TABLE, &[1; 4])],
     )
 }
 
@@ -160,12 +152,7 @@ fn expiring_ipv6_route() -> Vec<u8> {
 #[test]
 fn routes_round_trip_through_a_record() {
     let multipath = default_route_with_two_next_hops();
-    assert_eq!(
-        route::parse_kernel_route_per_next_hop(&multipath)
-            .unwrap()
-            .len(),
-        2
-    );
+    assert_eq!(route::parse_kernel_route_per_next_hop(&multipath).unwrap().len(), 2);
     let samples = [gateway_route_with_mtu(), multipath, expiring_ipv6_route()];
 
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|body| {

@@ -213,13 +213,7 @@ pub(crate) fn default_metric(destination: IpNetwork) -> u32 {
 /// ip/iproute.c). Only the common metrics are shown.
 fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, metrics: &[u8]) -> fmt::Result {
     // The numbers are the kernel's `RTAX_*` constants.
-    let names = [
-        (2, "mtu"),
-        (3, "window"),
-        (8, "advmss"),
-        (10, "hoplimit"),
-        (11, "initcwnd"),
-    ];
+    let names = [(2, "mtu"), (3, "window"), (8, "advmss"), (10, "hoplimit"), (11, "initcwnd")];
     for (kind, value) in AttributeReader(metrics) {
         let name = names.iter().find(|(named_kind, _)| *named_kind == kind);
         if let (Some((_, name)), Some(value)) = (name, parse_u32(value)) {
@@ -270,8 +264,7 @@ impl fmt::Display for RawRoute {
         if self.onlink {
             f.write_str(" onlink")?;
         }
-        self.expires
-            .map_or(Ok(()), |remaining| write!(f, " expires {remaining}"))
+        self.expires.map_or(Ok(()), |remaining| write!(f, " expires {remaining}"))
     }
 }
 
@@ -349,9 +342,7 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAnd
     }
 
     let single_hop_routes = output_links.into_iter().map(|link| (link, route.clone()));
-    let multipath_routes = multipath_hops
-        .iter()
-        .map(|hop| (hop.link, hop.to_route(&route)));
+    let multipath_routes = multipath_hops.iter().map(|hop| (hop.link, hop.to_route(&route)));
     Some(single_hop_routes.chain(multipath_routes).collect())
 }
 
@@ -546,11 +537,7 @@ mod tests {
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let route = RawRoute::new(
-            "fd02::/64".parse().unwrap(),
-            "fd00::1".parse().unwrap(),
-            None,
-        );
+        let route = RawRoute::new("fd02::/64".parse().unwrap(), "fd00::1".parse().unwrap(), None);
         let encoded = route_to_message_bytes(&route);
         for end in 0..encoded.len() {
             let _ = parse_kernel_route_per_next_hop(&encoded[..end]);

@@ -21,11 +21,7 @@ use super::{
 };
 
 pub fn ip_and_icmp_header_bytes(destination: IpAddr) -> u32 {
-    let ip_header_bytes = if destination.is_ipv4() {
-        IPV4_HEADER_BYTES
-    } else {
-        IPV6_HEADER_BYTES
-    };
+    let ip_header_bytes = if destination.is_ipv4() { IPV4_HEADER_BYTES } else { IPV6_HEADER_BYTES };
     (ip_header_bytes + ICMP_HEADER_BYTES) as u32
 }
 
@@ -73,9 +69,7 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
         // Find out which request a reply answers, so that the time is measured from the right
         // start.
         let find_request = |reply: &[u8]| {
-            sent_requests
-                .iter()
-                .find(|(echo, _)| is_matching_echo_reply(destination, reply, *echo))
+            sent_requests.iter().find(|(echo, _)| is_matching_echo_reply(destination, reply, *echo))
         };
         if let Ok((_, sent_at)) = wait_for_matching_packet(&socket, timeout, find_request) {
             return Some(sent_at.elapsed());
@@ -100,10 +94,7 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
     }
 
     let match_reply = |packet: &[u8]| {
-        echoes
-            .iter()
-            .any(|echo| is_matching_echo_reply(destination, packet, *echo))
-            .then_some(())
+        echoes.iter().any(|echo| is_matching_echo_reply(destination, packet, *echo)).then_some(())
     };
     let timeout = REPLY_TIMEOUT + round_trip;
     let mut reply_count = 0;
@@ -139,13 +130,9 @@ fn find_largest_passing(
     passes: &(impl Fn(u32) -> bool + Sync),
 ) -> Option<u32> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> = sizes
-            .map(|size| scope.spawn(move || passes(size).then_some(size)))
-            .collect();
-        threads
-            .into_iter()
-            .filter_map(|thread| thread.join().ok()?)
-            .max()
+        let threads: Vec<_> =
+            sizes.map(|size| scope.spawn(move || passes(size).then_some(size))).collect();
+        threads.into_iter().filter_map(|thread| thread.join().ok()?).max()
     })
 }
 
@@ -177,12 +164,7 @@ impl<'a> PingSweep<'a> {
     fn open(addresses: &'a BTreeSet<IpAddr>) -> nix::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         Ok(Self {
-            socket: socket(
-                AddressFamily::Inet,
-                SockType::Raw,
-                flags,
-                SockProtocol::Icmp,
-            )?,
+            socket: socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?,
             addresses,
             // All requests have the same id and sequence number. The source address tells their
             // replies apart.
@@ -197,12 +179,7 @@ impl<'a> PingSweep<'a> {
                 let packet = build_echo_request(destination, 0, self.echo);
                 let address = SockaddrStorage::from(SocketAddr::new(destination, 0));
                 // Treat a packet that cannot be sent as lost.
-                let _ = sendto(
-                    self.socket.as_raw_fd(),
-                    &packet,
-                    &address,
-                    MsgFlags::empty(),
-                );
+                let _ = sendto(self.socket.as_raw_fd(), &packet, &address, MsgFlags::empty());
             }
             // Read replies while sending: the socket's buffer is too small for the replies of many
             // hosts.
@@ -300,10 +277,7 @@ fn open_icmp_socket(
     }
 
     // Connect the socket, so that it receives only packets from `destination`.
-    connect_socket(
-        socket.as_raw_fd(),
-        &SockaddrStorage::from(SocketAddr::new(destination, 0)),
-    )?;
+    connect_socket(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(destination, 0)))?;
     // Discard packets received before connecting. They may be other hosts' replies to other
     // threads, which use the same echo id.
     while recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_ok() {}
@@ -330,11 +304,7 @@ fn build_echo_request(
     size: usize,
     EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
 ) -> Vec<u8> {
-    let kind = if destination.is_ipv4() {
-        ICMP_ECHO_REQUEST
-    } else {
-        ICMPV6_ECHO_REQUEST
-    };
+    let kind = if destination.is_ipv4() { ICMP_ECHO_REQUEST } else { ICMPV6_ECHO_REQUEST };
 
     // The payload is all zeros, so only the header counts towards the checksum (RFC 1071).
     let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(sequence);
@@ -380,24 +350,16 @@ mod tests {
     #[test]
     fn the_widest_size_is_found_to_the_byte() {
         for path_mtu in [1000, 1001, 1399, 1400, 8998, 8999] {
-            assert_eq!(
-                super::find_path_mtu(1000..9000, |size| size <= path_mtu),
-                path_mtu
-            );
+            assert_eq!(super::find_path_mtu(1000..9000, |size| size <= path_mtu), path_mtu);
         }
     }
 
     #[test]
     fn a_request_has_a_good_checksum() {
-        let packet = build_echo_request(
-            Ipv4Addr::LOCALHOST.into(),
-            2,
-            EchoIdAndSeq::new(0xfff0, 0x1234),
-        );
+        let packet =
+            build_echo_request(Ipv4Addr::LOCALHOST.into(), 2, EchoIdAndSeq::new(0xfff0, 0x1234));
 
-        let words = packet
-            .chunks(2)
-            .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]));
+        let words = packet.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]));
         let sum: u32 = words.sum();
         assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff);
         assert_eq!(packet.len(), 10);

@@ -85,11 +85,7 @@ fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
     const PAYLOAD_IPV4: u32 = 0x0800;
     const PAYLOAD_ETHERNET: u32 = 0x6558;
 
-    let gre_flags = if encap.id.is_some() {
-        GRE_KEY_PRESENT
-    } else {
-        0
-    };
+    let gre_flags = if encap.id.is_some() { GRE_KEY_PRESENT } else { 0 };
     // The VNI has 24 bits, and is followed by a reserved byte.
     let vni_word = encap.id.map(|id| id << 8);
     // Each header is a word with flags or the payload's type, and then a word with the key or VNI,
@@ -118,18 +114,15 @@ fn parse_tunnel_probe_icmp_error(
 ) -> Option<TunnelProbeIcmpError> {
     // A raw socket delivers the outer IP header only for IPv4.
     let (icmp, ip_header_bytes, destination_offset) = match destination {
-        IpAddr::V4(_) => (
-            packet.get(IPV4_HEADER_BYTES..)?,
-            IPV4_HEADER_BYTES,
-            IPV4_DESTINATION_OFFSET,
-        ),
+        IpAddr::V4(_) => {
+            (packet.get(IPV4_HEADER_BYTES..)?, IPV4_HEADER_BYTES, IPV4_DESTINATION_OFFSET)
+        }
         IpAddr::V6(_) => (packet, IPV6_HEADER_BYTES, IPV6_DESTINATION_OFFSET),
     };
     // After its own header, an ICMP error quotes the rejected packet: its IP header, and the start
     // of its payload.
-    let (quoted_header, quoted_payload) = icmp
-        .get(ICMP_HEADER_BYTES..)?
-        .split_at_checked(ip_header_bytes)?;
+    let (quoted_header, quoted_payload) =
+        icmp.get(ICMP_HEADER_BYTES..)?.split_at_checked(ip_header_bytes)?;
 
     let quoted_destination = &quoted_header[destination_offset..];
     let is_to_destination = match destination {
@@ -198,14 +191,7 @@ mod tests {
         let destination = Ipv4Addr::new(192, 0, 2, 2);
         let header = [0x20, 0, 0x65, 0x58, 0, 0, 0, 7];
         // An IP header, "port unreachable", and a quoted GRE packet with key 7.
-        let mut error = [
-            &[0; 20][..],
-            &[3, 3],
-            &[0; 22],
-            &destination.octets(),
-            &header,
-        ]
-        .concat();
+        let mut error = [&[0; 20][..], &[3, 3], &[0; 22], &destination.octets(), &header].concat();
         let parse = |error: &[u8]| {
             super::parse_tunnel_probe_icmp_error(error, destination.into(), None, &header)
         };

@@ -118,11 +118,7 @@ impl Route {
     ) -> Self {
         // An IPv4 route without a gateway has link scope (`scope` in ip-route(8)).
         let on_link = gateway.is_none() && destination.is_ipv4();
-        let scope = if on_link {
-            RouteScope::Link
-        } else {
-            RouteScope::Universe
-        };
+        let scope = if on_link { RouteScope::Link } else { RouteScope::Universe };
 
         Self {
             destination,
@@ -234,10 +230,8 @@ pub fn missing_connected_routes(
 ) -> Vec<Route> {
     let mut missing: Vec<Route> = Vec::new();
     for route in addresses.filter_map(Route::new_connected) {
-        let has_route = existing
-            .iter()
-            .chain(&missing)
-            .any(|other| other.destination == route.destination);
+        let has_route =
+            existing.iter().chain(&missing).any(|other| other.destination == route.destination);
         if !has_route {
             missing.push(route);
         }
@@ -270,19 +264,13 @@ pub fn list_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> 
 /// Lists the routes of [`list_main_table`] that leave through the link with index `link`.
 pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<Route>> {
     let routes = dump_main_table(netlink)?;
-    Ok(routes
-        .iter()
-        .filter(|route| route.link == link)
-        .cloned()
-        .collect())
+    Ok(routes.iter().filter(|route| route.link == link).cloned().collect())
 }
 
 fn dump_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Rc<Vec<Route>>> {
     netlink.dump_once("routes", |netlink| {
         let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-        Ok(Vec::from_iter(
-            replies.into_iter().filter_map(parse_main_table_route),
-        ))
+        Ok(Vec::from_iter(replies.into_iter().filter_map(parse_main_table_route)))
     })
 }
 
@@ -325,9 +313,7 @@ fn dump_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelResult<Ve
     };
 
     // A kernel without support for the requested family returns the routes of all other families.
-    Ok(routes
-        .filter(|route| IpFamily::from_ip(route.destination.ip()) == family)
-        .collect())
+    Ok(routes.filter(|route| IpFamily::from_ip(route.destination.ip()) == family).collect())
 }
 
 /// Adds a route to the main table. Fails with EEXIST if it already exists.
@@ -409,9 +395,7 @@ pub(super) fn parse_route_message(reply: RouteNetlinkMessage) -> Option<(u32, Ro
                 let mut bytes = Vec::new();
                 if other.emit(&mut bytes).is_ok() {
                     let encoded = AttributeReader(&bytes);
-                    route
-                        .kept
-                        .extend(encoded.map(|(kind, value)| (kind, to_hex(value))));
+                    route.kept.extend(encoded.map(|(kind, value)| (kind, to_hex(value))));
                 }
             }
             _ => {}

@@ -101,28 +101,21 @@ fn source_rule_to_generic_rule(rule: SourceRoutingRule) -> RoutingRule {
 }
 
 fn build_route_message(table_route: &NonMainTableRoute) -> RouteMessage {
-    route::message_with_table_id(
-        route::build_route_message(&table_route.route),
-        table_route.table,
-    )
+    route::message_with_table_id(route::build_route_message(&table_route.route), table_route.table)
 }
 
 pub fn add_non_main_table_route(
     netlink: &mut NetlinkSocket,
     table_route: &NonMainTableRoute,
 ) -> KernelResult<()> {
-    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(
-        table_route,
-    )))
+    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(table_route)))
 }
 
 pub fn delete_non_main_table_route(
     netlink: &mut NetlinkSocket,
     table_route: &NonMainTableRoute,
 ) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(
-        table_route,
-    )))
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(table_route)))
 }
 
 /// Adds the rule unless it exists, and returns whether it was added. The check is needed because
@@ -134,9 +127,7 @@ pub fn add_source_rule_if_absent(
     if list_source_ip_rules(netlink)?.contains(&rule) {
         return Ok(false);
     }
-    source_rule_to_generic_rule(rule)
-        .add(netlink)
-        .map(|()| true)
+    source_rule_to_generic_rule(rule).add(netlink).map(|()| true)
 }
 
 pub fn delete_source_rule(

@@ -84,9 +84,7 @@ fn build_lookup_from(source: Option<IpAddr>, destination: IpAddr) -> RouteMessag
     let mut message = build_lookup(destination);
     if let Some(source) = source {
         message.header.source_prefix_length = message.header.destination_prefix_length;
-        message
-            .attributes
-            .push(RouteAttribute::Source(source.into()));
+        message.attributes.push(RouteAttribute::Source(source.into()));
     }
     message
 }
@@ -122,10 +120,7 @@ fn parse_route_reply(message: &RouteMessage) -> Option<RouteLookupResult> {
     let is_local = [RouteType::Local, RouteType::Anycast].contains(&message.header.kind);
     let is_reachable =
         is_local || [RouteType::Unicast, RouteType::Multicast].contains(&message.header.kind);
-    let mut result = RouteLookupResult {
-        is_local,
-        ..RouteLookupResult::default()
-    };
+    let mut result = RouteLookupResult { is_local, ..RouteLookupResult::default() };
 
     for attribute in &message.attributes {
         match attribute {

@@ -44,10 +44,8 @@ pub fn list_routes_with_source(
         let key = Some(route_identity_key(&route));
         // Skip routes with a next-hop object. The kernel does not clear their preferred source, so
         // they need no restoring.
-        let has_next_hop_object = route
-            .attributes
-            .iter()
-            .any(|attribute| matches!(attribute, RouteAttribute::NhId(_)));
+        let has_next_hop_object =
+            route.attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::NhId(_)));
         if route.attributes.contains(&source) && !has_next_hop_object {
             routes.push(SavedPrefsrcRoute {
                 request: build_restore_request(route),
@@ -82,10 +80,7 @@ fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
     use RouteAttribute::{Destination, Priority, Source, Table};
     let mut key = route.attributes.clone();
     key.retain(|attribute| {
-        matches!(
-            attribute,
-            Table(_) | Destination(_) | Source(_) | Priority(_)
-        )
+        matches!(attribute, Table(_) | Destination(_) | Source(_) | Priority(_))
     });
     (route.header.destination_prefix_length, key)
 }

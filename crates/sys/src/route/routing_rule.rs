@@ -74,11 +74,7 @@ impl RoutingRule {
 
     fn encode(&self) -> RuleMessage {
         let mut message = RuleMessage::default();
-        message.header.family = if self.ipv6 {
-            AddressFamily::Inet6
-        } else {
-            AddressFamily::Inet
-        };
+        message.header.family = if self.ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
         message.header.action = RuleAction::ToTable;
         message.header.src_len = self.from.map_or(0, |from| from.prefix());
         message.header.dst_len = self.to.map_or(0, |to| to.prefix());
@@ -91,8 +87,7 @@ impl RoutingRule {
         };
         let attributes = [
             self.priority.map(RuleAttribute::Priority),
-            self.protocol
-                .map(|protocol| RuleAttribute::Protocol(protocol.into())),
+            self.protocol.map(|protocol| RuleAttribute::Protocol(protocol.into())),
             table_after_protocol,
             self.from.map(|from| RuleAttribute::Source(from.ip())),
             self.to.map(|to| RuleAttribute::Destination(to.ip())),
@@ -123,11 +118,7 @@ impl RoutingRule {
             Err(error) if error.errno == libc::EOPNOTSUPP => Vec::new(),
             replies => replies?,
         };
-        Ok(replies
-            .into_iter()
-            .filter_map(Self::decode)
-            .filter_map(select)
-            .collect())
+        Ok(replies.into_iter().filter_map(Self::decode).filter_map(select).collect())
     }
 }
 

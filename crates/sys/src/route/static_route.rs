@@ -34,12 +34,7 @@ impl<L> StaticRoute<L> {
     /// Returns a copy of this route with its link identified differently, such as by index instead
     /// of by name.
     pub fn with_link<M>(&self, link: Option<M>) -> StaticRoute<M> {
-        StaticRoute {
-            via: self.via,
-            to: self.to,
-            link,
-            mtu: self.mtu,
-        }
+        StaticRoute { via: self.via, to: self.to, link, mtu: self.mtu }
     }
 }
 
@@ -85,10 +80,7 @@ pub(super) fn list_in_all_tables(
     let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
     netlink.set_strict_check(false);
 
-    Ok(replies?
-        .into_iter()
-        .filter_map(parse_static_route)
-        .collect())
+    Ok(replies?.into_iter().filter_map(parse_static_route).collect())
 }
 
 fn parse_static_route(reply: RouteNetlinkMessage) -> Option<(u32, StaticRoute<u32>)> {
@@ -123,15 +115,11 @@ pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
     if route.link.is_none() {
         message.header.kind = RouteType::Unreachable;
         message.header.scope = RouteScope::Universe;
-        message
-            .attributes
-            .retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
+        message.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
     }
 
     if let Some(mtu) = route.mtu {
-        message
-            .attributes
-            .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
     }
     message
 }
@@ -163,12 +151,7 @@ pub fn delete_by_dest_and_link(
     to: IpNetwork,
     link: Option<u32>,
 ) -> KernelResult<bool> {
-    let mut message = build_route_message(&StaticRoute {
-        via: None,
-        to,
-        link,
-        mtu: None,
-    });
+    let mut message = build_route_message(&StaticRoute { via: None, to, link, mtu: None });
     // Scope `nowhere` matches a route of any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
     message.header.scope = RouteScope::Nowhere;
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))

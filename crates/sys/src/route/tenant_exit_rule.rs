@@ -38,10 +38,9 @@ impl fmt::Display for TenantExitRule {
         let address = self.address;
         write!(f, "priority {priority} ")?;
         match self.table {
-            Some(table) => write!(
-                f,
-                "from {address} fwmark {EXIT_FWMARK:#x}/{EXIT_FWMARK:#x} table {table}"
-            ),
+            Some(table) => {
+                write!(f, "from {address} fwmark {EXIT_FWMARK:#x}/{EXIT_FWMARK:#x} table {table}")
+            }
             None => write!(f, "to {address} table main"),
         }?;
         write!(f, " protocol {NETPIPE_RTPROT}")
@@ -81,11 +80,7 @@ impl TenantExitRule {
                 table: Some(table),
                 ..rule
             },
-            None => RoutingRule {
-                to: Some(self.address.into()),
-                table: Some(MAIN_TABLE),
-                ..rule
-            },
+            None => RoutingRule { to: Some(self.address.into()), table: Some(MAIN_TABLE), ..rule },
         }
     }
 }

@@ -51,10 +51,7 @@ impl GuardTableState {
             return Ok(false);
         };
 
-        let container = ContainerLinks {
-            cookie: record.netns_cookie,
-            present,
-        };
+        let container = ContainerLinks { cookie: record.netns_cookie, present };
         let links = container.describe(ctx, &known, None)?;
         let Some(links) = links.filter(|links| !self.is_kept_for_labels(links)) else {
             return Ok(false);
@@ -92,11 +89,7 @@ impl GuardTableState {
             let Some(link) = read_guarded_link(ctx, record, network)? else {
                 return Ok(None);
             };
-            known.push(KnownAttachment {
-                record,
-                link,
-                index_on_host: None,
-            });
+            known.push(KnownAttachment { record, link, index_on_host: None });
         }
 
         let needs_table = known
@@ -228,10 +221,8 @@ fn update_guard(
     let netlink = netns.run_inside(NetlinkSocket::open)?;
     let mut netlink =
         netlink.or_fail_with(|| "cannot open a netlink socket inside the namespace".into())?;
-    let container = ContainerLinks {
-        cookie: netns.cookie()?,
-        present: &links::list(&mut netlink)?,
-    };
+    let container =
+        ContainerLinks { cookie: netns.cookie()?, present: &links::list(&mut netlink)? };
     let Some(links) = container.describe(ctx, &known, removed)? else {
         return Ok(());
     };
@@ -271,10 +262,7 @@ impl ContainerLinks<'_> {
             let is_free = |index: &u32| self.present.iter().all(|link| link.index != *index);
             let index = self.find_index(attachment.record);
             let index = index.or(attachment.index_on_host.filter(is_free));
-            links.push(GuardedLink {
-                index,
-                ..attachment.link.clone()
-            });
+            links.push(GuardedLink { index, ..attachment.link.clone() });
         }
 
         let excluded = Vec::from_iter(known.iter().map(|known| known.record).chain(removed));
@@ -295,10 +283,7 @@ impl ContainerLinks<'_> {
         let mark = Some(record.owner_mark());
         let mut link = self.present.iter().find(|link| link.alias == mark);
         if link.is_none() && !record.awaits_engine_move() {
-            let same_mac = self
-                .present
-                .iter()
-                .filter(|link| link.mac == Some(record.mac));
+            let same_mac = self.present.iter().filter(|link| link.mac == Some(record.mac));
             link = same_mac.max_by_key(|link| link.alias.is_some());
         }
         Some(link?.index)
@@ -313,13 +298,8 @@ impl ContainerLinks<'_> {
     ) -> Result<Vec<AttachmentRecord>> {
         let described =
             Vec::from_iter(excluded.iter().filter_map(|record| self.find_index(record)));
-        let others = self
-            .present
-            .iter()
-            .filter(|link| !described.contains(&link.index));
-        let macs = others
-            .filter_map(|link| link.mac)
-            .filter(|mac| mac.0 != [0; 6]);
+        let others = self.present.iter().filter(|link| !described.contains(&link.index));
+        let macs = others.filter_map(|link| link.mac).filter(|mac| mac.0 != [0; 6]);
         let mut filters = Vec::from_iter(macs.map(AttachmentFilter::Mac));
 
         // A container with a single link is spared the search through all of the host's records.

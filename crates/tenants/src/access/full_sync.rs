@@ -30,11 +30,7 @@ pub(crate) fn plan_access_table_change(
     full_comparison: bool,
 ) -> Result<Option<PlannedChange>> {
     let mut table = ACCESS_TABLE.open_in_netns(router.netns)?;
-    let RouterSnapshot {
-        managed_networks,
-        tenant,
-        ..
-    } = router;
+    let RouterSnapshot { managed_networks, tenant, .. } = router;
     let needs_comparison = match &mut table {
         Some(table) => {
             full_comparison || !is_base_ruleset_intact(ctx, table, managed_networks, tenant)?
@@ -67,9 +63,7 @@ pub(super) fn has_own_list_in_vlan(
     if networks.all(|(_, spec)| spec.is_routed()) {
         return Ok(false);
     }
-    let records = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::OutboundList])?;
+    let records = ctx.registry()?.find_attachments(&[AttachmentFilter::OutboundList])?;
     Ok(records.iter().any(|record| {
         record.tenant.as_ref() == Some(tenant) && record.router_port.is_none() && !record.detaching
     }))
@@ -90,19 +84,16 @@ pub(super) fn is_base_ruleset_intact(
 
     let mut actual = NftTableSnapshot::default();
     for chain in desired.chains.keys() {
-        let comments = table
-            .read_rule_comments(chain)
-            .or_fail_with(ACCESS_TABLE.read_error_message())?;
+        let comments =
+            table.read_rule_comments(chain).or_fail_with(ACCESS_TABLE.read_error_message())?;
         if let Some(comments) = comments {
             actual.chains.insert(chain.clone(), comments);
         }
     }
     for set in access::desired::lan_and_host_sets() {
-        actual.elements.extend(
-            table
-                .read_set_elements(&set)
-                .or_fail_with(ACCESS_TABLE.read_error_message())?,
-        );
+        actual
+            .elements
+            .extend(table.read_set_elements(&set).or_fail_with(ACCESS_TABLE.read_error_message())?);
     }
 
     let patch = NftTablePatch::from_diff(
@@ -122,9 +113,7 @@ fn read_access_table_inputs<'f>(
     let managed_networks = router.managed_networks;
     let tenant = router.tenant;
     let router_state = router.router_state;
-    let records = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
+    let records = ctx.registry()?.find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
 
     let mut remote_members = BTreeMap::new();
     let mut is_current = true;
@@ -135,10 +124,8 @@ fn read_access_table_inputs<'f>(
     }
 
     let mut ports = BTreeSet::from_iter(router_state.links.values().map(|link| link.name.clone()));
-    let mut ports_in_vlans = records
-        .iter()
-        .filter_map(|record| record.host_ifname.as_ref())
-        .peekable();
+    let mut ports_in_vlans =
+        records.iter().filter_map(|record| record.host_ifname.as_ref()).peekable();
     if ports_in_vlans.peek().is_some() {
         let mut host = ctx.open_host_netlink()?;
         for port in ports_in_vlans {
@@ -174,9 +161,7 @@ fn router_ports_by_address(router_state: &RouterNetlinkDump) -> BTreeMap<IpAddr,
 /// lock.
 pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let change = read_router_and_compare_in_full(ctx, tenant)?;
-    let creates_table = change
-        .as_ref()
-        .is_some_and(PlannedChange::creates_access_table);
+    let creates_table = change.as_ref().is_some_and(PlannedChange::creates_access_table);
 
     let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
     if creates_table {

@@ -67,11 +67,7 @@ fn delete_flows_of_detached(
         // Skip addresses that the record still lists, but no longer owns.
         let lost_ips = ctx.registry()?.find_lost_addresses(record)?;
         vacated_ips.extend(
-            record
-                .addresses
-                .iter()
-                .map(|address| address.ip())
-                .filter(|ip| !lost_ips.contains(ip)),
+            record.addresses.iter().map(|address| address.ip()).filter(|ip| !lost_ips.contains(ip)),
         );
     }
 
@@ -110,11 +106,7 @@ pub(crate) fn converge_renamed_attachment(
 fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
     let has_own_lists =
         |record: &&AttachmentRecord| record.inbound.is_some() || record.outbound.is_some();
-    if records
-        .iter()
-        .filter(|record| !record.detaching)
-        .any(has_own_lists)
-    {
+    if records.iter().filter(|record| !record.detaching).any(has_own_lists) {
         return Ok(true);
     }
 
@@ -142,14 +134,9 @@ fn read_current_attachment_records(
     // An attachment may appear twice, as before and after a change. It is gone if either record
     // says so.
     let is_detached = |owner: &AttachmentId| {
-        records
-            .iter()
-            .any(|record| record.detaching && record.owner == *owner)
+        records.iter().any(|record| record.detaching && record.owner == *owner)
     };
-    let owners = records
-        .iter()
-        .map(|record| &record.owner)
-        .filter(|owner| !is_detached(owner));
+    let owners = records.iter().map(|record| &record.owner).filter(|owner| !is_detached(owner));
 
     let mut current = Vec::new();
     for owner in BTreeSet::from_iter(owners) {
@@ -186,13 +173,8 @@ fn patch_table_for_attachments(
         return full_sync::converge_tenant_access_table(ctx, tenant);
     }
 
-    let entries = read_and_build_entries(
-        ctx,
-        &mut table,
-        &managed_networks,
-        records,
-        &current_records,
-    )?;
+    let entries =
+        read_and_build_entries(ctx, &mut table, &managed_networks, records, &current_records)?;
     let removes_last_list = removes_last_access_list(&table, &entries, records);
     drop(table);
 
@@ -247,10 +229,8 @@ fn read_and_build_entries(
 ) -> Result<ComparedEntries> {
     let mut compared = ComparedEntries::default();
     for (ip, current_record) in current_record_by_address(former_records, current_records) {
-        let AddressEntries {
-            ownership,
-            mut entries,
-        } = read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
+        let AddressEntries { ownership, mut entries } =
+            read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
         // Leave the entries alone if another container has taken the address over.
         if let Some(ownership) = ownership
             && has_passed_to_other_owner(ctx, ip, ownership.owner, former_records, current_record)?
@@ -395,10 +375,8 @@ fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool
         has_router,
     )?;
     let remaining = routed.iter().filter(|record| !record.detaching);
-    Ok(
-        !access::desired::has_access_lists(&managed_networks, tenant, remaining)
-            && !full_sync::has_own_list_in_vlan(ctx, &managed_networks, tenant)?,
-    )
+    Ok(!access::desired::has_access_lists(&managed_networks, tenant, remaining)
+        && !full_sync::has_own_list_in_vlan(ctx, &managed_networks, tenant)?)
 }
 
 /// Applies other hosts' changes of container names to a tenant's router, in order, and returns
@@ -510,10 +488,7 @@ impl AddressEntries {
     /// Returns whether the address belongs to this host. Only such addresses have chains.
     fn is_local_address(&self) -> bool {
         !self.entries.chains.is_empty()
-            || self
-                .ownership
-                .as_ref()
-                .is_some_and(|ownership| ownership.owner.is_local())
+            || self.ownership.as_ref().is_some_and(|ownership| ownership.owner.is_local())
     }
 }
 
@@ -532,9 +507,7 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
     // The ownership says which names the address has, and so which keys to look up in the set of
     // names.
     let ownership = AddressOwnerAndNames::parse_map_elements(&entries.elements).remove(&ip);
-    let name_keys = ownership
-        .iter()
-        .flat_map(|ownership| ownership.name_set_keys(ip));
+    let name_keys = ownership.iter().flat_map(|ownership| ownership.name_set_keys(ip));
     for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
         if let Some(element) = table.get_element(&set, &key)? {
             entries.elements.insert(element);

@@ -40,9 +40,7 @@ pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
     let mut netlink =
         NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into())?;
     let addresses = links::list_non_tenant_addresses(&mut netlink)?;
-    Ok(HostLanAddresses::new(
-        addresses.iter().map(widen_dhcpv6_address_to_subnet),
-    ))
+    Ok(HostLanAddresses::new(addresses.iter().map(widen_dhcpv6_address_to_subnet)))
 }
 
 /// Widens a /128 address with a limited lifetime to a /64. The address is assumed to come from
@@ -82,10 +80,7 @@ pub fn update_resolved_ips(
 }
 
 fn to_set_elements(answers: &[AllowedDnsAnswer]) -> Vec<SetElement> {
-    answers
-        .iter()
-        .filter_map(AllowedDnsAnswer::to_set_element)
-        .collect()
+    answers.iter().filter_map(AllowedDnsAnswer::to_set_element).collect()
 }
 
 fn open_table_by_netns_name(name: &str) -> Result<Option<OpenNftTable>> {
@@ -96,9 +91,7 @@ fn open_table_by_netns_name(name: &str) -> Result<Option<OpenNftTable>> {
 /// raises its element's timeout above `RESOLVED_IP_TIMEOUT`. If the timeout cannot be read, the
 /// address counts as in use.
 fn is_safe_to_delete(table: &mut OpenNftTable, element: &SetElement) -> bool {
-    table
-        .expires_later_than(element, RESOLVED_IP_TIMEOUT)
-        .is_ok_and(|is_in_use| !is_in_use)
+    table.expires_later_than(element, RESOLVED_IP_TIMEOUT).is_ok_and(|is_in_use| !is_in_use)
 }
 
 /// Returns the `answers` that are in a router's set of resolved addresses.
@@ -127,11 +120,7 @@ pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DeniedFlo
             let elements = table
                 .read_element_counters(&set)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            entries.extend(
-                elements
-                    .iter()
-                    .filter_map(DeniedFlowLogEntry::from_set_element),
-            );
+            entries.extend(elements.iter().filter_map(DeniedFlowLogEntry::from_set_element));
         }
     }
     Ok(entries)
@@ -148,7 +137,5 @@ pub fn read_deny_counters(
     };
     let totals =
         DeniedPacketTotals::from_chain_counters(|chain| table.read_chain_packet_count(chain));
-    totals
-        .map(Some)
-        .or_fail_with(ACCESS_TABLE.read_error_message())
+    totals.map(Some).or_fail_with(ACCESS_TABLE.read_error_message())
 }

@@ -66,10 +66,8 @@ pub(crate) fn reject_change_voiding_own_lists(
             let owner = &record.owner;
             let network = format!("net:{name}");
             let removal = command!("netpipe attach", owner.target, network, "--no-out");
-            return Err(
-                Error::conflict(format!("`{}` has a list, and {error}", owner.target))
-                    .with_hint(format!("on {}, first run: {removal}", owner.host)),
-            );
+            return Err(Error::conflict(format!("`{}` has a list, and {error}", owner.target))
+                .with_hint(format!("on {}, first run: {removal}", owner.host)));
         }
     }
     Ok(())

@@ -26,9 +26,7 @@ pub fn resolve_auto_addresses(
     let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
     reservations.retain(|(ip, _)| requests.iter().all(|fixed| fixed.ip != Some(*ip)));
     for request in requests.iter_mut().filter(|request| request.ip.is_none()) {
-        let position = reservations
-            .iter()
-            .position(|(_, label)| *label == request.label);
+        let position = reservations.iter().position(|(_, label)| *label == request.label);
         request.ip = position.map(|position| reservations.remove(position).0);
     }
     Ok(requests)
@@ -124,9 +122,7 @@ fn plan_reservations(
         taken.push(ip);
 
         // An address whose label has changed gets a new note, and is not freed.
-        let reservation = unmatched
-            .extract_if(.., |(reserved, _)| *reserved == ip)
-            .next();
+        let reservation = unmatched.extract_if(.., |(reserved, _)| *reserved == ip).next();
         match reservation {
             Some((_, label)) if label == request.label => continue,
             None if request.ip.is_some() => {

@@ -122,32 +122,29 @@ fn is_replaced(
     use NetworkBridgeOrTunnelName::{Bridge, Network, Tunnel};
 
     let registry = ctx.registry()?;
-    Ok(
-        match (object, &record.bridge, &record.network, &record.tunnel) {
-            (Bridge(_), Some(claim), _, _) => !is_bridge_creator(ctx, claim)?,
-            // An unfinished edit explains other settings, and so does an engine that has added its gateway.
-            _ if record.edit.is_some() => false,
-            (Network(name), _, Some(claim), _) => {
-                registry.network_record(name)?.is_some_and(|network| {
-                    network.spec.without_guards() != claim.spec.without_guards()
-                        && network.engine_exclusions.is_empty()
-                })
-            }
-            (Tunnel(name), _, _, Some(claim)) => registry
-                .tunnel(name)?
-                .zip(claim.encap.as_ref())
-                .is_some_and(|(tunnel, encap)| {
-                    let mut claimed = encap.clone();
-                    // Ends that follow hosts change by themselves.
-                    if !tunnel.hosts.is_empty() {
-                        claimed.local = tunnel.encap.local;
-                        claimed.remote = tunnel.encap.remote;
-                    }
-                    tunnel.encap != claimed
-                }),
-            _ => false,
-        },
-    )
+    Ok(match (object, &record.bridge, &record.network, &record.tunnel) {
+        (Bridge(_), Some(claim), _, _) => !is_bridge_creator(ctx, claim)?,
+        // An unfinished edit explains other settings, and so does an engine that has added its gateway.
+        _ if record.edit.is_some() => false,
+        (Network(name), _, Some(claim), _) => {
+            registry.network_record(name)?.is_some_and(|network| {
+                network.spec.without_guards() != claim.spec.without_guards()
+                    && network.engine_exclusions.is_empty()
+            })
+        }
+        (Tunnel(name), _, _, Some(claim)) => {
+            registry.tunnel(name)?.zip(claim.encap.as_ref()).is_some_and(|(tunnel, encap)| {
+                let mut claimed = encap.clone();
+                // Ends that follow hosts change by themselves.
+                if !tunnel.hosts.is_empty() {
+                    claimed.local = tunnel.encap.local;
+                    claimed.remote = tunnel.encap.remote;
+                }
+                tunnel.encap != claimed
+            })
+        }
+        _ => false,
+    })
 }
 
 fn is_bridge_creator(ctx: &Context, claim: &BridgeClaim) -> Result<bool> {
@@ -189,12 +186,7 @@ pub fn find_claimed_bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<
             is_created_by_netpipe: ovs_port_owner::is_netpipe_bridge(&state.bridge),
             is_permanent: state.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
             addresses: state.addresses.iter().map(|address| address.ip).collect(),
-            ports: Vec::from_iter(
-                state
-                    .bridge
-                    .ports_except_local()
-                    .map(|port| port.name.clone()),
-            ),
+            ports: Vec::from_iter(state.bridge.ports_except_local().map(|port| port.name.clone())),
         }));
     }
 

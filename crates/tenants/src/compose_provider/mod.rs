@@ -33,10 +33,10 @@ pub fn find_service_or_reject_other_netns(
     service: &ComposeName,
 ) -> Result<Option<ComposeServiceRecord>> {
     match find_service_record(ctx, project, service)? {
-        Some(record) if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? => Err(
-            Error::conflict("it is up in another network namespace of this host")
-                .with_hint("take it down from there: `docker compose down`"),
-        ),
+        Some(record) if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? => {
+            Err(Error::conflict("it is up in another network namespace of this host")
+                .with_hint("take it down from there: `docker compose down`"))
+        }
         record => Ok(record),
     }
 }

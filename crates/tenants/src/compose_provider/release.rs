@@ -157,11 +157,7 @@ pub fn describe_guard_of_others(
         Some(setter) => *setter != GuardSetter::ComposeProvider,
         None => !spec.has_same_guard(*guard, &network.spec),
     };
-    let mut guard = network
-        .spec
-        .list_guards()
-        .find(is_of_others)
-        .map(|guard| guard.to_string());
+    let mut guard = network.spec.list_guards().find(is_of_others).map(|guard| guard.to_string());
 
     // A provider sets neither an exit nor a limit, and both go with the tenant's last network.
     let has_limit = network.rate.is_some() || network.max_connections.is_some();
@@ -181,10 +177,7 @@ pub fn describe_guard_of_others(
 }
 
 fn reject_tunnel_of_used_bridge(ctx: &Context, name: &IfName) -> Result<()> {
-    let bridge = ctx
-        .registry()?
-        .tunnel(name)?
-        .and_then(|tunnel| tunnel.bridge);
+    let bridge = ctx.registry()?.tunnel(name)?.and_then(|tunnel| tunnel.bridge);
     match bridge {
         Some(bridge) if ctx.is_link_used(&bridge)? => Err(Error::conflict(format!(
             "tunnel `{name}`, because attachments use its bridge `{bridge}`; to remove it now: {}",

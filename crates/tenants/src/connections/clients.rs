@@ -76,14 +76,10 @@ fn count_awaited_connections(
     connections: &[ClientConnection],
     tracked: Option<&BackendConnectionCounts>,
 ) -> usize {
-    let from_proxies = connections
-        .iter()
-        .filter(|connection| connection.client_uses_discovery)
-        .count();
-    let idle_from_proxies = connections
-        .iter()
-        .filter(|connection| connection.is_idle_proxy_connection())
-        .count();
+    let from_proxies =
+        connections.iter().filter(|connection| connection.client_uses_discovery).count();
+    let idle_from_proxies =
+        connections.iter().filter(|connection| connection.is_idle_proxy_connection()).count();
 
     let total = match tracked {
         // Count at least the proxies' sockets: a router that has lost a connection's conntrack
@@ -165,10 +161,7 @@ fn visit_drain_relevant_tcp_sockets(
 }
 
 fn uses_discovery(attachment: &AttachmentRecord) -> bool {
-    attachment
-        .listing
-        .as_ref()
-        .is_some_and(|listing| listing.uses_discovery)
+    attachment.listing.as_ref().is_some_and(|listing| listing.uses_discovery)
 }
 
 /// Returns the connections of `server` that matter for a drain: all inbound connections of a
@@ -189,14 +182,9 @@ fn select_drain_relevant_connections(
         if !is_inbound {
             continue;
         }
-        let client_uses_discovery = proxies
-            .iter()
-            .any(|proxy| has_address(proxy, socket.client));
+        let client_uses_discovery = proxies.iter().any(|proxy| has_address(proxy, socket.client));
         if client_uses_discovery || server.backend.is_some() {
-            connections.push(ClientConnection {
-                socket,
-                client_uses_discovery,
-            });
+            connections.push(ClientConnection { socket, client_uses_discovery });
         }
     }
     connections

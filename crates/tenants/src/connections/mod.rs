@@ -113,8 +113,7 @@ fn count_router_flows_by_server(
 /// report to the store for the querying hosts.
 pub fn close_if_asked_and_publish_report(ctx: &Context, query_kind: HostQueryKind) -> Result<()> {
     let report = HostConnectionCountsReport::answer_query(ctx, query_kind)?;
-    ctx.records
-        .publish_query_response(query_kind, encode(&report)?)
+    ctx.records.publish_query_response(query_kind, encode(&report)?)
 }
 
 /// Returns the connection reports of `hosts`: this host's from its kernel, and the other hosts'
@@ -128,10 +127,8 @@ pub fn ask_hosts_to_count_or_close_flows(
     let mut reports = BTreeMap::new();
     let mut others = hosts.clone();
     if others.remove(&ctx.host) {
-        reports.insert(
-            ctx.host.clone(),
-            HostConnectionCountsReport::answer_query(ctx, query_kind)?,
-        );
+        reports
+            .insert(ctx.host.clone(), HostConnectionCountsReport::answer_query(ctx, query_kind)?);
     }
     if others.is_empty() {
         return Ok(reports);
@@ -143,9 +140,7 @@ pub fn ask_hosts_to_count_or_close_flows(
         // No host can answer without the store.
         others.clear();
     }
-    let result = ctx
-        .records
-        .publish_query_and_wait(query_kind, &others, &ctx.interrupt);
+    let result = ctx.records.publish_query_and_wait(query_kind, &others, &ctx.interrupt);
     ctx.interrupt.fail_if_interrupted()?;
 
     let responses = match result {

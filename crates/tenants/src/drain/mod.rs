@@ -54,11 +54,7 @@ fn build_drain_record(
 ) -> HostDrainRecord {
     match before {
         Some(before) if before.boot.is_none() => before.clone(),
-        _ => HostDrainRecord {
-            version: RECORD_VERSION,
-            since: now,
-            boot: boot.map(Into::into),
-        },
+        _ => HostDrainRecord { version: RECORD_VERSION, since: now, boot: boot.map(Into::into) },
     }
 }
 
@@ -83,11 +79,7 @@ fn write_host_drain_and_converge(
     };
 
     // Roll back, unless another command has changed the record since.
-    kv.txn(&replace_if_unchanged(
-        &key,
-        write.revision,
-        write.previous_value,
-    ))?;
+    kv.txn(&replace_if_unchanged(&key, write.revision, write.previous_value))?;
     // Ignore a failure here: a router that rejected the change may reject the rollback too, but
     // then it still has the earlier backends.
     let _ = converge(&ctx.to_uninterruptible(), ConvergeScope::Services);
@@ -113,9 +105,7 @@ fn write_drain_record(
 ) -> Result<Option<DrainRecordWrite>> {
     loop {
         let entry = kv.get(key)?;
-        let before = entry
-            .as_ref()
-            .and_then(|entry| decode(key, &entry.value).ok());
+        let before = entry.as_ref().and_then(|entry| decode(key, &entry.value).ok());
         let after = update(before.as_ref());
         // A record that cannot be decoded looks like no record, but still has to be replaced or
         // deleted.
@@ -125,21 +115,12 @@ fn write_drain_record(
         }
 
         let value = after.as_ref().map(encode).transpose()?;
-        let read_revision = entry
-            .as_ref()
-            .map_or(MISSING_KEY_REVISION, |entry| entry.mod_revision);
+        let read_revision = entry.as_ref().map_or(MISSING_KEY_REVISION, |entry| entry.mod_revision);
         let response = kv.txn(&replace_if_unchanged(key, read_revision, value))?;
         if response.succeeded {
-            let revision = if after.is_some() {
-                response.revision
-            } else {
-                MISSING_KEY_REVISION
-            };
+            let revision = if after.is_some() { response.revision } else { MISSING_KEY_REVISION };
             let previous_value = entry.map(|entry| entry.value);
-            return Ok(Some(DrainRecordWrite {
-                previous_value,
-                revision,
-            }));
+            return Ok(Some(DrainRecordWrite { previous_value, revision }));
         }
         ctx.interrupt.fail_if_interrupted()?;
     }
@@ -166,14 +147,8 @@ mod tests {
         let admin_drain = build_drain_record(no_earlier_drain, no_boot_id, 1);
         let shutdown_drain = build_drain_record(no_earlier_drain, Some("a"), 1);
 
-        assert_eq!(
-            build_drain_record(Some(&admin_drain), Some("a"), 2),
-            admin_drain
-        );
-        assert_eq!(
-            build_drain_record(Some(&shutdown_drain), None, 2).boot,
-            None
-        );
+        assert_eq!(build_drain_record(Some(&admin_drain), Some("a"), 2), admin_drain);
+        assert_eq!(build_drain_record(Some(&shutdown_drain), None, 2).boot, None);
         let later = build_drain_record(Some(&shutdown_drain), Some("b"), 2);
         assert_eq!(later.boot.as_deref(), Some("b"));
     }

@@ -53,10 +53,8 @@ impl HostDrainImpactOnServices {
         let mut impact = Self::default();
         let unreachable_hosts = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         for (name, service) in &catalog.services {
-            let (on_host, elsewhere) = service
-                .backends
-                .iter()
-                .partition(|backend| backend.owner.host == host);
+            let (on_host, elsewhere) =
+                service.backends.iter().partition(|backend| backend.owner.host == host);
             let backends = SplitBackends { on_host, elsewhere };
             impact.include_service(name, &backends, &catalog, &unreachable_hosts);
         }
@@ -146,24 +144,19 @@ impl HostDrainImpactOnServices {
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let container_warning = (!self.containers_without_replica.is_empty()).then(|| {
             let names = format_truncated_list(
-                self.containers_without_replica
-                    .iter()
-                    .map(|name| format!("`{name}`")),
+                self.containers_without_replica.iter().map(|name| format!("`{name}`")),
             );
             format!(
                 "discovery no longer lists these containers, which have no ready replica on \
                  another host: {names}"
             )
         });
-        let service_warnings = self
-            .services_without_backend
-            .iter()
-            .map(|(tenant, service)| {
-                format!(
-                    "service `{service}` of tenant `{tenant}` has no healthy backend on another \
+        let service_warnings = self.services_without_backend.iter().map(|(tenant, service)| {
+            format!(
+                "service `{service}` of tenant `{tenant}` has no healthy backend on another \
                  host, so it refuses new connections"
-                )
-            });
+            )
+        });
         service_warnings.chain(container_warning)
     }
 }
@@ -214,11 +207,7 @@ impl ConnectionsLeftOnDrainedHost {
         let describe_backend = |backend: &BackendConnectionCounts| {
             format!("{} to `{}`", backend.open, backend.owner.target)
         };
-        let verb = if count == 1 {
-            "connection is"
-        } else {
-            "connections are"
-        };
+        let verb = if count == 1 { "connection is" } else { "connections are" };
         format!(
             "{count} {verb} open ({})",
             format_truncated_list(backends.iter().map(describe_backend))
@@ -230,9 +219,7 @@ impl ConnectionsLeftOnDrainedHost {
     pub fn describe_clients(&self, ctx: &Context) -> Vec<String> {
         // The records only provide names for the clients. If the records cannot be read, the
         // clients are shown by address.
-        let attachments = ctx
-            .registry()
-            .and_then(|registry| registry.read_all_hosts_records());
+        let attachments = ctx.registry().and_then(|registry| registry.read_all_hosts_records());
         let attachments = attachments.map_or_default(|records| records.attachments.records);
 
         let mut sentences = Vec::new();
@@ -244,10 +231,8 @@ impl ConnectionsLeftOnDrainedHost {
                 };
                 let open = client.open;
                 let reason = explain_open_connections(client);
-                sentences.push(format!(
-                    "{open} from {client_name} to `{}`: {reason}",
-                    owner.target
-                ));
+                sentences
+                    .push(format!("{open} from {client_name} to `{}`: {reason}", owner.target));
             }
         }
 
@@ -261,9 +246,7 @@ fn find_client<'r>(
     server: &AttachmentId,
     client_ip: IpAddr,
 ) -> Option<&'r AttachmentRecord> {
-    let server = attachments
-        .iter()
-        .find(|attachment| attachment.owner == *server)?;
+    let server = attachments.iter().find(|attachment| attachment.owner == *server)?;
     attachments.iter().find(|attachment| {
         attachment.tenant == server.tenant
             && attachment.has_address(attachment.network.as_ref(), client_ip)
@@ -341,11 +324,8 @@ impl DrainWaitOptions<'_> {
             return Ok(());
         }
 
-        let names = join_with_commas(
-            unaware
-                .iter()
-                .map(|name| format!("`{}`", escape_and_truncate(name))),
-        );
+        let names =
+            join_with_commas(unaware.iter().map(|name| format!("`{}`", escape_and_truncate(name))));
         (self.progress)(&format!(
             "warning: no agent responds on {names}, so new connections may still come from there"
         ));
@@ -371,10 +351,7 @@ pub fn close_connections_on_drained_host(
         None => Err("the host's agent does not respond".into()),
     };
     let closed = result.map_err(|reason| {
-        Error::failed(format!(
-            "cannot close the connections: {}",
-            reason.escape_debug()
-        ))
+        Error::failed(format!("cannot close the connections: {}", reason.escape_debug()))
     })?;
 
     ctx.interrupt.sleep_for(CONNECTION_POLL_INTERVAL)?;

@@ -47,10 +47,7 @@ impl IsolationChanges {
 
         let store = ctx.store_id()?;
         let owner = table_owner_comment(store);
-        if existing
-            .as_ref()
-            .is_some_and(|table| table.has_other_owner(&owner))
-        {
+        if existing.as_ref().is_some_and(|table| table.has_other_owner(&owner)) {
             if !desired.is_needed() {
                 return Ok(Self::default());
             }
@@ -60,9 +57,8 @@ impl IsolationChanges {
 
         // Docker's ports are changed only while the table says so, and are restored with it.
         let isolates_ports = desired.gateway_bridge != GatewayBridgeIsolation::None;
-        let has_isolated_ports = existing
-            .as_ref()
-            .is_some_and(|table| table.chains.contains_key(GATEWAY_BRIDGE_CHAIN));
+        let has_isolated_ports =
+            existing.as_ref().is_some_and(|table| table.chains.contains_key(GATEWAY_BRIDGE_CHAIN));
         let ports = if isolates_ports || has_isolated_ports {
             plan_port_isolation(ctx, isolates_ports)?
         } else {
@@ -70,11 +66,9 @@ impl IsolationChanges {
         };
 
         let table = match existing {
-            Some(table) if !desired.is_needed() => Some(nft_diff::plan_host_table_deletion(
-                TABLE_NAME,
-                table,
-                "no network",
-            )),
+            Some(table) if !desired.is_needed() => {
+                Some(nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no network"))
+            }
             // `prepare_gateway_bridge` makes up for the table on such a kernel.
             None if desired.own_bridges.is_empty() && !NftFamily::Inet.is_supported() => None,
             existing => {
@@ -123,10 +117,7 @@ fn plan_port_isolation(ctx: &Context, on: bool) -> Result<Vec<PlannedChange>> {
     for port in ports.iter().filter(|port| port.flags.contains(&flag) != on) {
         let name = port.name.parse()?;
         let description = format!("the port `{name}` of `{GATEWAY_BRIDGE}` is {state}");
-        changes.push(PlannedChange::new(
-            description,
-            vec![Step::SetFlag { name, flag, on }],
-        ));
+        changes.push(PlannedChange::new(description, vec![Step::SetFlag { name, flag, on }]));
     }
     Ok(changes)
 }
@@ -140,9 +131,7 @@ pub fn is_isolation_in_use(ctx: &Context) -> Result<bool> {
 pub fn plan_reported_changes(ctx: &Context) -> Result<ConvergePlan> {
     let mut changes = IsolationChanges::plan(ctx, StoreEndpointSource::Lookup)?;
     if !changes.ports.is_empty() {
-        let endpoints = ctx
-            .registry()?
-            .find_attachments(&[AttachmentFilter::DockerNetwork])?;
+        let endpoints = ctx.registry()?.find_attachments(&[AttachmentFilter::DockerNetwork])?;
         if endpoints.iter().any(AttachmentRecord::awaits_engine_move) {
             changes.ports.clear();
         }

@@ -137,9 +137,7 @@ impl DriverBridgeIsolation {
         if self.gateway_bridge >= GatewayBridgeIsolation::FromEachOther {
             new_connections
                 .push(rule!("containers" => from_gateway_bridge(), Jump(store_chain.name)));
-            forward.extend(store_guard::build_fabric_marker_rules_for_link(
-                &from_gateway_bridge(),
-            ));
+            forward.extend(store_guard::build_fabric_marker_rules_for_link(&from_gateway_bridge()));
 
             let to_gateway_bridge = match_ifname(Destination, GATEWAY_BRIDGE);
             forward
@@ -163,12 +161,7 @@ impl DriverBridgeIsolation {
             forward.push(rule!("the fabric's other hosts" => from_gateway_bridge(), confine));
         }
         chains.extend([
-            base_chain(
-                "connect",
-                NfHook::Prerouting,
-                DSTNAT_PRIORITY,
-                new_connections,
-            ),
+            base_chain("connect", NfHook::Prerouting, DSTNAT_PRIORITY, new_connections),
             base_chain("forward", NfHook::Forward, FORWARD_PRIORITY, forward),
             store_chain,
         ]);
@@ -176,11 +169,7 @@ impl DriverBridgeIsolation {
         let mut table = build_table(TABLE_NAME, store, chains);
         table.sets = vec![
             NftSet::new(OWN_BRIDGES_SET, &[NftDataType::Link], &[]),
-            NftSet::new(
-                SAME_BRIDGE_SET,
-                &[NftDataType::Link, NftDataType::Link],
-                &[],
-            ),
+            NftSet::new(SAME_BRIDGE_SET, &[NftDataType::Link, NftDataType::Link], &[]),
         ];
         table.sets.extend(store_guard::build_nft_sets());
         for bridge in &self.own_bridges {
@@ -258,27 +247,16 @@ mod tests {
         for (mut record, expected) in [
             (json!({ "words": ["bridge:br0"] }), FromEachOther),
             (json!({ "words": ["ovs:ovs0", "--vlan=10"] }), FromHost),
-            (
-                json!({ "words": ["bridge:br0", "--trunk=10,20"] }),
-                FromHost,
-            ),
-            (
-                json!({ "words": ["bridge:br7"], "tunnel": "vx7" }),
-                FromHost,
-            ),
-            (
-                json!({ "words": ["eth0", "--vlan=10"], "internal": true }),
-                None,
-            ),
+            (json!({ "words": ["bridge:br0", "--trunk=10,20"] }), FromHost),
+            (json!({ "words": ["bridge:br7"], "tunnel": "vx7" }), FromHost),
+            (json!({ "words": ["eth0", "--vlan=10"], "internal": true }), None),
             (json!({ "words": ["net:shop"] }), None),
             (json!({ "words": ["net:lan"] }), FromEachOther),
             (json!({ "words": ["net:acme"] }), FromHost),
         ] {
-            for (key, value) in [
-                ("version", Value::from(1)),
-                ("host", "h".into()),
-                ("id", "1".into()),
-            ] {
+            for (key, value) in
+                [("version", Value::from(1)), ("host", "h".into()), ("id", "1".into())]
+            {
                 record[key] = value;
             }
             let docker = serde_json::from_value(record.clone()).unwrap();

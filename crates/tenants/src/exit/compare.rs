@@ -53,11 +53,7 @@ pub(crate) fn plan_exit_changes(
 
     let mut routing = plan_exit_route_changes(&exits, &existing_routes);
     routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
-    Ok(ExitPlan {
-        table_changes,
-        sysctls: list_required_sysctls(&exits),
-        routing,
-    })
+    Ok(ExitPlan { table_changes, sysctls: list_required_sysctls(&exits), routing })
 }
 
 fn plan_exit_table_changes(
@@ -70,26 +66,15 @@ fn plan_exit_table_changes(
     let desired = if exits.is_empty() {
         None
     } else {
-        Some(exit::desired::build_exit_nft_table(
-            exits,
-            nat,
-            ctx.store_id()?,
-        ))
+        Some(exit::desired::build_exit_nft_table(exits, nat, ctx.store_id()?))
     };
 
     // A missing table counts as having no elements. An element that is in just one of the two
     // tables shows that its tenant's exit has changed.
     let no_elements = BTreeSet::new();
-    let old_elements = existing
-        .as_ref()
-        .map_or(&no_elements, |table| &table.elements);
-    let new_elements = desired
-        .as_ref()
-        .map_or(&no_elements, |table| &table.elements);
-    let changed_elements = old_elements
-        .symmetric_difference(new_elements)
-        .cloned()
-        .collect();
+    let old_elements = existing.as_ref().map_or(&no_elements, |table| &table.elements);
+    let new_elements = desired.as_ref().map_or(&no_elements, |table| &table.elements);
+    let changed_elements = old_elements.symmetric_difference(new_elements).cloned().collect();
     let flow_deletion = plan_stale_flow_deletion(managed_networks, exits, &changed_elements);
 
     // Pass no subnets whose conntrack entries the table's change should delete, because
@@ -150,18 +135,9 @@ pub(crate) fn read_host_routing_state(
         [IpFamily::V4, IpFamily::V6].map(|family| look_up_default_link(&mut host, family));
     let addresses = links::list_non_tenant_addresses(&mut host)?;
     let mut exit_links = find_links_named_by_exits(&mut host, managed_networks)?;
-    exit_links.extend(find_links_with_exit_address(
-        &mut host,
-        managed_networks,
-        &addresses,
-    )?);
+    exit_links.extend(find_links_with_exit_address(&mut host, managed_networks, &addresses)?);
 
-    let state = HostRoutingState {
-        links: exit_links,
-        addresses,
-        routes,
-        default_links,
-    };
+    let state = HostRoutingState { links: exit_links, addresses, routes, default_links };
     Ok((state, exit_routes))
 }
 
@@ -192,9 +168,8 @@ fn find_links_with_exit_address(
 ) -> Result<Vec<Link>> {
     let selectors = managed_networks.exits.values();
     let exit_ips = BTreeSet::from_iter(selectors.flat_map(TenantExitSelector::addresses));
-    let exit_addresses = host_addresses
-        .iter()
-        .filter(|address| exit_ips.contains(&address.ip.ip()));
+    let exit_addresses =
+        host_addresses.iter().filter(|address| exit_ips.contains(&address.ip.ip()));
 
     let mut found = Vec::new();
     for index in BTreeSet::from_iter(exit_addresses.map(|address| address.link)) {
@@ -219,11 +194,7 @@ fn routing_step_to_planned_change(
     description: String,
     step: TenantExitRoutingStep,
 ) -> PlannedChange {
-    PlannedChange::from_step(
-        description,
-        &HostOrRouterNetns::Host,
-        RouterStep::Exit(step),
-    )
+    PlannedChange::from_step(description, &HostOrRouterNetns::Host, RouterStep::Exit(step))
 }
 
 /// Plans to delete the outbound connections of each tenant whose uplink appears in the `changed`
@@ -237,9 +208,7 @@ fn plan_stale_flow_deletion(
     changed: &BTreeSet<SetElement>,
 ) -> Option<PlannedChange> {
     let changed_uplinks = BTreeSet::from_iter(
-        changed
-            .iter()
-            .filter_map(exit::desired::parse_uplink_from_set_element),
+        changed.iter().filter_map(exit::desired::parse_uplink_from_set_element),
     );
 
     // Map each tenant address to the source address that its connections must have from now on.
@@ -282,21 +251,13 @@ fn plan_exit_route_changes(
         (*table, route.destination, route.gateway, route.link)
     };
     let desired = BTreeSet::from_iter(
-        exits
-            .iter()
-            .flat_map(ResolvedExit::desired_routes)
-            .map(|route| route_key(&route)),
+        exits.iter().flat_map(ResolvedExit::desired_routes).map(|route| route_key(&route)),
     );
 
     let mut changes = Vec::new();
-    for surplus in existing
-        .iter()
-        .filter(|route| !desired.contains(&route_key(route)))
-    {
-        let description = format!(
-            "no exit needs route `{}` of table {}",
-            surplus.route, surplus.table
-        );
+    for surplus in existing.iter().filter(|route| !desired.contains(&route_key(route))) {
+        let description =
+            format!("no exit needs route `{}` of table {}", surplus.route, surplus.table);
         changes.push(routing_step_to_planned_change(
             description,
             TenantExitRoutingStep::DelRoute(surplus.clone()),
@@ -309,9 +270,8 @@ fn plan_exit_route_changes(
         let Some(egress) = exit.required_egress_link() else {
             continue;
         };
-        for missing in exit
-            .desired_routes()
-            .filter(|route| !existing_keys.contains(&route_key(route)))
+        for missing in
+            exit.desired_routes().filter(|route| !existing_keys.contains(&route_key(route)))
         {
             let description = format!(
                 "the exit of tenant `{}` does not have route `{}`",

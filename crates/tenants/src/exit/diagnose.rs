@@ -30,10 +30,9 @@ impl ExitFault {
         let family = IpFamily::from_ip(exit.address);
         let no_access = format!("tenant `{tenant}` has no outbound access over {family}");
         let (message, hint) = match (&exit.egress_path, exit.required_egress_link()) {
-            (Err(reason), _) => (
-                format!("{no_access}: {reason}"),
-                hint_for_unavailable_exit(exit, reason),
-            ),
+            (Err(reason), _) => {
+                (format!("{no_access}: {reason}"), hint_for_unavailable_exit(exit, reason))
+            }
             (_, Some(egress)) if !egress.has_carrier => (
                 format!("{no_access}: `{}` has no carrier", egress.link),
                 "check its cable, or start the program of its VPN".into(),
@@ -45,11 +44,7 @@ impl ExitFault {
                 ),
                 format!(
                     "add one: {}",
-                    command!(
-                        "ip route add default via GATEWAY dev",
-                        egress.link,
-                        "metric 9999"
-                    )
+                    command!("ip route add default via GATEWAY dev", egress.link, "metric 9999")
                 ),
             ),
             _ => return None,
@@ -117,16 +112,8 @@ pub fn diagnose_exits_on_this_host(
         let tenant_exits = Vec::from_iter(exits.iter().filter(|exit| exit.tenant == *tenant));
         reports.push(ExitStatusReport {
             tenant: tenant.clone(),
-            egress_paths: tenant_exits
-                .iter()
-                .copied()
-                .filter_map(describe_egress_path)
-                .collect(),
-            faults: tenant_exits
-                .iter()
-                .copied()
-                .filter_map(ExitFault::detect)
-                .collect(),
+            egress_paths: tenant_exits.iter().copied().filter_map(describe_egress_path).collect(),
+            faults: tenant_exits.iter().copied().filter_map(ExitFault::detect).collect(),
             dns: detect_unreachable_dns_servers(
                 &state,
                 &tenant_exits,
@@ -139,9 +126,7 @@ pub fn diagnose_exits_on_this_host(
 
 fn describe_egress_path(exit: &ResolvedExit) -> Option<String> {
     let source = exit.egress_path.as_ref().ok()?.source;
-    let link_suffix = exit
-        .required_egress_link()
-        .map(|egress| format!(" by `{}`", egress.link));
+    let link_suffix = exit.required_egress_link().map(|egress| format!(" by `{}`", egress.link));
     Some(format!("as {}{}", source, link_suffix.unwrap_or_default()))
 }
 

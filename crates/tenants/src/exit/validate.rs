@@ -42,10 +42,7 @@ pub(crate) fn validate_network_exit(ctx: &Context, spec: &NetworkSpec) -> Result
 /// A missing link or address is accepted if the store is shared with other hosts, since the exit
 /// may be meant for them.
 pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
-    if let Some(name) = exit
-        .link()
-        .filter(|name| is_tenant_link_name(name.as_str()))
-    {
+    if let Some(name) = exit.link().filter(|name| is_tenant_link_name(name.as_str())) {
         let message = format!("`{name}` leads into a tenant, so it cannot be an exit");
         return Err(Error::usage(message)
             .with_hint("specify a link that leads to external networks, such as wg0"));

@@ -116,19 +116,11 @@ fn plan_filter_table_change(
 
     let desired = build_host_filter_table(store, members);
     let translated_subnets = Vec::new();
-    Ok(nft_diff::plan_table_change(
-        &HostOrRouterNetns::Host,
-        existing,
-        desired,
-        translated_subnets,
-    ))
+    Ok(nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, desired, translated_subnets))
 }
 
 pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    Ok(ctx
-        .registry()?
-        .attachment_list_of_target(&Target::Host)?
-        .records)
+    Ok(ctx.registry()?.attachment_list_of_target(&Target::Host)?.records)
 }
 
 /// Returns the subnets and addresses that the host already uses, and that a route through
@@ -143,10 +135,7 @@ pub fn list_destinations_used_by_host(
 
     // Take the addresses of the host's other attachments from their records, because their links
     // may be missing at the moment.
-    for other in list_host_attachments(ctx)?
-        .iter()
-        .filter(|record| record.owner != member.owner)
-    {
+    for other in list_host_attachments(ctx)?.iter().filter(|record| record.owner != member.owner) {
         let describe =
             |ip: &IpNetwork| (*ip, format!("its address {ip} in `{}`", other.link_label()));
         destinations.extend(other.addresses.iter().map(describe));
@@ -179,11 +168,8 @@ pub fn list_destinations_used_by_host(
     if ctx.fabric_overlay().is_some() {
         let records_by_name = mesh::read_fabric_hosts(ctx)?.0;
         for (name, (_, vtep)) in records_by_name {
-            let description = format!(
-                "the address {} of host `{}`",
-                vtep.address,
-                escape_and_truncate(&name)
-            );
+            let description =
+                format!("the address {} of host `{}`", vtep.address, escape_and_truncate(&name));
             destinations.push((vtep.address.into(), description));
         }
     }
@@ -244,9 +230,7 @@ fn plan_host_routes_to_tenant_subnets(
     // Plan no routes while the host's attachment lacks one of its recorded addresses or routes,
     // because the gateways are reached through them.
     let addresses = links::list_addresses(&mut host)?;
-    let link_addresses = addresses
-        .iter()
-        .filter(|address| address.link == link.index);
+    let link_addresses = addresses.iter().filter(|address| address.link == link.index);
     let link_ips = Vec::from_iter(link_addresses.map(|address| address.ip));
     if !has_recorded_addresses_and_routes(member, &link_ips, &existing_routes) {
         return Ok(Vec::new());
@@ -265,11 +249,7 @@ fn plan_host_routes_to_tenant_subnets(
         planned_subnets.extend(desired_routes.iter().map(|route| route.to));
     }
 
-    Ok(plan_route_differences(
-        name,
-        &existing_routes,
-        &desired_routes,
-    ))
+    Ok(plan_route_differences(name, &existing_routes, &desired_routes))
 }
 
 fn has_recorded_addresses_and_routes(
@@ -279,10 +259,7 @@ fn has_recorded_addresses_and_routes(
 ) -> bool {
     let has_route = |destination| routes.iter().any(|route| route.to == destination);
     member.addresses.iter().all(|ip| ips.contains(ip))
-        && member
-            .routes
-            .iter()
-            .all(|recorded| has_route(recorded.destination))
+        && member.routes.iter().all(|recorded| has_route(recorded.destination))
 }
 
 fn is_subnet_free(
@@ -291,10 +268,7 @@ fn is_subnet_free(
     used: &[SubnetHostRoutesElsewhere],
 ) -> bool {
     let used_subnets = used.iter().map(|(destination, _)| destination);
-    !planned
-        .iter()
-        .chain(used_subnets)
-        .any(|taken| subnets_overlap(*taken, subnet))
+    !planned.iter().chain(used_subnets).any(|taken| subnets_overlap(*taken, subnet))
 }
 
 fn plan_route_differences(
@@ -311,10 +285,7 @@ fn plan_route_differences(
         changes.push(PlannedChange::for_extra_object(&host, &to_object(surplus)));
     }
     for missing in desired.iter().filter(|route| !existing.contains(route)) {
-        changes.push(PlannedChange::for_missing_object(
-            &host,
-            &to_object(missing),
-        ));
+        changes.push(PlannedChange::for_missing_object(&host, &to_object(missing)));
     }
     changes
 }

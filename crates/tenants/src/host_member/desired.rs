@@ -57,19 +57,14 @@ impl ManagedNetworks {
         member: &AttachmentRecord,
         link: u32,
     ) -> Vec<StaticRoute<u32>> {
-        let network = member
-            .network
-            .as_ref()
-            .and_then(|name| self.networks.get(name));
+        let network = member.network.as_ref().and_then(|name| self.networks.get(name));
         let Some((network, tenant)) = network.zip(member.tenant.as_ref()) else {
             return Vec::new();
         };
 
         let route_to = |subnet: &IpNetwork| {
-            let source = member
-                .addresses
-                .iter()
-                .find(|address| address.is_ipv4() == subnet.is_ipv4())?;
+            let source =
+                member.addresses.iter().find(|address| address.is_ipv4() == subnet.is_ipv4())?;
             // If the member has an address in this subnet, the link's own route leads there
             // already.
             let is_connected =
@@ -79,12 +74,7 @@ impl ManagedNetworks {
             }
 
             let gateway = network.gateway_for(*source)?;
-            Some(StaticRoute {
-                via: Some(gateway),
-                to: *subnet,
-                link: Some(link),
-                mtu: None,
-            })
+            Some(StaticRoute { via: Some(gateway), to: *subnet, link: Some(link), mtu: None })
         };
 
         self.networks_of_tenant(tenant)

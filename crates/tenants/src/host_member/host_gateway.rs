@@ -74,12 +74,7 @@ pub(crate) fn plan_router_dnat_table_change(
     desired.elements.extend(published_ports);
 
     let translated_subnets = Vec::new();
-    Ok(nft_diff::plan_table_change(
-        &netns,
-        existing,
-        desired,
-        translated_subnets,
-    ))
+    Ok(nft_diff::plan_table_change(&netns, existing, desired, translated_subnets))
 }
 
 fn find_member_with_open_ports<'r>(
@@ -103,10 +98,7 @@ fn plan_table_deletion(netns: &HostOrRouterNetns) -> PlannedChange {
 
 fn copy_published_ports(table: &NftTableSnapshot) -> Vec<SetElement> {
     let elements = table.elements.iter();
-    elements
-        .filter(|element| element.set == PUBLISHED_PORTS_SET)
-        .cloned()
-        .collect()
+    elements.filter(|element| element.set == PUBLISHED_PORTS_SET).cloned().collect()
 }
 
 /// Returns the address of the host's attachment if the tenant's router currently redirects TCP
@@ -118,9 +110,7 @@ pub fn find_dnat_destination(
 ) -> Result<Option<IpAddr>> {
     let tcp = to_l4_protocol(PortProtocol::Tcp) as u8;
     let port = destination.port();
-    let is_open = allowed_inbound_port_ranges(member)
-        .iter()
-        .any(|range| range.contains(tcp, port));
+    let is_open = allowed_inbound_port_ranges(member).iter().any(|range| range.contains(tcp, port));
     if !is_open || port == DNS_PORT {
         return Ok(None);
     }
@@ -214,10 +204,7 @@ fn list_published_port_ranges(ctx: &Context) -> Result<Vec<PublishedPortRange>> 
     let mut ranges = Vec::new();
     // The container engines' ports are found in the DNAT rules of the host's firewall.
     for (protocol, first, last) in firewall::list_dnat_ports()? {
-        ranges.push(PublishedPortRange {
-            protocol,
-            ports: first..=last,
-        });
+        ranges.push(PublishedPortRange { protocol, ports: first..=last });
     }
 
     let mut add_range = |protocol, ports| {
@@ -243,12 +230,7 @@ fn build_host_gateway_dnat_table(
     tenant: TenantNameAndManagedNetworks<'_>,
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
-    let chain = base_chain(
-        "host",
-        NfHook::Prerouting,
-        DSTNAT_PRIORITY,
-        build_dnat_rules(member),
-    );
+    let chain = base_chain("host", NfHook::Prerouting, DSTNAT_PRIORITY, build_dnat_rules(member));
     let mut table = build_table(TABLE_NAME, ctx.store_id()?, vec![chain]);
     let port_key = [NftDataType::Protocol, NftDataType::Port];
     table.sets = vec![NftSet::new(PUBLISHED_PORTS_SET, &port_key, &[])];
@@ -266,11 +248,8 @@ fn build_host_gateway_dnat_table(
             continue;
         };
         for ip in redirected_ips.iter().copied().filter(is_of_family) {
-            let element = SetElement::new(
-                &map,
-                &[NftValue::Address(ip)],
-                &[NftValue::Address(member_ip)],
-            );
+            let element =
+                SetElement::new(&map, &[NftValue::Address(ip)], &[NftValue::Address(member_ip)]);
             table.elements.insert(element);
         }
     }
@@ -360,25 +339,12 @@ mod tests {
     #[test]
     fn only_the_values_of_dockers_option_count() {
         for (text, expected) in [
-            (
-                "dockerd\0--host-gateway-ip=10.0.0.1\0--dns=10.0.0.2\0",
-                "[10.0.0.1]",
-            ),
-            (
-                r#"{"host-gateway-ip":"10.0.0.1","ip":"10.0.0.2"}"#,
-                "[10.0.0.1]",
-            ),
-            (
-                r#"{"host-gateway-ips": ["10.0.0.1", "fd00::1"]}"#,
-                "[10.0.0.1, fd00::1]",
-            ),
+            ("dockerd\0--host-gateway-ip=10.0.0.1\0--dns=10.0.0.2\0", "[10.0.0.1]"),
+            (r#"{"host-gateway-ip":"10.0.0.1","ip":"10.0.0.2"}"#, "[10.0.0.1]"),
+            (r#"{"host-gateway-ips": ["10.0.0.1", "fd00::1"]}"#, "[10.0.0.1, fd00::1]"),
             (r#"{"host-gateway-ip": "", "dns": ["10.0.0.2"]}"#, "[]"),
         ] {
-            assert_eq!(
-                format!("{:?}", super::parse_host_gateway_ips(text)),
-                expected,
-                "{text}"
-            );
+            assert_eq!(format!("{:?}", super::parse_host_gateway_ips(text)), expected, "{text}");
         }
     }
 }

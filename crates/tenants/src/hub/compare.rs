@@ -62,11 +62,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     // Outdated records may lack a host that has joined since, so tunnels are only deleted if the
     // records are current.
     if are_host_records_current {
-        changes.extend(plan_extra_tunnel_deletion(
-            &name,
-            &hub_state,
-            &desired.tunnels,
-        ));
+        changes.extend(plan_extra_tunnel_deletion(&name, &hub_state, &desired.tunnels));
     }
 
     let contents = plan_hub_contents(ctx, &overlay, &mesh_snapshot, &desired, netns, &hub_state)?;
@@ -114,11 +110,7 @@ fn plan_former_transport_removal(
         hub_state.links.retain(|_, link| link.name != name.as_str());
         let description = format!("its link `{name}` belongs to another transport");
         let netns = HostOrRouterNetns::Router(hub.into());
-        changes.push(PlannedChange::from_step(
-            description,
-            &netns,
-            RouterStep::DelPort(name),
-        ));
+        changes.push(PlannedChange::from_step(description, &netns, RouterStep::DelPort(name)));
     }
     Ok(changes)
 }
@@ -129,11 +121,7 @@ fn plan_router_tunnel_deletion(ctx: &Context) -> Result<Vec<PlannedChange>> {
         let router = names::router_netns_name(&tenant, ctx.store_id()?);
         if let Some(mut handle) = RouterNetnsHandle::open(&router)? {
             let deletions = plan_extra_tunnel_deletion(&router, &handle.read_snapshot()?, &[]);
-            changes.extend(
-                deletions
-                    .into_iter()
-                    .map(PlannedChange::without_description),
-            );
+            changes.extend(deletions.into_iter().map(PlannedChange::without_description));
         }
     }
     Ok(changes)
@@ -225,15 +213,9 @@ fn plan_hub_netns_and_tunnel_removal(
     changes.extend(plan_router_tunnel_deletion(ctx)?);
     changes.extend(underlay_firewall::compare::plan_host_table_deletion(ctx)?);
 
-    let delete_netns = PlannedChange::new(
-        "this host is not in a fabric".into(),
-        vec![Step::DelNetns { name }],
-    );
-    Ok(changes
-        .into_iter()
-        .map(PlannedChange::without_description)
-        .chain([delete_netns])
-        .collect())
+    let delete_netns =
+        PlannedChange::new("this host is not in a fabric".into(), vec![Step::DelNetns { name }]);
+    Ok(changes.into_iter().map(PlannedChange::without_description).chain([delete_netns]).collect())
 }
 
 pub fn is_advertising_not_ready(hub: &Netns) -> Result<bool> {

@@ -37,10 +37,7 @@ impl DesiredHub {
     /// `TTL_NOT_READY`, which the sysctl needs as text.
     pub fn set_readiness_ttl(&mut self, is_ready: bool) {
         let ttl = if is_ready { "64" } else { "128" };
-        self.items.insert(NetnsConfigObject::new_global_sysctl(
-            "ipv4/ip_default_ttl",
-            ttl,
-        ));
+        self.items.insert(NetnsConfigObject::new_global_sysctl("ipv4/ip_default_ttl", ttl));
     }
 }
 
@@ -66,8 +63,7 @@ pub fn build_desired_hub_netns_config(
 
     if overlay.transport != FabricTransport::Vxlan {
         let inner_ip = names::host_inner_tunnel_ip(overlay.number).into();
-        hub.items
-            .insert(NetnsConfigObject::Address(names::lo_ifname(), inner_ip));
+        hub.items.insert(NetnsConfigObject::Address(names::lo_ifname(), inner_ip));
     }
     match overlay.transport {
         FabricTransport::Vxlan => {}
@@ -75,10 +71,8 @@ pub fn build_desired_hub_netns_config(
         FabricTransport::Wireguard => add_desired_wireguard_tunnel(overlay, &mut hub, hosts),
     }
 
-    let outer_tunnels_up = hub
-        .tunnels
-        .iter()
-        .map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
+    let outer_tunnels_up =
+        hub.tunnels.iter().map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
     hub.items.extend(outer_tunnels_up);
 
     // Add the VXLAN link on which the hosts probe each other. It is built like a tenant's routed
@@ -88,8 +82,7 @@ pub fn build_desired_hub_netns_config(
     hub.tunnels.push(probe_tunnel);
     hub.items.extend(probe_objects);
     let has_ipv6 = false;
-    hub.items
-        .extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, has_ipv6));
+    hub.items.extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, has_ipv6));
     hub
 }
 
@@ -111,14 +104,8 @@ fn add_desired_gre_tunnels(
         };
 
         let link = names::gre_to_peer_host_ifname(node.number);
-        hub.tunnels
-            .push(outer_tunnel_spec(overlay, link.clone(), Some(encap)));
-        hub.items.insert(route_to_host_via_outer_tunnel(
-            overlay,
-            node.number,
-            link,
-            [vtep],
-        ));
+        hub.tunnels.push(outer_tunnel_spec(overlay, link.clone(), Some(encap)));
+        hub.items.insert(route_to_host_via_outer_tunnel(overlay, node.number, link, [vtep]));
     }
 }
 
@@ -128,23 +115,16 @@ fn add_desired_wireguard_tunnel(
     hosts: &FabricHosts,
 ) {
     let link = names::wireguard_ifname();
-    hub.tunnels
-        .push(outer_tunnel_spec(overlay, link.clone(), None));
+    hub.tunnels.push(outer_tunnel_spec(overlay, link.clone(), None));
     hub.peers = super::wireguard_peers::build_desired_peers(overlay, hosts);
     if overlay.behind_nat {
         // Add a second address, for pings that bypass relays.
         let probe_ip = names::unrelayed_path_probe_ip(overlay.number).into();
-        hub.items
-            .insert(NetnsConfigObject::Address(names::lo_ifname(), probe_ip));
+        hub.items.insert(NetnsConfigObject::Address(names::lo_ifname(), probe_ip));
     } else {
         // This host may have to relay traffic between its peers. Enabling forwarding is safe: only
         // WireGuard peers can inject packets through this link, so the hub relays for nobody else.
-        hub.items.insert(NetnsConfigObject::new_link_sysctl(
-            "ipv4/conf",
-            &link,
-            "forwarding",
-            "1",
-        ));
+        hub.items.insert(NetnsConfigObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1"));
     }
 
     add_routes_to_wireguard_peers(overlay, hub, hosts, &link);
@@ -173,21 +153,12 @@ fn add_routes_to_wireguard_peers(
         {
             path.push(relay_vtep);
         }
-        hub.items.insert(route_to_host_via_outer_tunnel(
-            overlay,
-            node.number,
-            link.clone(),
-            path,
-        ));
+        hub.items.insert(route_to_host_via_outer_tunnel(overlay, node.number, link.clone(), path));
 
         // A peer that may need a relay is pinged at its second address, which needs a route too.
         let (_, ping_destination) = peer.ping;
         if ping_destination != names::host_inner_tunnel_ip(node.number) {
-            hub.items.insert(build_route_object(
-                ping_destination.into(),
-                Some(link),
-                None,
-            ));
+            hub.items.insert(build_route_object(ping_destination.into(), Some(link), None));
         }
     }
 }
@@ -203,11 +174,7 @@ fn route_to_host_via_outer_tunnel<'v>(
     link: IfName,
     path: impl IntoIterator<Item = &'v VtepRecord>,
 ) -> NetnsConfigObject {
-    let narrowest = path
-        .into_iter()
-        .map(|vtep| vtep.mtu)
-        .min()
-        .filter(|mtu| *mtu < overlay.mtu);
+    let narrowest = path.into_iter().map(|vtep| vtep.mtu).min().filter(|mtu| *mtu < overlay.mtu);
     NetnsConfigObject::Route(StaticRoute {
         via: None,
         to: names::host_inner_tunnel_ip(host).into(),
@@ -226,9 +193,7 @@ fn outer_tunnel_spec(
         name,
         encap,
         mac: None,
-        mtu: overlay.choose_mtu(RoutedMtuSubject::OuterTunnel {
-            peer_mtu: overlay.mtu,
-        }),
+        mtu: overlay.choose_mtu(RoutedMtuSubject::OuterTunnel { peer_mtu: overlay.mtu }),
         underlay_netns: None,
     }
 }

@@ -43,11 +43,7 @@ fn sample_overlay(number: u16) -> LocalOverlayConfig {
 /// Returns the WireGuard peer through which host `from` exchanges packets with host `to`.
 fn next_hop_peer(hosts: &FabricHosts, from: u16, to: u16) -> Option<u16> {
     let mut peers = build_desired_peers(&sample_overlay(from), hosts);
-    peers.retain(|_, peer| {
-        peer.settings
-            .allowed
-            .contains(&names::host_inner_tunnel_ip(to).into())
-    });
+    peers.retain(|_, peer| peer.settings.allowed.contains(&names::host_inner_tunnel_ip(to).into()));
     assert!(peers.len() <= 1);
     peers.into_keys().next()
 }
@@ -64,16 +60,10 @@ fn hosts_behind_nat_talk_directly_or_through_the_same_relay() {
     assert_eq!(next_hops([&[], &[], &[]]), [1, 1, 1, 1, 2, 3]);
 
     // Host 3 reaches host 4, but not the reverse, so both still use the relay.
-    assert_eq!(
-        next_hops([&[1, 2, 4], &[1, 2], &[1, 2]]),
-        [1, 1, 1, 1, 2, 3]
-    );
+    assert_eq!(next_hops([&[1, 2, 4], &[1, 2], &[1, 2]]), [1, 1, 1, 1, 2, 3]);
 
     // Hosts 3 and 4 reach each other directly, and host 2 is the only relay that host 5 reaches.
-    assert_eq!(
-        next_hops([&[1, 2, 4], &[1, 2, 3], &[2]]),
-        [4, 3, 2, 2, 2, 3]
-    );
+    assert_eq!(next_hops([&[1, 2, 4], &[1, 2, 3], &[2]]), [4, 3, 2, 2, 2, 3]);
 }
 
 #[test]
@@ -81,16 +71,10 @@ fn a_removed_host_is_neither_relayed_nor_a_relay() {
     let mut hosts = sample_fabric_hosts([&[1, 2], &[1, 2], &[1, 2]]);
     hosts.0.remove("5");
 
-    assert_eq!(
-        [next_hop_peer(&hosts, 3, 5), next_hop_peer(&hosts, 1, 5)],
-        [None, None]
-    );
+    assert_eq!([next_hop_peer(&hosts, 3, 5), next_hop_peer(&hosts, 1, 5)], [None, None]);
 
     hosts.0.remove("1");
-    assert_eq!(
-        [next_hop_peer(&hosts, 3, 4), next_hop_peer(&hosts, 3, 1)],
-        [Some(2), None]
-    );
+    assert_eq!([next_hop_peer(&hosts, 3, 4), next_hop_peer(&hosts, 3, 1)], [Some(2), None]);
 }
 
 #[test]
@@ -108,11 +92,8 @@ fn a_host_without_a_recorded_port_has_the_default_and_relays_nothing() {
 #[test]
 fn only_a_host_in_a_home_tries_the_lan() {
     let hosts = sample_fabric_hosts([&[], &[], &[]]);
-    let endpoint = |from, to| {
-        build_desired_peers(&sample_overlay(from), &hosts)[&to]
-            .settings
-            .endpoint
-    };
+    let endpoint =
+        |from, to| build_desired_peers(&sample_overlay(from), &hosts)[&to].settings.endpoint;
 
     assert_eq!(endpoint(3, 4), "192.168.1.4:51820".parse().ok());
     assert_eq!(endpoint(1, 4), None);

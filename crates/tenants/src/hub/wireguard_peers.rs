@@ -60,9 +60,7 @@ pub fn build_desired_peers(
 
     for (destination, next_hop) in next_hops {
         if let Some(peer) = peers.get_mut(&next_hop) {
-            peer.settings
-                .allowed
-                .insert(names::host_inner_tunnel_ip(destination).into());
+            peer.settings.allowed.insert(names::host_inner_tunnel_ip(destination).into());
         }
     }
     peers
@@ -186,9 +184,7 @@ pub fn choose_relay_between_hosts<'h>(
         return None;
     }
 
-    let common_relay = relays
-        .iter()
-        .find(|relay| reaches(first, relay) && reaches(second, relay));
+    let common_relay = relays.iter().find(|relay| reaches(first, relay) && reaches(second, relay));
     common_relay.or(relays.first()).copied()
 }
 

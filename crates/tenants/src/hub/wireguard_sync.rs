@@ -60,11 +60,7 @@ pub(crate) fn plan_wireguard_change(
         new_peers: peer_changes.to_set,
     };
     let step_netns = HostOrRouterNetns::Router(hub.netns.clone());
-    Ok(Some(PlannedChange::from_step(
-        description,
-        &step_netns,
-        step,
-    )))
+    Ok(Some(PlannedChange::from_step(description, &step_netns, step)))
 }
 
 #[derive(Default)]
@@ -137,16 +133,10 @@ fn describe_key_problem(
 ) -> Option<String> {
     let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
     let Some(saved_key) = read_saved_private_key(ctx) else {
-        return Some(format!(
-            "its key `{}` is lost or damaged",
-            key_file.display()
-        ));
+        return Some(format!("its key `{}` is lost or damaged", key_file.display()));
     };
     if device.private_key != Some(saved_key) {
-        return Some(format!(
-            "its WireGuard link does not have the key `{}`",
-            key_file.display()
-        ));
+        return Some(format!("its WireGuard link does not have the key `{}`", key_file.display()));
     }
 
     let own_records = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
@@ -166,12 +156,7 @@ pub fn ping_peers_in_tunnel_without_relay(
     peers: &BTreeMap<u16, WireguardPeer>,
 ) -> Result<BTreeSet<u16>> {
     let peers = Vec::from_iter(peers);
-    hub.run_inside(|| {
-        peers
-            .chunks(MAX_CONCURRENT_PINGS)
-            .flat_map(ping_concurrently)
-            .collect()
-    })
+    hub.run_inside(|| peers.chunks(MAX_CONCURRENT_PINGS).flat_map(ping_concurrently).collect())
 }
 
 /// Pings each of the numbered `peers` on a thread of its own, and returns the numbers of those that
@@ -212,9 +197,7 @@ fn read_wireguard_device(hub_netns: Option<&Netns>) -> Result<WireguardDevice> {
 /// Reads the private key from the state directory, clamped as the kernel would store it. Returns
 /// `None` if the file is missing or damaged.
 fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
-    let text = FabricFileName::WireguardKey
-        .read_if_exists(&ctx.state_dir)
-        .ok()??;
+    let text = FabricFileName::WireguardKey.read_if_exists(&ctx.state_dir).ok()??;
     text.trim().parse().ok().map(wireguard::clamp_private_key)
 }
 
@@ -228,10 +211,7 @@ fn find_roaming_peers(
 ) -> Result<BTreeSet<u16>> {
     let mut moved_peers = hub.peers.clone();
     moved_peers.retain(|_, WireguardPeer { settings, .. }| {
-        let actual = device
-            .peers
-            .get(&settings.key)
-            .and_then(|peer| peer.endpoint);
+        let actual = device.peers.get(&settings.key).and_then(|peer| peer.endpoint);
         let endpoints = actual.zip(settings.endpoint);
         endpoints.is_some_and(|(actual, desired)| actual != desired)
     });
@@ -280,9 +260,7 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
 
     // The empty list asks for the containers of no network, because just the records of the hosts
     // are needed.
-    let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
-        .mesh
-        .hosts;
+    let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?.mesh.hosts;
     let overlay = membership.overlay_config();
     let prefers_kernel_key = match overlay.find_own_host_records(&hosts) {
         Some((_, vtep)) => vtep.wireguard == device.public_key,
@@ -337,10 +315,8 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
         }
 
         vtep.wireguard = public_key;
-        let if_unchanged = Txn::when([Compare::mod_revision_equals(
-            record_key.clone(),
-            entry.mod_revision,
-        )]);
+        let if_unchanged =
+            Txn::when([Compare::mod_revision_equals(record_key.clone(), entry.mod_revision)]);
         let put = Op::put(record_key.clone(), encode(&vtep)?);
         if kv.txn(&if_unchanged.then([put]))?.succeeded {
             return Ok(());

@@ -90,16 +90,7 @@ impl<'a> ContainerAddressRequest<'a> {
         let vlan_segments = Vec::from_iter(
             network_segment.filter(|segment| segment.vlan.is_some() && host_link.is_none()),
         );
-        Ok(Self {
-            ctx,
-            name,
-            spec,
-            note,
-            networks,
-            spaces,
-            host_link,
-            vlan_segments,
-        })
+        Ok(Self { ctx, name, spec, note, networks, spaces, host_link, vlan_segments })
     }
 
     /// Also probes in these VLANs, any of which the container may be about to join.
@@ -156,9 +147,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
     fn free_reservations(&self, ips: &[IpAddr]) -> Result<()> {
         for &ip in ips {
-            self.ctx
-                .registry()?
-                .free_reservation_with_note(self.name, ip, self.note)?;
+            self.ctx.registry()?.free_reservation_with_note(self.name, ip, self.note)?;
         }
         Ok(())
     }
@@ -171,10 +160,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
         // Skip the search for conflicts in the store, which has already reserved the address for
         // this container.
-        let query = AddressConflictQuery {
-            address_spaces: &[],
-            ..self.build_conflict_query(&ips)
-        };
+        let query = AddressConflictQuery { address_spaces: &[], ..self.build_conflict_query(&ips) };
         address::reclaim_check_and_queue_probes(self.ctx, &mut host, &query)?;
         self.probe_for_duplicates(&mut host, &query)
     }
@@ -201,10 +187,7 @@ impl<'a> ContainerAddressRequest<'a> {
             return Ok(());
         }
 
-        let probe_query = AddressConflictQuery {
-            probe_segments: &probe_segments,
-            ..*query
-        };
+        let probe_query = AddressConflictQuery { probe_segments: &probe_segments, ..*query };
         address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
     }
 
@@ -259,11 +242,7 @@ impl<'a> ContainerAddressRequest<'a> {
             )?);
         }
         // The query serves just to list the segment's gateways here, so it needs no addresses.
-        ips.extend(
-            self.build_conflict_query(&[])
-                .segment_gateways()
-                .map(|(_, ip)| ip),
-        );
+        ips.extend(self.build_conflict_query(&[]).segment_gateways().map(|(_, ip)| ip));
         Ok(ips)
     }
 

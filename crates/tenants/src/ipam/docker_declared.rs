@@ -101,9 +101,7 @@ fn with_dockers_ipv6_subnet(
 /// Returns `record` with `user` added, and without the users that are known to be gone.
 fn with_user_added(ctx: &Context, record: &NetworkRecord, user: &str) -> NetworkRecord {
     let mut record = record.clone();
-    record
-        .users
-        .retain(|other| network_user_exists(ctx, other).unwrap_or(true));
+    record.users.retain(|other| network_user_exists(ctx, other).unwrap_or(true));
     record.users.push(user.to_owned());
     record
 }
@@ -119,14 +117,9 @@ fn require_network_matches_request(
     }
 
     let has_ipv6 = existing.subnets.iter().any(IpNetwork::is_ipv6);
-    let missing_subnet = requested
-        .subnets
-        .iter()
-        .find(|subnet| !existing.subnets.contains(subnet));
-    let missing_gateway = requested
-        .gateways
-        .iter()
-        .find(|gateway| !existing.gateways.contains(gateway));
+    let missing_subnet = requested.subnets.iter().find(|subnet| !existing.subnets.contains(subnet));
+    let missing_gateway =
+        requested.gateways.iter().find(|gateway| !existing.gateways.contains(gateway));
 
     let mismatch = if existing.internal != requested.internal {
         let not = if existing.internal { "" } else { "not " };
@@ -137,27 +130,19 @@ fn require_network_matches_request(
             command!("netpipe network add", name, "--ipv6")
         )
     } else if let Some(other) = missing_subnet {
-        format!(
-            "has the subnet {}, not {other}",
-            join_with_commas(&existing.subnets)
-        )
+        format!("has the subnet {}, not {other}", join_with_commas(&existing.subnets))
     } else if let Some(other) = missing_gateway {
-        format!(
-            "has the gateway {}, not {other}",
-            join_with_commas(&existing.gateways)
-        )
+        format!("has the gateway {}, not {other}", join_with_commas(&existing.gateways))
     } else {
         return Ok(());
     };
 
-    Err(
-        Error::conflict(format!("network `{name}` exists and {mismatch}")).with_hint(format!(
-            "create Docker's network as `{}` describes it, or with another name; to change it, \
+    Err(Error::conflict(format!("network `{name}` exists and {mismatch}")).with_hint(format!(
+        "create Docker's network as `{}` describes it, or with another name; to change it, \
              first run `docker compose down` on all hosts, and detach all else that `netpipe \
              list` shows in it, such as the host",
-            command!("netpipe network show", name)
-        )),
-    )
+        command!("netpipe network show", name)
+    )))
 }
 
 /// Fails if the declared default access lists differ from the existing network's. Adopting them
@@ -176,12 +161,10 @@ fn reject_mismatched_access_lists(
 
     let mismatch = differences.join("; ");
     let options = requested.to_shell_options().join(" ");
-    Err(
-        Error::conflict(format!("network `{name}` exists, and {mismatch}")).with_hint(format!(
-            "change its lists on all hosts: {} {options}",
-            command!("netpipe network add", name)
-        )),
-    )
+    Err(Error::conflict(format!("network `{name}` exists, and {mismatch}")).with_hint(format!(
+        "change its lists on all hosts: {} {options}",
+        command!("netpipe network add", name)
+    )))
 }
 
 fn reject_mismatched_exit(
@@ -193,17 +176,13 @@ fn reject_mismatched_exit(
     else {
         return Ok(());
     };
-    let current = existing
-        .exit
-        .as_ref()
-        .map_or("no exit".into(), |exit| format!("the exit `{exit}`"));
-    Err(Error::conflict(format!(
-        "network `{name}` exists, and its tenant has {current}"
-    ))
-    .with_hint(format!(
-        "change it on all hosts: {}",
-        command!("netpipe network add", name, "--exit", requested)
-    )))
+    let current =
+        existing.exit.as_ref().map_or("no exit".into(), |exit| format!("the exit `{exit}`"));
+    Err(Error::conflict(format!("network `{name}` exists, and its tenant has {current}"))
+        .with_hint(format!(
+            "change it on all hosts: {}",
+            command!("netpipe network add", name, "--exit", requested)
+        )))
 }
 
 /// Returns whether a network's user still exists. A user that is not a Docker network always counts
@@ -299,36 +278,13 @@ mod tests {
         for (requested, ipv6, cause) in [
             (existing.clone(), false, ""),
             (json!({ "tenant": "acme" }), false, ""),
-            (
-                json!({ "tenant": "emca" }),
-                false,
-                "belongs to tenant `acme`",
-            ),
-            (
-                json!({ "tenant": "acme" }),
-                true,
-                "--ipv6` adds once the project is down",
-            ),
-            (
-                json!({ "tenant": "acme", "internal": true }),
-                false,
-                "is not internal",
-            ),
-            (
-                json!({ "tenant": "acme", "subnets": ["10.2.0.0/24"] }),
-                false,
-                "not 10.2.0.0/24",
-            ),
-            (
-                json!({ "tenant": "acme", "gateways": ["10.1.0.9"] }),
-                false,
-                "not 10.1.0.9",
-            ),
+            (json!({ "tenant": "emca" }), false, "belongs to tenant `acme`"),
+            (json!({ "tenant": "acme" }), true, "--ipv6` adds once the project is down"),
+            (json!({ "tenant": "acme", "internal": true }), false, "is not internal"),
+            (json!({ "tenant": "acme", "subnets": ["10.2.0.0/24"] }), false, "not 10.2.0.0/24"),
+            (json!({ "tenant": "acme", "gateways": ["10.1.0.9"] }), false, "not 10.1.0.9"),
         ] {
-            let request = NetworkRequest {
-                ipv6,
-                ..spec(requested).into()
-            };
+            let request = NetworkRequest { ipv6, ..spec(requested).into() };
             let result = require_network_matches_request(
                 &"shop".parse().unwrap(),
                 &spec(existing.clone()),

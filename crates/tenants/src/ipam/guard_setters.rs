@@ -29,9 +29,7 @@ pub(super) fn note_changed_guards(
             record.guard_setters.forget(guard);
         } else if !record.spec.has_same_guard(guard, &old) {
             let has_changed = true;
-            record
-                .guard_setters
-                .note_named(guard, &ctx.origin.guard_setter(), has_changed);
+            record.guard_setters.note_named(guard, &ctx.origin.guard_setter(), has_changed);
         }
     }
 }
@@ -49,9 +47,7 @@ pub fn note_repeated_guards(
         for guard in named.list_guards() {
             if named.has_same_guard(guard, &record.spec) {
                 let has_changed = false;
-                noted
-                    .guard_setters
-                    .note_named(guard, &ctx.origin.guard_setter(), has_changed);
+                noted.guard_setters.note_named(guard, &ctx.origin.guard_setter(), has_changed);
             }
         }
         (noted != *record).then_some(noted)

@@ -193,11 +193,10 @@ fn container_running_error(
         "" => "a Docker container".into(),
         name => format!("Docker's container `{}`", escape_and_truncate(name)),
     };
-    Error::conflict(format!(
-        "{subject} runs with {ip} in network `{network}`{on_host}"
-    ))
-    .with_hint(format!(
-        "stop or disconnect the containers of `{}`{on_host}",
-        command!("docker ps --filter", format!("network={network}"))
-    ))
+    Error::conflict(format!("{subject} runs with {ip} in network `{network}`{on_host}")).with_hint(
+        format!(
+            "stop or disconnect the containers of `{}`{on_host}",
+            command!("docker ps --filter", format!("network={network}"))
+        ),
+    )
 }

@@ -31,10 +31,7 @@ impl EarlyMembers {
         before: &NetworkRecord,
         new: &NetworkSpec,
     ) -> Result<Self> {
-        let after = NetworkRecord {
-            spec: new.clone(),
-            ..before.clone()
-        };
+        let after = NetworkRecord { spec: new.clone(), ..before.clone() };
         let mut owners = BTreeSet::new();
         for (from, to) in [(before, new), (&after, &before.spec)] {
             if change_affects_attachments(&from.spec, to) {
@@ -112,10 +109,7 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
         && (disruptive_setting_change_name(old, new).is_some()
             || old.tenant != new.tenant
             || differs_in_port_settings(&old.into())
-            || before
-                .original
-                .as_deref()
-                .is_some_and(differs_in_port_settings))
+            || before.original.as_deref().is_some_and(differs_in_port_settings))
 }
 
 /// Returns whether changing a network from `old` to `new` may require changing its attachments.
@@ -131,12 +125,6 @@ pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool 
         || old.gives_default_route() != new.gives_default_route()
         || old.default_route_via != new.default_route_via
         || old.tenant != new.tenant
-        || old
-            .subnets
-            .iter()
-            .any(|subnet| changes_subnet_or_gateway(old, new, *subnet))
-        || new
-            .subnets
-            .iter()
-            .any(|subnet| !includes_ip_family_of(&old.subnets, subnet.ip()))
+        || old.subnets.iter().any(|subnet| changes_subnet_or_gateway(old, new, *subnet))
+        || new.subnets.iter().any(|subnet| !includes_ip_family_of(&old.subnets, subnet.ip()))
 }

@@ -41,12 +41,8 @@ fn check_card(ctx: &Context, card: &IfName, mtu: Option<Mtu>) -> Result<()> {
     };
     match mtu {
         Some(Mtu(mtu)) if mtu > link.mtu => {
-            Err(
-                too_large_error(mtu, &format!("`{card}`"), link.mtu).with_hint(format!(
-                    "or first run: {}",
-                    command!("ip link set", card, "mtu", mtu)
-                )),
-            )
+            Err(too_large_error(mtu, &format!("`{card}`"), link.mtu)
+                .with_hint(format!("or first run: {}", command!("ip link set", card, "mtu", mtu))))
         }
         _ => Ok(()),
     }
@@ -61,10 +57,8 @@ fn check_bridge_carries(ctx: &Context, name: &IfName, mtu: u32) -> Result<()> {
 
     let limit = limits.cap_by_cards(mtu);
     if limit < mtu {
-        return Err(
-            too_large_error(mtu, &format!("any card of `{name}`"), limit)
-                .with_hint("or first raise the card's MTU with `ip link set`"),
-        );
+        return Err(too_large_error(mtu, &format!("any card of `{name}`"), limit)
+            .with_hint("or first raise the card's MTU with `ip link set`"));
     }
     Ok(())
 }

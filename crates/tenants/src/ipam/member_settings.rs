@@ -128,10 +128,7 @@ pub fn find_inherited_settings(
 
 /// Returns whether the attachment has last inherited its settings from this version of its network.
 pub fn has_settings_of(record: &AttachmentRecord, network: &NetworkSpec) -> bool {
-    let settings = record
-        .inherited
-        .as_ref()
-        .map(|inherited| &inherited.settings);
+    let settings = record.inherited.as_ref().map(|inherited| &inherited.settings);
     record.tenant == network.tenant && settings == Some(&InheritedNetworkSettings::from(network))
 }
 
@@ -193,9 +190,7 @@ pub fn is_on_old_bridge_or_vlan(
 }
 
 pub fn includes_ip_family_of(subnets: &[IpNetwork], ip: IpAddr) -> bool {
-    subnets
-        .iter()
-        .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
+    subnets.iter().any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
 }
 
 /// Returns whether an attachment gains and loses IP families together with its network. An
@@ -228,9 +223,7 @@ pub fn list_subnets_needing_address(
     let mut subnets = network.subnets.clone();
     subnets.retain(|subnet| {
         let is_new_family = !includes_ip_family_of(&inherited.settings.subnets, subnet.ip());
-        let has_address = record
-            .all_addresses()
-            .any(|address| subnet.contains(address.ip()));
+        let has_address = record.all_addresses().any(|address| subnet.contains(address.ip()));
         let is_supported = subnet.is_ipv4() || member_supports_ipv6(record);
         is_new_family && is_supported && !has_address
     });
@@ -299,10 +292,7 @@ fn was_chosen_by_auto(
     // `auto` chooses one address per subnet, and an old member does not say which of several
     // addresses it chose.
     let addresses = record.addresses.iter();
-    addresses
-        .filter(|address| subnet.contains(address.ip()))
-        .count()
-        == 1
+    addresses.filter(|address| subnet.contains(address.ip())).count() == 1
 }
 
 /// Sorts the addresses as in a new attachment: static addresses first, then the others in the order
@@ -318,10 +308,7 @@ fn sort_static_addresses_first(
         if inherited.own_addresses.contains(&ip) {
             return None;
         }
-        network
-            .subnets
-            .iter()
-            .position(|subnet| subnet.contains(ip))
+        network.subnets.iter().position(|subnet| subnet.contains(ip))
     });
 }
 
@@ -364,16 +351,9 @@ fn replace_inherited_gateways_in_record(
         updated.default_route || (network.gives_default_route() && !inherited.own_routes);
 
     let old_network = inherited.settings.spec_with_addressing(network);
-    let old_gateways = if had_default_route {
-        list_gateways(before, &old_network)
-    } else {
-        Vec::new()
-    };
-    let new_gateways = if has_default_route {
-        list_gateways(updated, network)
-    } else {
-        Vec::new()
-    };
+    let old_gateways =
+        if had_default_route { list_gateways(before, &old_network) } else { Vec::new() };
+    let new_gateways = if has_default_route { list_gateways(updated, network) } else { Vec::new() };
     if old_gateways == new_gateways {
         return;
     }
@@ -389,9 +369,7 @@ fn replace_inherited_gateways_in_record(
 
 fn list_gateways(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<IpAddr> {
     let addresses = record.addresses.iter();
-    addresses
-        .filter_map(|address| network.default_gateway_for(*address))
-        .collect()
+    addresses.filter_map(|address| network.default_gateway_for(*address)).collect()
 }
 
 #[cfg(test)]
@@ -404,15 +382,11 @@ pub(super) mod tests {
     /// Returns a tenant's network with the space-separated `gateways`, each written with the prefix
     /// length of its subnet.
     pub fn sample_network(gateways: &str) -> NetworkSpec {
-        let mut spec = NetworkSpec {
-            tenant: "acme".parse().ok(),
-            ..NetworkSpec::default()
-        };
+        let mut spec = NetworkSpec { tenant: "acme".parse().ok(), ..NetworkSpec::default() };
         for text in gateways.split(' ') {
             let gateway: IpNetwork = text.parse().unwrap();
             spec.gateways.push(gateway.ip());
-            spec.subnets
-                .push(IpNetwork::new(gateway.network(), gateway.prefix()).unwrap());
+            spec.subnets.push(IpNetwork::new(gateway.network(), gateway.prefix()).unwrap());
         }
         spec
     }
@@ -452,18 +426,13 @@ pub(super) mod tests {
             "fd00::/64"
         );
 
-        for (auto, own_subnets, mtu) in [
-            (false, false, 1500),
-            (true, true, 1500),
-            (true, false, 1279),
-        ] {
+        for (auto, own_subnets, mtu) in
+            [(false, false, 1500), (true, true, 1500), (true, false, 1279)]
+        {
             member.auto = auto;
             member.mtu = mtu;
             inherited.own_subnets = own_subnets;
-            assert_eq!(
-                list_subnets_needing_address(&member, &inherited, &network),
-                []
-            );
+            assert_eq!(list_subnets_needing_address(&member, &inherited, &network), []);
         }
     }
 
@@ -499,16 +468,10 @@ pub(super) mod tests {
             &["fd00::2/64".parse().unwrap()],
         );
 
-        assert_eq!(
-            comma_list_or_dash(&updated.addresses),
-            "10.0.0.2/23,fd00::2/64"
-        );
+        assert_eq!(comma_list_or_dash(&updated.addresses), "10.0.0.2/23,fd00::2/64");
         assert_eq!(updated.gateways, new.gateways);
 
         inherited.settings = (&new).into();
-        assert_eq!(
-            preview_updated_attachment_record(&updated, &inherited, &old),
-            member
-        );
+        assert_eq!(preview_updated_attachment_record(&updated, &inherited, &old), member);
     }
 }

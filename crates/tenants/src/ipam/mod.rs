@@ -90,9 +90,7 @@ fn addresses_owned_before_outage(
     name: &NetworkName,
     note: &str,
 ) -> Result<Vec<IpAddr>> {
-    let entries = ctx
-        .records
-        .read_pre_outage_values(&keys::network_addresses_prefix(name))?;
+    let entries = ctx.records.read_pre_outage_values(&keys::network_addresses_prefix(name))?;
     Ok(entries
         .into_iter()
         .filter_map(|(key, value)| {
@@ -135,8 +133,7 @@ pub fn release_stale_reservations(
 ) -> Result<()> {
     let prefix = format_reservation_owner_tag(ctx, prefix);
     release_matching_reservations(ctx, name, |note| {
-        note.strip_prefix(&prefix)
-            .is_some_and(|rest| !is_valid(rest))
+        note.strip_prefix(&prefix).is_some_and(|rest| !is_valid(rest))
     })
 }
 
@@ -147,8 +144,7 @@ fn release_matching_reservations(
 ) -> Result<()> {
     for (ip, note) in find_unattached_reservations_by_note(ctx, name, note_matches)? {
         // Free the address only if its note is unchanged, since it may have a new owner by now.
-        ctx.registry()?
-            .free_reservation_with_note(name, ip, &note)?;
+        ctx.registry()?.free_reservation_with_note(name, ip, &note)?;
     }
     Ok(())
 }

@@ -36,12 +36,7 @@ pub(super) enum NetworkWriteOutcome {
 
 impl<'a> RecordChange<'a> {
     fn for_deletion(networks: &'a [NamedNetworkRecord]) -> Self {
-        Self {
-            old: networks,
-            new: &[],
-            siblings: &[],
-            early_members: EarlyMembers::default(),
-        }
+        Self { old: networks, new: &[], siblings: &[], early_members: EarlyMembers::default() }
     }
 
     /// Returns whether the host's kernel state must be updated for this change. Creating or
@@ -57,11 +52,7 @@ impl<'a> RecordChange<'a> {
         let (_, new) = self.new.first()?;
         let mut earlier_records = self.old.iter().chain(self.siblings);
         let changes_exit = earlier_records.any(|(_, old)| old.spec.exit != new.spec.exit);
-        if changes_exit {
-            new.spec.tenant.as_ref()
-        } else {
-            None
-        }
+        if changes_exit { new.spec.tenant.as_ref() } else { None }
     }
 }
 
@@ -107,10 +98,8 @@ pub(super) fn store_network_and_converge_host(
                     existing: Box::new(stored.spec),
                     requested: Box::new(spec),
                 }),
-                _ => Err(
-                    Error::failed(format!("another process has changed network `{name}`"))
-                        .with_hint("try again"),
-                ),
+                _ => Err(Error::failed(format!("another process has changed network `{name}`"))
+                    .with_hint("try again")),
             };
         }
 
@@ -122,11 +111,8 @@ pub(super) fn store_network_and_converge_host(
             None => EarlyMembers::default(),
         };
         validate(&spec)?;
-        let inbound = if template.is_for_cni() {
-            InboundRouting::Open
-        } else {
-            InboundRouting::Closed
-        };
+        let inbound =
+            if template.is_for_cni() { InboundRouting::Open } else { InboundRouting::Closed };
         nat_gateways::check_new_gateways(ctx, before.map(|record| &record.spec), &spec, inbound)?;
 
         let siblings =
@@ -138,11 +124,7 @@ pub(super) fn store_network_and_converge_host(
         ctx.interrupt.fail_if_interrupted()?;
         let last_to_join = LastToJoin::begin(ctx, before.map(|old| &old.spec), &record.spec)?;
         let to_write = list_records_to_write(name, &record, &siblings);
-        if !registry.put_networks(
-            &to_write,
-            numbering.used_numbers_to_store.as_ref(),
-            revision,
-        )? {
+        if !registry.put_networks(&to_write, numbering.used_numbers_to_store.as_ref(), revision)? {
             continue;
         }
 
@@ -200,11 +182,8 @@ fn complete_record(
     let keeps_reports = networks.iter().any(|(other_name, other)| {
         other_name == name
             && !other.bridge_reports.is_empty()
-            && (
-                &other.spec.tenant,
-                &other.spec.bridge,
-                other.spec.carried_by,
-            ) == (&spec.tenant, &spec.bridge, spec.carried_by)
+            && (&other.spec.tenant, &other.spec.bridge, other.spec.carried_by)
+                == (&spec.tenant, &spec.bridge, spec.carried_by)
     });
     let (segment, bridge_reports) = if keeps_reports && template.segment.is_some() {
         (template.segment, template.bridge_reports.clone())
@@ -270,18 +249,12 @@ fn choose_tenant_number(
     if ctx.fabric_overlay().is_none() {
         let no_retired_numbers = UsedOrRetiredTenantNumbers::default();
         let number = allocation::choose_tenant_number(tenant, networks, &no_retired_numbers)?;
-        return Ok(TenantNumbering {
-            number: Some(number),
-            used_numbers_to_store: None,
-        });
+        return Ok(TenantNumbering { number: Some(number), used_numbers_to_store: None });
     }
 
     let registry = ctx.registry()?;
     let kv = ctx.records.kv()?;
-    let numbers_in_use = networks
-        .iter()
-        .filter_map(|(_, record)| record.router)
-        .collect();
+    let numbers_in_use = networks.iter().filter_map(|(_, record)| record.router).collect();
     let recycle = |numbers: &mut UsedOrRetiredTenantNumbers| {
         numbers.free_removed_tenant_numbers(&numbers_in_use, unix_now_secs(), || {
             do_all_hosts_run_agents(kv)
@@ -333,11 +306,7 @@ pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) ->
         write_used_tenant_numbers_to_store(ctx, networks)?;
         ctx.registry()?.delete_networks(&names)?;
         let no_members_to_update = |_: &Context| Ok(());
-        converge_or_roll_back(
-            ctx,
-            &RecordChange::for_deletion(networks),
-            &no_members_to_update,
-        )
+        converge_or_roll_back(ctx, &RecordChange::for_deletion(networks), &no_members_to_update)
     })
 }
 
@@ -401,10 +370,8 @@ pub(super) fn require_net_admin() -> Result<()> {
     if capability::read_effective_set()?.contains(&Capability::NetAdmin) {
         return Ok(());
     }
-    Err(
-        Error::failed("a network with a tenant or NAT changes the host, which is not permitted")
-            .with_hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN"),
-    )
+    Err(Error::failed("a network with a tenant or NAT changes the host, which is not permitted")
+        .with_hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN"))
 }
 
 /// Updates the host after the `old` network records were replaced by the `new` ones. The records
@@ -443,10 +410,7 @@ fn converge_network_change(
 }
 
 fn to_named_specs(records: &[NamedNetworkRecord]) -> Vec<(NetworkName, NetworkSpec)> {
-    records
-        .iter()
-        .map(|(name, record)| (name.clone(), record.spec.clone()))
-        .collect()
+    records.iter().map(|(name, record)| (name.clone(), record.spec.clone())).collect()
 }
 
 /// Updates the host and the networks' attachments after `change`, and undoes the change on failure.

@@ -87,9 +87,7 @@ fn prepare_reverted_record(
     if record.spec != old.spec && record.spec.clone().validated().is_err() {
         return Err(used_by_other_process_error(name));
     }
-    change
-        .early_members
-        .check_others_can_follow(ctx, name, stored, &record.spec)?;
+    change.early_members.check_others_can_follow(ctx, name, stored, &record.spec)?;
 
     // Nobody allocates in a subnet before it returns, so the addresses are still free.
     let mut returning = record.spec.subnets.clone();
@@ -109,11 +107,8 @@ fn list_networks_with_former_exit(
     let [(_, NetworkRecord { spec: new, .. })] = change.new else {
         return Vec::new();
     };
-    let mut earlier_specs = change
-        .siblings
-        .iter()
-        .chain(change.old)
-        .map(|(_, record)| &record.spec);
+    let mut earlier_specs =
+        change.siblings.iter().chain(change.old).map(|(_, record)| &record.spec);
     let Some(former) = earlier_specs.find(|old| old.tenant == new.tenant && old.exit != new.exit)
     else {
         return Vec::new();
@@ -128,7 +123,5 @@ fn list_networks_with_former_exit(
 }
 
 fn used_by_other_process_error(name: &NetworkName) -> Error {
-    Error::conflict(format!(
-        "another process has changed or used network `{name}` meanwhile"
-    ))
+    Error::conflict(format!("another process has changed or used network `{name}` meanwhile"))
 }

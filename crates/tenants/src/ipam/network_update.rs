@@ -51,8 +51,7 @@ pub fn replace_network_and_update_members(
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
             release_what_cannot_stay(undo_log, name, &before.spec, new, &released)?;
-            ctx.registry()?
-                .require_addresses_in_subnets(name, new, &released)?;
+            ctx.registry()?.require_addresses_in_subnets(name, new, &released)?;
             reclaim_and_check_new_gateway_ips(ctx, name, &before.spec, new)
         };
 
@@ -246,10 +245,7 @@ fn add_blocked_change_hints(
                 format_remote_host_suffix(ctx, &member.owner.host)
             )
         });
-        error = error.with_hint(format!(
-            "{} cannot be updated either",
-            join_with_commas(names)
-        ));
+        error = error.with_hint(format!("{} cannot be updated either", join_with_commas(names)));
     }
     error
 }
@@ -302,15 +298,12 @@ fn reject_change_to_docker_network(
     let is_outdated =
         |docker: &DockerNetworkRecord| is_docker_network_outdated(docker, name, old, new);
 
-    let docker_networks = ctx
-        .registry()?
-        .list_records(&keys::all_docker_networks_prefix())?;
+    let docker_networks = ctx.registry()?.list_records(&keys::all_docker_networks_prefix())?;
     let docker_networks: Vec<DockerNetworkRecord> = docker_networks.into_iter().flatten().collect();
 
     let has_ipv6 = |spec: &NetworkSpec| spec.subnets.iter().any(IpNetwork::is_ipv6);
-    let declaring = docker_networks
-        .iter()
-        .find(|docker| docker.tenant_network_name().as_ref() == Some(name));
+    let declaring =
+        docker_networks.iter().find(|docker| docker.tenant_network_name().as_ref() == Some(name));
     if let Some(docker) = declaring.filter(|_| has_ipv6(new) && !has_ipv6(old)) {
         let host = escape_and_truncate(&docker.host);
         let message = format!("Docker has created it without IPv6 on host `{host}`");
@@ -366,9 +359,7 @@ fn uses_network(docker: &DockerNetworkRecord, name: &NetworkName, spec: &Network
     match docker.link_arg() {
         Ok(LinkArg::Network(network)) => network == *name,
         Ok(LinkArg::Link(link)) => {
-            let is_in_vlan = docker
-                .link_config()
-                .is_ok_and(|config| config.vlan == spec.vlan);
+            let is_in_vlan = docker.link_config().is_ok_and(|config| config.vlan == spec.vlan);
             docker.gives_addresses && spec.bridge == Some(link.name) && is_in_vlan
         }
         _ => false,

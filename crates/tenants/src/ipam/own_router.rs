@@ -19,8 +19,7 @@ pub(super) fn validate_network(
     let feature = if !new.default_route_via.is_empty() {
         Some("--default-route=IP")
     } else {
-        old.filter(|old| old.gains_tenant_in_place(new))
-            .map(|_| "VLANs that gain a tenant")
+        old.filter(|old| old.gains_tenant_in_place(new)).map(|_| "VLANs that gain a tenant")
     };
     if let Some(feature) = feature.filter(|_| old != Some(new)) {
         require_agents_to_read(ctx.records.kv()?, VERSION_WITH_OWN_ROUTER, feature)?;
@@ -51,9 +50,7 @@ fn reject_exit_beside_own_router(
     }
 
     let others = networks.iter().filter(|(other, _)| other != name);
-    let mut specs = others
-        .map(|(name, spec)| (name, spec))
-        .chain([(name, spec)]);
+    let mut specs = others.map(|(name, spec)| (name, spec)).chain([(name, spec)]);
     let Some((network, router)) =
         specs.find_map(|(name, spec)| Some((name, spec.default_route_via.first()?)))
     else {

@@ -36,21 +36,13 @@ pub fn complete_network_spec(
     request: NetworkRequest,
     networks: &[(NetworkName, NetworkRecord)],
 ) -> Result<NetworkSpec> {
-    let NetworkRequest {
-        mut spec,
-        auto_vlan,
-        ipv6,
-        ipv4,
-        ..
-    } = request.validated()?;
+    let NetworkRequest { mut spec, auto_vlan, ipv6, ipv4, .. } = request.validated()?;
     for link in spec.bridge.iter_mut().chain(&mut spec.parent) {
         *link = ctx.canonical_link_name(link)?;
     }
 
     let specs = || networks.iter().map(|(name, record)| (name, &record.spec));
-    let existing = specs()
-        .find(|(other_name, _)| *other_name == name)
-        .map(|(_, spec)| spec);
+    let existing = specs().find(|(other_name, _)| *other_name == name).map(|(_, spec)| spec);
     if let Some(existing) = existing {
         spec.keep_own_routers_of(existing);
         spec.keep_order_of(existing);
@@ -59,9 +51,7 @@ pub fn complete_network_spec(
         ctx,
         name,
         existing,
-        others: specs()
-            .filter(|(other_name, _)| *other_name != name)
-            .collect(),
+        others: specs().filter(|(other_name, _)| *other_name != name).collect(),
     };
 
     let mut netlink = ctx.open_host_netlink()?;
@@ -108,9 +98,7 @@ fn list_families_needing_subnet(
 }
 
 fn has_subnet_of(spec: &NetworkSpec, family: IpFamily) -> bool {
-    spec.subnets
-        .iter()
-        .any(|subnet| IpFamily::from_ip(subnet.ip()) == family)
+    spec.subnets.iter().any(|subnet| IpFamily::from_ip(subnet.ip()) == family)
 }
 
 struct RequestResolver<'a> {
@@ -147,9 +135,8 @@ impl RequestResolver<'_> {
 
         let spec = spec.validated()?;
         // A request that differs at most in its access lists or its exit counts as a repeat.
-        let is_repeat = self
-            .existing
-            .is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec));
+        let is_repeat =
+            self.existing.is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec));
         if !is_repeat {
             self.reject_conflicts(netlink, &host_usage, &spec)?;
         }
@@ -159,20 +146,14 @@ impl RequestResolver<'_> {
     /// Returns the existing network's VLAN on `bridge`, or else a free VLAN.
     fn choose_vlan(&self, netlink: &mut NetlinkSocket, bridge: &IfName) -> Result<VlanId> {
         let vlan_on_bridge = |spec: &NetworkSpec| {
-            if spec.bridge.as_ref() == Some(bridge) {
-                spec.vlan
-            } else {
-                None
-            }
+            if spec.bridge.as_ref() == Some(bridge) { spec.vlan } else { None }
         };
         if let Some(id) = self.existing.and_then(vlan_on_bridge) {
             return Ok(id);
         }
 
-        let vlans_of_other_networks = self
-            .others
-            .iter()
-            .filter_map(|(_, spec)| vlan_on_bridge(spec));
+        let vlans_of_other_networks =
+            self.others.iter().filter_map(|(_, spec)| vlan_on_bridge(spec));
         find_free_vlan(self.ctx, netlink, bridge, vlans_of_other_networks.collect())
     }
 
@@ -192,11 +173,7 @@ impl RequestResolver<'_> {
 
         let may_have_trunk = *bridge != IfName::default_vlan_bridge()
             && of_network::is_users_bridge_on_any_host(self.ctx, bridge)?;
-        Ok(Some(if may_have_trunk {
-            CarriedBy::Trunk
-        } else {
-            CarriedBy::Fabric
-        }))
+        Ok(Some(if may_have_trunk { CarriedBy::Trunk } else { CarriedBy::Fabric }))
     }
 
     /// Returns the existing network's subnet of this IP family, or else a free subnet.
@@ -211,10 +188,7 @@ impl RequestResolver<'_> {
             return Ok(*subnet);
         }
 
-        let other_subnets = self
-            .others
-            .iter()
-            .flat_map(|(_, spec)| spec.subnets.iter().copied());
+        let other_subnets = self.others.iter().flat_map(|(_, spec)| spec.subnets.iter().copied());
         let lan_subnets = read_lan_subnets_of_fabric_hosts(self.ctx)?;
         host_usage.find_free_subnet(netlink, ipv6, other_subnets.chain(lan_subnets))
     }
@@ -294,10 +268,7 @@ fn carry_over_gateways_on_subnet_resize(
     existing: &NetworkSpec,
     spec: &mut NetworkSpec,
 ) -> Result<()> {
-    let keeps_all_subnets = existing
-        .subnets
-        .iter()
-        .all(|subnet| spec.subnets.contains(subnet));
+    let keeps_all_subnets = existing.subnets.iter().all(|subnet| spec.subnets.contains(subnet));
     // There is no gateway to preserve if no subnet is replaced, if the request leaves the subnets
     // open, or if nobody has an address in the network.
     if keeps_all_subnets
@@ -309,8 +280,7 @@ fn carry_over_gateways_on_subnet_resize(
 
     for subnet in &spec.subnets {
         if spec.gateway_for(*subnet).is_none() {
-            spec.gateways
-                .extend(find_reusable_gateway(existing, spec, *subnet));
+            spec.gateways.extend(find_reusable_gateway(existing, spec, *subnet));
         }
     }
     Ok(())
@@ -388,8 +358,7 @@ impl HostAddressUsage {
     fn ignore_nat_gateways_of(&mut self, existing: &NetworkSpec) {
         if existing.nat {
             let old_gateways = Vec::from_iter(crate::managed_network::gateway_addresses(existing));
-            self.addresses
-                .retain(|address| !old_gateways.contains(&address.ip));
+            self.addresses.retain(|address| !old_gateways.contains(&address.ip));
         }
     }
 
@@ -408,16 +377,10 @@ impl HostAddressUsage {
             .into_iter()
             .filter(|destination| destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN);
         let taken = taken.chain(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
-        let routers = self
-            .routes
-            .iter()
-            .filter_map(|route| route.gateway.map(IpNetwork::from));
+        let routers = self.routes.iter().filter_map(|route| route.gateway.map(IpNetwork::from));
         let host_addresses = self.addresses.iter().map(|address| address.ip);
-        let used: Vec<_> = route_destinations
-            .chain(routers)
-            .chain(host_addresses)
-            .chain(taken)
-            .collect();
+        let used: Vec<_> =
+            route_destinations.chain(routers).chain(host_addresses).chain(taken).collect();
 
         // An IPv6 subnet is derived from this seed. The `StoreId` merely serves as a random value.
         let random_seed = StoreId::random().to_string();
@@ -453,22 +416,14 @@ impl HostAddressUsage {
             if !self.is_bridge_address_in_subnet(address, subnet)
                 && netpipe_spec::subnets_overlap(address.ip, subnet)
             {
-                return Err(overlap_error(
-                    netlink,
-                    subnet,
-                    "address",
-                    address.ip,
-                    address.link,
-                ));
+                return Err(overlap_error(netlink, subnet, "address", address.ip, address.link));
             }
         }
         for route in self.routes.iter().filter(|route| route.is_default()) {
             if let Some(gateway) = route.gateway
                 && netpipe_spec::subnets_overlap(gateway.into(), subnet)
             {
-                return Err(overlap_error(
-                    netlink, subnet, "router", gateway, route.link,
-                ));
+                return Err(overlap_error(netlink, subnet, "router", gateway, route.link));
             }
         }
         Ok(())
@@ -501,10 +456,7 @@ struct BridgePort {
 impl BridgePort {
     /// Returns the host's port in the default VLAN of a Linux bridge.
     fn for_default_vlan(pvid: Option<VlanId>) -> Self {
-        Self {
-            is_host_port: true,
-            vlans: PortVlans::from_default_pvid(pvid),
-        }
+        Self { is_host_port: true, vlans: PortVlans::from_default_pvid(pvid) }
     }
 }
 
@@ -577,11 +529,7 @@ fn find_free_vlan(
     // Sort the ports' VLANs into two sets. Untagged VLANs, and all VLANs of the host's own port,
     // are `used`. Those that a trunk merely carries are a second choice.
     let mut trunk_vlans = used.clone();
-    for BridgePort {
-        is_host_port,
-        vlans,
-    } in read_bridge_ports(ctx, netlink, bridge)?
-    {
+    for BridgePort { is_host_port, vlans } in read_bridge_ports(ctx, netlink, bridge)? {
         used.insert_all(&vlans.untagged);
         if is_host_port {
             used.insert_all(&vlans.tagged);
@@ -591,10 +539,7 @@ fn find_free_vlan(
     }
 
     // A stopped container has no port on the bridge, and neither has one of another host.
-    let prefixes = [
-        keys::all_docker_networks_prefix(),
-        keys::all_attachments_prefix(),
-    ];
+    let prefixes = [keys::all_docker_networks_prefix(), keys::all_attachments_prefix()];
     for user in ctx.registry()?.list_vlan_users(&prefixes)? {
         if let Some(id) = user.segment.vlan
             && user.segment.link == *bridge
@@ -603,13 +548,9 @@ fn find_free_vlan(
         }
     }
 
-    let mut unused_vlans = AUTO_VLAN_IDS
-        .filter_map(VlanId::new)
-        .filter(|id| !used.contains(*id));
-    let vlan = unused_vlans
-        .clone()
-        .find(|id| !trunk_vlans.contains(*id))
-        .or_else(|| unused_vlans.next());
+    let mut unused_vlans = AUTO_VLAN_IDS.filter_map(VlanId::new).filter(|id| !used.contains(*id));
+    let vlan =
+        unused_vlans.clone().find(|id| !trunk_vlans.contains(*id)).or_else(|| unused_vlans.next());
     vlan.ok_or_else(|| {
         Error::conflict(format!("`{bridge}` has no free VLAN")).with_hint("pass another --bridge")
     })
@@ -625,10 +566,7 @@ fn reject_vlan_used_by_host(
     };
 
     let has_host_in_vlan = |port: &BridgePort| port.is_host_port && port.vlans.contains(vlan);
-    if read_bridge_ports(ctx, netlink, bridge)?
-        .iter()
-        .any(has_host_in_vlan)
-    {
+    if read_bridge_ports(ctx, netlink, bridge)?.iter().any(has_host_in_vlan) {
         let message = format!("the host itself is in VLAN {vlan} of `{bridge}`");
         return Err(Error::conflict(message).with_hint("pass another --vlan, or `auto`"));
     }

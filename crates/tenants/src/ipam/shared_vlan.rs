@@ -49,19 +49,13 @@ pub fn reject_docker_network_in_used_vlan(
     let named_network = network.link_config()?.network;
     for (name, spec) in ctx.registry()?.readable_networks()? {
         // A Docker network that gets its addresses from a network is that network.
-        let has_subnet = network
-            .subnets
-            .iter()
-            .any(|subnet| spec.subnets.contains(subnet));
+        let has_subnet = network.subnets.iter().any(|subnet| spec.subnets.contains(subnet));
         let is_same =
             (network.gives_addresses && has_subnet) || named_network.as_ref() == Some(&name);
         if !is_same && Segment::from_network(&name, Some(&spec)).as_ref() == Some(&segment) {
-            return Err(
-                shared_vlan_error(&format!("network `{name}`"), &segment).with_hint(format!(
-                    "or join that network: {}",
-                    command!("-o").joined("network=", &name)
-                )),
-            );
+            return Err(shared_vlan_error(&format!("network `{name}`"), &segment).with_hint(
+                format!("or join that network: {}", command!("-o").joined("network=", &name)),
+            ));
         }
     }
     Ok(())
@@ -72,10 +66,9 @@ fn reject_vlan_of_docker_network(ctx: &Context, segment: &Segment) -> Result<()>
     let is_in_vlan =
         |network: &&DockerNetworkRecord| network.vlan_segment().as_ref() == Some(segment);
     match networks.iter().find(is_in_vlan) {
-        Some(other) => Err(shared_vlan_error(
-            &format!("Docker's network {:.12}", other.id),
-            segment,
-        )),
+        Some(other) => {
+            Err(shared_vlan_error(&format!("Docker's network {:.12}", other.id), segment))
+        }
         None => Ok(()),
     }
 }

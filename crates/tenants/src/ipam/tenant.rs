@@ -44,10 +44,7 @@ pub struct LocalTenantOverview {
 pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for record in ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::AnyTenant])?
-    {
+    for record in ctx.registry()?.find_attachments(&[AttachmentFilter::AnyTenant])? {
         let tenant = record.tenant.clone();
         attachments.entry(tenant).or_default().push(record);
     }
@@ -71,11 +68,7 @@ pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
             networks,
         })
     };
-    managed_networks
-        .tenants
-        .iter()
-        .map(build_overview)
-        .collect()
+    managed_networks.tenants.iter().map(build_overview).collect()
 }
 
 pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalTenantOverview> {
@@ -99,9 +92,8 @@ pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalT
 /// Writes the exit to one of the tenant's networks, which also updates the others.
 pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
     let (_, networks) = ctx.registry()?.networks_with_revision()?;
-    let tenant_networks = networks
-        .iter()
-        .filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+    let tenant_networks =
+        networks.iter().filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
     // Prefer to change a network that Docker has not declared. Changing a Docker-declared network
     // makes it permanent, so it would no longer be removed with its last Docker network.
     let chosen = tenant_networks.min_by_key(|(_, record)| record.is_declared_by_docker());
@@ -123,10 +115,7 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
             &no_moving_members,
             &|_| Ok(()),
         )?;
-        let named = NetworkSpec {
-            exit: after.spec.exit.clone(),
-            ..NetworkSpec::default()
-        };
+        let named = NetworkSpec { exit: after.spec.exit.clone(), ..NetworkSpec::default() };
         guard_setters::note_repeated_guards(ctx, network, before, &named)?;
         network_records::mark_network_permanent(ctx, network)?;
         setup::sync_cdi_and_podman_networks_or_warn(ctx);
@@ -172,11 +161,7 @@ fn set_limit<T: Copy + PartialEq>(
         let ctx = ctx.to_uninterruptible();
         // A limit that another command has set meanwhile stays.
         let revert = |stored| {
-            if stored == limit {
-                previous_limit
-            } else {
-                stored
-            }
+            if stored == limit { previous_limit } else { stored }
         };
         write_limit(&ctx, name, field, revert)?;
         // Ignore a second failure: the records have the earlier limit again, so the next

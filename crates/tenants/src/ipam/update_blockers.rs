@@ -47,10 +47,7 @@ pub(super) fn why_member_blocks_update(
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
     for port in &member.publish {
-        if port
-            .address
-            .is_some_and(|ip| loses_family_of(member, updated, ip))
-        {
+        if port.address.is_some_and(|ip| loses_family_of(member, updated, ip)) {
             return Some(format!("would have no address for its port {port}"));
         }
     }
@@ -58,9 +55,7 @@ pub(super) fn why_member_blocks_update(
         return Some("needs the gateway for its --default-route".into());
     }
 
-    let port_security_check = updated
-        .to_link_config()
-        .check_port_security(Some(member.kind));
+    let port_security_check = updated.to_link_config().check_port_security(Some(member.kind));
     port_security_check.err().map(|error| error.to_string())
 }
 
@@ -79,9 +74,7 @@ fn why_link_blocks_update(
         return None;
     }
 
-    let vlan = member
-        .access_vlan()
-        .map_or_default(|id| format!("VLAN {id} of "));
+    let vlan = member.access_vlan().map_or_default(|id| format!("VLAN {id} of "));
     Some(format!("would stay behind in {vlan}`{}`", member.link))
 }
 
@@ -96,9 +89,7 @@ fn why_mtu_or_dns_blocks_update(
         None => old.mtu.is_some_and(|mtu| mtu.0 < IPV6_MIN_MTU),
     };
     if old.mtu != new.mtu && member.follows_network_mtu() && crosses_ipv6_minimum {
-        return Some(format!(
-            "needs a new interface for an MTU that crosses {IPV6_MIN_MTU}"
-        ));
+        return Some(format!("needs a new interface for an MTU that crosses {IPV6_MIN_MTU}"));
     }
 
     // Without netpipe's server in between, Podman and CNI runtimes have written the old servers.
@@ -135,10 +126,7 @@ fn loses_default_gateway(member: &AttachmentRecord, updated: &AttachmentRecord) 
     // Some gateway remains. A lost one then matters if no gateway of its IP family takes its place,
     // and the member still has an address of that family.
     let has_successor = |old_gateway: IpAddr| {
-        updated
-            .gateways
-            .iter()
-            .any(|new_gateway| new_gateway.is_ipv4() == old_gateway.is_ipv4())
+        updated.gateways.iter().any(|new_gateway| new_gateway.is_ipv4() == old_gateway.is_ipv4())
     };
     member.gateways.iter().any(|&old_gateway| {
         !has_successor(old_gateway) && !loses_family_of(member, updated, old_gateway)
@@ -157,17 +145,15 @@ fn find_lost_next_hop(
         |record: &AttachmentRecord, ip| find_containing_subnet(&record.addresses, ip).is_some();
     let next_hops = updated.routes.iter().filter_map(|route| route.via);
 
-    next_hops
-        .chain(updated.gateways.iter().copied())
-        .find(|&ip| {
-            // A managed network's gateway is netpipe's own, so its old address stops answering when
-            // it moves. Any next hop is lost if it was in one of the member's subnets and no longer
-            // is.
-            let has_moved =
-                old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
-            let becomes_unreachable = reaches(member, ip) && !reaches(updated, ip);
-            has_moved || becomes_unreachable
-        })
+    next_hops.chain(updated.gateways.iter().copied()).find(|&ip| {
+        // A managed network's gateway is netpipe's own, so its old address stops answering when
+        // it moves. Any next hop is lost if it was in one of the member's subnets and no longer
+        // is.
+        let has_moved =
+            old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
+        let becomes_unreachable = reaches(member, ip) && !reaches(updated, ip);
+        has_moved || becomes_unreachable
+    })
 }
 
 /// Returns the reason to reject an update if its addresses would newly overlap the subnet of
@@ -191,18 +177,13 @@ pub(super) fn find_overlap_with_other_interface(
         let other: AttachmentRecord = decode(&entry.key, &entry.value)?;
         let overlaps = |record: &AttachmentRecord| {
             record.addresses.iter().any(|address| {
-                other
-                    .all_addresses()
-                    .any(|other_address| subnets_overlap(*address, *other_address))
+                other.all_addresses().any(|other_address| subnets_overlap(*address, *other_address))
             })
         };
         // Skip the container's interfaces in this same network, which include the member itself. An
         // overlap that exists already is no reason to refuse.
         if other.network != member.network && overlaps(updated) && !overlaps(member) {
-            return Ok(Some(format!(
-                "would overlap the subnet of its `{}`",
-                other.owner.ifname
-            )));
+            return Ok(Some(format!("would overlap the subnet of its `{}`", other.owner.ifname)));
         }
     }
     Ok(None)
@@ -231,9 +212,7 @@ fn why_address_blocks_update(
     // The address still fits. The only remaining obstacle is an interface that a container engine
     // has connected, because the engine cannot change a running container's subnet or gateway.
     let engine = &member.engine_network.as_ref()?.name;
-    Some(format!(
-        "its {engine} cannot change the subnet or gateway of a running container"
-    ))
+    Some(format!("its {engine} cannot change the subnet or gateway of a running container"))
 }
 
 /// Builds the error for a member that blocks a change of the network `name`. `obstacle` ends the
@@ -244,29 +223,17 @@ pub(super) fn blocked_by_member_error(
     member: &AttachmentRecord,
     obstacle: &str,
 ) -> Error {
-    let AttachmentId {
-        host,
-        target,
-        ifname,
-    } = &member.owner;
+    let AttachmentId { host, target, ifname } = &member.owner;
     let on_host = format_remote_host_suffix(ctx, host);
     let remedy = if member.engine_network.is_some() {
         format!("stop it{on_host}, repeat this command, and start it again")
     } else {
-        format!(
-            "detach it first{on_host}: {}",
-            command!("netpipe detach", target, ifname)
-        )
+        format!("detach it first{on_host}: {}", command!("netpipe detach", target, ifname))
     };
 
-    Error::conflict(format!(
-        "`{target}`{on_host} is in network `{name}`, and {obstacle}"
-    ))
-    .with_hint(remedy)
-    .with_hint(format!(
-        "`{}` lists all members",
-        command!("netpipe network show", name)
-    ))
+    Error::conflict(format!("`{target}`{on_host} is in network `{name}`, and {obstacle}"))
+        .with_hint(remedy)
+        .with_hint(format!("`{}` lists all members", command!("netpipe network show", name)))
 }
 
 pub(super) fn changes_subnet_or_gateway(
@@ -285,22 +252,14 @@ pub(super) fn disruptive_setting_change_name(
 ) -> Option<&'static str> {
     let is_managed = old.is_managed() || new.is_managed();
     let changes = [
-        (
-            old.tenant != new.tenant && !old.gains_tenant_in_place(new),
-            "its tenant",
-        ),
+        (old.tenant != new.tenant && !old.gains_tenant_in_place(new), "its tenant"),
         (old.internal != new.internal, "--internal"),
         (old.layer2 != new.layer2, "--layer2"),
         // Removing NAT is disruptive, but adding it is not.
         (old.nat && !new.nat, "--nat"),
-        (
-            is_managed && changes_bridge_or_vlan(old, new),
-            "its bridge or VLAN",
-        ),
+        (is_managed && changes_bridge_or_vlan(old, new), "its bridge or VLAN"),
     ];
-    changes
-        .into_iter()
-        .find_map(|(differs, setting)| differs.then_some(setting))
+    changes.into_iter().find_map(|(differs, setting)| differs.then_some(setting))
 }
 
 pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {

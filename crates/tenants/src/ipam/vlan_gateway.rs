@@ -33,11 +33,7 @@ pub(super) fn choose_free_address(
 
     // The ranges are the containers'. An exclusion of the first address has always left it to the gateway.
     let first = allocation::default_gateway_for_subnet(subnet);
-    let mut candidates = NetworkSpec {
-        subnets: vec![subnet],
-        ranges: Vec::new(),
-        ..spec.clone()
-    };
+    let mut candidates = NetworkSpec { subnets: vec![subnet], ranges: Vec::new(), ..spec.clone() };
     let mut used = existing.map_or_default(|old| old.list_own_routers().to_vec());
     let mut is_first_free = !used.contains(&first) && !spec.default_route_via.contains(&first);
     for space in spaces.iter().chain([name]) {
@@ -49,10 +45,8 @@ pub(super) fn choose_free_address(
     candidates.exclude.push(first.into());
 
     for _ in 0..MAX_PROBED_ADDRESSES {
-        let pool = AddressPool {
-            sibling_spaces: &spaces,
-            ..AddressPool::new(name, &candidates, &used)
-        };
+        let pool =
+            AddressPool { sibling_spaces: &spaces, ..AddressPool::new(name, &candidates, &used) };
         let no_lost_races = 0;
         let free = pool.find_free_addresses(&registry, no_lost_races)?;
         for ip in free.iter().map(IpNetwork::ip) {

@@ -55,10 +55,7 @@ pub struct TenantNameAndManagedNetworks<'s> {
 
 impl ManagedNetworks {
     pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> TenantNameAndManagedNetworks<'s> {
-        TenantNameAndManagedNetworks {
-            managed_networks: self,
-            name,
-        }
+        TenantNameAndManagedNetworks { managed_networks: self, name }
     }
 
     pub(crate) fn tenant_number_of(&self, spec: &NetworkSpec) -> Option<u16> {
@@ -121,9 +118,7 @@ impl ManagedNetworks {
         &'f self,
         tenant: &'f TenantName,
     ) -> impl Iterator<Item = (&'f NetworkName, &'f NetworkSpec)> {
-        self.networks
-            .iter()
-            .filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
+        self.networks.iter().filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
     }
 
     pub(crate) fn has_outbound_access(&self, tenant: &TenantName, ipv6: bool) -> bool {
@@ -153,10 +148,7 @@ pub fn network_to_router_attach_point(
 /// Returns the gateways of a network, each with the prefix length of its subnet.
 pub fn gateway_addresses(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> {
     let gateway = |subnet: &IpNetwork| {
-        Some(names::build_ip_network(
-            spec.gateway_for(*subnet)?,
-            subnet.prefix(),
-        ))
+        Some(names::build_ip_network(spec.gateway_for(*subnet)?, subnet.prefix()))
     };
     spec.subnets.iter().filter_map(gateway)
 }

@@ -35,10 +35,8 @@ pub struct HostNatConfig {
 
 impl ManagedNetworks {
     pub fn nat_config(&self) -> HostNatConfig {
-        let mut nat = HostNatConfig {
-            rates: self.connection_rate_inputs(),
-            ..HostNatConfig::default()
-        };
+        let mut nat =
+            HostNatConfig { rates: self.connection_rate_inputs(), ..HostNatConfig::default() };
         for (name, spec) in &self.networks {
             match &spec.bridge {
                 Some(bridge) if spec.nat => self.add_nat_network(&mut nat, name, spec, bridge),
@@ -73,8 +71,7 @@ impl ManagedNetworks {
             }
             if spec.has_outbound_nat() {
                 let range = self.snat_range.subnet(IpFamily::from_ip(subnet.ip()));
-                nat.sources
-                    .insert((names::UPLINK_IFNAME_PATTERN.to_owned(), range));
+                nat.sources.insert((names::UPLINK_IFNAME_PATTERN.to_owned(), range));
             }
         }
     }
@@ -94,10 +91,7 @@ impl ManagedNetworks {
                 larger_limits.insert(names::host_uplink_ifname(number), limit);
             }
         }
-        Some(ConntrackSizeAndTenantShares {
-            size,
-            larger_limits,
-        })
+        Some(ConntrackSizeAndTenantShares { size, larger_limits })
     }
 }
 
@@ -119,9 +113,7 @@ impl HostNatConfig {
     }
 
     pub fn needs_forwarding(&self, ipv6: bool) -> bool {
-        self.sources
-            .iter()
-            .any(|(_, subnet)| subnet.is_ipv6() == ipv6)
+        self.sources.iter().any(|(_, subnet)| subnet.is_ipv6() == ipv6)
     }
 
     /// Returns the traffic that must be accepted, so that a drop policy in iptables' FORWARD chain

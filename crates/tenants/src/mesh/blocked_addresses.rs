@@ -60,11 +60,7 @@ pub(crate) fn write_reused_ip_blocklist_file(
     let bytes = encode(blocklist)?;
     let fallback_dir = per_boot_state_dir_path(&ctx.state_dir, "blocked");
     let needs_write = has_changed || fallback_dir.exists();
-    if needs_write
-        && FabricFileName::Blocked
-            .write(&ctx.state_dir, &bytes)
-            .is_err()
-    {
+    if needs_write && FabricFileName::Blocked.write(&ctx.state_dir, &bytes).is_err() {
         ensure_state_dir(&fallback_dir)?;
         return FabricFileName::Blocked.write(&fallback_dir, &bytes);
     }
@@ -106,31 +102,18 @@ pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) 
     for family in IpFamily::ALL {
         let drop_if_in = |set: NftSet, key| rule!("a reused address" => NftExpr::In(set.name, key), NftExpr::Drop);
 
-        let sender_and_destination = vec![
-            SetKeyField::SenderMac,
-            SetKeyField::Address(family, Destination),
-        ];
-        arriving.push(drop_if_in(
-            arriving_pairs_set(family),
-            sender_and_destination,
-        ));
-        let next_hop_and_source = vec![
-            SetKeyField::NextHop(family),
-            SetKeyField::Address(family, Source),
-        ];
+        let sender_and_destination =
+            vec![SetKeyField::SenderMac, SetKeyField::Address(family, Destination)];
+        arriving.push(drop_if_in(arriving_pairs_set(family), sender_and_destination));
+        let next_hop_and_source =
+            vec![SetKeyField::NextHop(family), SetKeyField::Address(family, Source)];
         leaving.push(drop_if_in(leaving_pairs_set(family), next_hop_and_source));
     }
 
     let [arriving_chain, leaving_chain] = CHAIN_NAMES;
     let jump = |side, chain| rule!("reused addresses" => overlay(side), NftExpr::Jump(chain));
-    let jumps = [
-        jump(Source, arriving_chain),
-        jump(Destination, leaving_chain),
-    ];
-    let chains = [
-        regular_chain(arriving_chain, arriving),
-        regular_chain(leaving_chain, leaving),
-    ];
+    let jumps = [jump(Source, arriving_chain), jump(Destination, leaving_chain)];
+    let chains = [regular_chain(arriving_chain, arriving), regular_chain(leaving_chain, leaving)];
     (jumps, chains)
 }
 

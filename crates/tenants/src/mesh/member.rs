@@ -21,11 +21,7 @@ pub struct AttachmentIdAndAccessListNames {
 impl AttachmentIdAndAccessListNames {
     pub fn from_record(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref().or(record.host_ifname.as_ref());
-        Self {
-            owner: record.owner.clone(),
-            port: port.cloned(),
-            names: record.access_list_names(),
-        }
+        Self { owner: record.owner.clone(), port: port.cloned(), names: record.access_list_names() }
     }
 
     /// Maps each address of another host's attachment to the attachment's names. Returns an empty
@@ -35,10 +31,6 @@ impl AttachmentIdAndAccessListNames {
         if record.detaching {
             return BTreeMap::new();
         }
-        record
-            .addresses
-            .iter()
-            .map(|address| (address.ip(), Self::from_record(record)))
-            .collect()
+        record.addresses.iter().map(|address| (address.ip(), Self::from_record(record))).collect()
     }
 }

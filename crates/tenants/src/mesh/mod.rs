@@ -108,9 +108,7 @@ fn read_from_store_or_cache(ctx: &Context, part: MeshPart<'_>) -> Result<MeshSna
     let fabric_entries = kv.get_prefix(&keys::fabric_prefix())?;
     let mut mesh = Mesh {
         hosts: FabricHosts::from_key_values(
-            fabric_entries
-                .iter()
-                .map(|entry| (&entry.key[..], &entry.value)),
+            fabric_entries.iter().map(|entry| (&entry.key[..], &entry.value)),
         ),
         ..Mesh::default()
     };
@@ -214,9 +212,7 @@ fn finish_mesh(
 /// was restored from a backup, or from a Raft member that was offline, may still list them.
 fn drop_removed_hosts(mesh: &mut Mesh, state_dir: &Path, own_host: &str) {
     // This host's own file of removed hosts lists them by the digest of their key.
-    let removed_by_key = removed_hosts::read_removed_hosts_file(state_dir)
-        .unwrap_or_default()
-        .0;
+    let removed_by_key = removed_hosts::read_removed_hosts_file(state_dir).unwrap_or_default().0;
     let FabricHosts(hosts) = &mut mesh.hosts;
     hosts.retain(|name, (node, _)| name == own_host || !removed_by_key.contains_key(&node.key));
     let backends = &mut mesh.services.backends;
@@ -349,9 +345,8 @@ impl UndecodedMesh {
             attachments = copy_prefix(keys::all_attachments_prefix());
         }
 
-        let restore_record = contents
-            .get(&keys::last_restore_key())
-            .and_then(|value| RestoreRecord::decode(&value));
+        let restore_record =
+            contents.get(&keys::last_restore_key()).and_then(|value| RestoreRecord::decode(&value));
         let mut awaited = restore_record
             .map(|restore_record| HostsPendingRepublish::read(state_dir, &restore_record));
         if let Some(awaited) = &mut awaited {
@@ -379,9 +374,7 @@ impl UndecodedMesh {
         let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
         let remote_pairs =
             iter_key_values(&self.attachments).filter(|(key, _)| !key.starts_with(&own_prefix));
-        remote_pairs
-            .map(|(key, value)| (to_text(key), to_text(value)))
-            .collect()
+        remote_pairs.map(|(key, value)| (to_text(key), to_text(value))).collect()
     }
 
     /// Decodes the copied entries into a mesh, and adds the hosts that have yet to republish their
@@ -398,10 +391,8 @@ impl UndecodedMesh {
         };
 
         for (name, entries) in self.addresses {
-            mesh.locations.insert(
-                name,
-                decode_address_locations(own_host, iter_key_values(&entries)),
-            );
+            mesh.locations
+                .insert(name, decode_address_locations(own_host, iter_key_values(&entries)));
         }
         if self.with_members {
             mesh.members = decode_remote_attachment_names_by_ip(
@@ -418,9 +409,7 @@ impl UndecodedMesh {
         );
         // Ignore this host's drain, which takes its containers out of load balancing, if a shutdown
         // began it. Such a drain must end at the next boot, even if the store is unreachable then.
-        catalog
-            .drained
-            .retain(|host, drain| host != own_host || drain.boot.is_none());
+        catalog.drained.retain(|host, drain| host != own_host || drain.boot.is_none());
         mesh.services = MeshServices::from_catalog(catalog);
 
         let mesh = finish_mesh(mesh, self.awaited.as_ref(), state_dir, own_host);
@@ -438,11 +427,7 @@ pub type SavedRemoteAttachments = BTreeMap<String, String>;
 
 /// Reads the saved attachments of other hosts. A missing or damaged file counts as empty.
 pub fn read_cached_remote_attachments(state_dir: &Path) -> SavedRemoteAttachments {
-    FabricFileName::Attachments
-        .read_json(state_dir)
-        .ok()
-        .flatten()
-        .unwrap_or_default()
+    FabricFileName::Attachments.read_json(state_dir).ok().flatten().unwrap_or_default()
 }
 
 /// Reads the saved attachments of other hosts if any of them has a discovery listing. Otherwise

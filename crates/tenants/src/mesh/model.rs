@@ -51,11 +51,7 @@ pub enum MeshChange {
 /// Returns the other host that has an address. Returns `None` if `own_host` has the address too,
 /// because the local owner wins.
 pub fn remote_host_of_address<'h>(record: &'h AddressRecord, own_host: &str) -> Option<&'h str> {
-    if record.has_owner_on_host(own_host) {
-        None
-    } else {
-        record.owner_host()
-    }
+    if record.has_owner_on_host(own_host) { None } else { record.owner_host() }
 }
 
 impl Mesh {

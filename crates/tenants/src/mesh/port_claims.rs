@@ -45,14 +45,9 @@ pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
 }
 
 fn read_saved_claims(ctx: &Context) -> FabricPortClaims {
-    let text = FabricFileName::Ports
-        .read_if_exists(&ctx.state_dir)
-        .ok()
-        .flatten();
+    let text = FabricFileName::Ports.read_if_exists(&ctx.state_dir).ok().flatten();
     let record = text.and_then(|text| serde_json::from_str(&text).ok());
-    record
-        .as_ref()
-        .map_or_default(FabricPortClaims::from_record)
+    record.as_ref().map_or_default(FabricPortClaims::from_record)
 }
 
 /// Saves the port claims in the state directory. They are needed after a store restore, and if the
@@ -164,11 +159,8 @@ pub fn find_backends_missing_claims(ctx: &Context) -> Result<Vec<AttachmentRecor
     }
 
     let (claims, _) = registry.read_port_claims()?;
-    backends.retain(|record| {
-        !FabricPortClaims::from_backends([record])
-            .difference(&claims)
-            .is_empty()
-    });
+    backends
+        .retain(|record| !FabricPortClaims::from_backends([record]).difference(&claims).is_empty());
     Ok(backends)
 }
 
@@ -229,10 +221,8 @@ pub fn published_port_taken_error(
 ) -> Error {
     let host = escape_and_truncate(&publisher.owner.host);
     let publisher = describe_attachment(publisher);
-    Error::conflict(format!(
-        "port {port}/{protocol} is taken on host `{host}` by {publisher}"
-    ))
-    .with_hint("publish another port, or free this one there")
+    Error::conflict(format!("port {port}/{protocol} is taken on host `{host}` by {publisher}"))
+        .with_hint("publish another port, or free this one there")
 }
 
 pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {

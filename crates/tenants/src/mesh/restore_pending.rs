@@ -66,10 +66,7 @@ impl HostsPendingRepublish {
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
         match Self::read_state_file(state_dir) {
             Some(saved) if saved.restored == restored.at => saved,
-            _ => Self::new(
-                MeshStateFileContents::read(state_dir).unwrap_or_default(),
-                restored,
-            ),
+            _ => Self::new(MeshStateFileContents::read(state_dir).unwrap_or_default(), restored),
         }
     }
 
@@ -81,17 +78,9 @@ impl HostsPendingRepublish {
     /// Starts to wait for all hosts of the `saved` mesh. Waits for none if that mesh is no newer
     /// than the backup, or was saved after the restore.
     fn new(saved: MeshStateFileContents, restore: &RestoreRecord) -> Self {
-        let mesh = if saved.may_add_to_backup(restore) {
-            saved.mesh
-        } else {
-            Mesh::default()
-        };
+        let mesh = if saved.may_add_to_backup(restore) { saved.mesh } else { Mesh::default() };
         let FabricHosts(hosts) = &mesh.hosts;
-        Self {
-            restored: restore.at,
-            unknown: hosts.keys().cloned().collect(),
-            mesh,
-        }
+        Self { restored: restore.at, unknown: hosts.keys().cloned().collect(), mesh }
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<()> {
@@ -144,12 +133,7 @@ impl HostsPendingRepublish {
     }
 
     fn forget_data_of_resolved_hosts(&mut self) {
-        let Mesh {
-            hosts: FabricHosts(pending),
-            locations,
-            members,
-            services,
-        } = &mut self.mesh;
+        let Mesh { hosts: FabricHosts(pending), locations, members, services } = &mut self.mesh;
 
         self.unknown.retain(|name| pending.contains_key(name));
         locations.retain(|_, entries| {
@@ -164,10 +148,7 @@ impl HostsPendingRepublish {
         // Of the services, keep just the backends: `merge_into_mesh` uses nothing else.
         let mut backends = std::mem::take(&mut services.backends);
         backends.retain(|backend| pending.contains_key(&backend.owner.host));
-        *services = MeshServices {
-            backends,
-            ..MeshServices::default()
-        };
+        *services = MeshServices { backends, ..MeshServices::default() };
     }
 
     /// Adds the hosts that have not republished their records, and their containers, to `mesh`.
@@ -191,10 +172,7 @@ impl HostsPendingRepublish {
         for (network, saved_locations) in &self.mesh.locations {
             let locations = mesh.locations.entry(network.clone()).or_default();
             for (ip, host) in saved_locations {
-                if locations
-                    .get(ip)
-                    .is_none_or(|stored_host| pending.contains_key(stored_host))
-                {
+                if locations.get(ip).is_none_or(|stored_host| pending.contains_key(stored_host)) {
                     locations.insert(*ip, host.clone());
                 }
             }
@@ -253,11 +231,7 @@ mod tests {
         let location = |(last, host): &(u8, u16)| ([10, 0, 0, *last].into(), format!("h{host}"));
         Mesh {
             hosts: FabricHosts(hosts.iter().map(host).collect()),
-            locations: [(
-                "shop".parse().unwrap(),
-                locations.iter().map(location).collect(),
-            )]
-            .into(),
+            locations: [("shop".parse().unwrap(), locations.iter().map(location).collect())].into(),
             ..Mesh::default()
         }
     }
@@ -289,21 +263,14 @@ mod tests {
 
         // 10.0.0.6 has moved from h2 to h3 after the backup, and h1 has received 10.0.0.8 after the
         // restore.
-        let merged = merge_pending_hosts(
-            pending,
-            sample_mesh(&[1, 2, 3], &[(6, 2), (8, 1)]),
-            "h1",
-            1000,
-        );
+        let merged =
+            merge_pending_hosts(pending, sample_mesh(&[1, 2, 3], &[(6, 2), (8, 1)]), "h1", 1000);
         let expected = sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 1)]);
         assert_eq!(merged, expected);
 
         // h2 republishes, so its saved address 10.0.0.5 is dropped.
         let merged = merge_pending_hosts(pending, sample_mesh(&[1, 2, 3, 4], &[]), "h2", 1000);
-        assert_eq!(
-            merged,
-            sample_mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)])
-        );
+        assert_eq!(merged, sample_mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)]));
 
         // h3 and h4 are removed from the fabric.
         let merged = merge_pending_hosts(pending, sample_mesh(&[1, 2], &[]), "", 1000);

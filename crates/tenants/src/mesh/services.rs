@@ -32,10 +32,7 @@ impl MeshBackend {
             tenant: record.tenant.clone()?,
             owner: record.owner.clone(),
             addresses: record.addresses.iter().map(IpNetwork::ip).collect(),
-            services: services
-                .flat_map(|service| &service.addresses)
-                .copied()
-                .collect(),
+            services: services.flat_map(|service| &service.addresses).copied().collect(),
             ports: ports.copied().collect(),
         })
     }
@@ -81,9 +78,7 @@ impl MeshServices {
                 .backends
                 .iter()
                 .filter(|backend| backend.published_ports_service() == Some(&name));
-            services
-                .backends
-                .extend(backends.filter_map(MeshBackend::from_record_if_healthy));
+            services.backends.extend(backends.filter_map(MeshBackend::from_record_if_healthy));
         }
         services
     }

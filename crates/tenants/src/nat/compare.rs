@@ -118,12 +118,7 @@ impl<'a> NatComparison<'a> {
 
         let old_state = undo_state.clone();
         let mut changes = plan_obsolete_gateway_removal(host, &self.nat, &mut undo_state)?;
-        changes.extend(ovs_link::plan_links_down(
-            host,
-            &self.nat,
-            &old_state,
-            &mut undo_state,
-        )?);
+        changes.extend(ovs_link::plan_links_down(host, &self.nat, &old_state, &mut undo_state)?);
         let gateways = plan_gateway_setup(ctx, host, &self.nat, &old_state, &mut undo_state)?;
         changes.extend(gateways.changes);
 
@@ -147,11 +142,7 @@ impl<'a> NatComparison<'a> {
                 table,
             ));
         } else if let Some(table) = self.existing_table.take() {
-            changes.push(nft_diff::plan_host_table_deletion(
-                NAT_TABLE,
-                table,
-                "no network",
-            ));
+            changes.push(nft_diff::plan_host_table_deletion(NAT_TABLE, table, "no network"));
         }
 
         // Keep the undo state's file while NAT is in use, or while the file lists a sysctl that has
@@ -169,11 +160,7 @@ impl<'a> NatComparison<'a> {
         if !self.is_full {
             return Ok(BTreeSet::new());
         }
-        list_host_port_forwards(
-            self.ctx,
-            self.managed_networks,
-            self.existing_table.as_ref(),
-        )
+        list_host_port_forwards(self.ctx, self.managed_networks, self.existing_table.as_ref())
     }
 
     /// Returns the sysctls that forwarding and the ports on 127.0.0.1 need, each with its link.
@@ -206,17 +193,13 @@ impl<'a> NatComparison<'a> {
         let may_turn_off = |key: &str| self.is_full || !is_route_localnet_sysctl(key);
         let mut changes = forwarding::plan_sysctl_changes(ctx, sysctls, undo_state, may_turn_off)?;
         if self.is_full {
-            changes.extend(forwarding::plan_forwarding_on_tenant_uplinks(
-                self.managed_networks,
-            ));
+            changes.extend(forwarding::plan_forwarding_on_tenant_uplinks(self.managed_networks));
             changes.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
                 ctx,
                 self.managed_networks,
             )?);
         }
-        changes.extend(forwarding::plan_global_ipv6_forwarding(
-            ctx, host, &self.nat, undo_state,
-        )?);
+        changes.extend(forwarding::plan_global_ipv6_forwarding(ctx, host, &self.nat, undo_state)?);
         Ok(changes)
     }
 
@@ -234,9 +217,7 @@ impl<'a> NatComparison<'a> {
             )?);
         }
         if !self.is_table_foreign {
-            changes.extend(forward_policy::plan_iptables_accept_rule_changes(
-                &self.nat,
-            )?);
+            changes.extend(forward_policy::plan_iptables_accept_rule_changes(&self.nat)?);
         }
         // A change without steps just reports the problem.
         if uplink_addressing::needs_range_choice(self.ctx, self.managed_networks) {
@@ -264,9 +245,7 @@ impl<'a> NatComparison<'a> {
         };
         let mut table = build_desired_nat_table(ctx, &self.nat, undo_state, forwards, &bridges)?;
         if self.is_full {
-            table
-                .elements
-                .extend(desired_guard_elements(ctx, existing)?);
+            table.elements.extend(desired_guard_elements(ctx, existing)?);
         }
         Ok(table)
     }
@@ -274,9 +253,7 @@ impl<'a> NatComparison<'a> {
 
 fn has_router_without_networks(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
     let tenants = lookup::list_tenants_with_router(ctx)?;
-    Ok(tenants
-        .iter()
-        .any(|tenant| !managed_networks.tenants.contains_key(tenant)))
+    Ok(tenants.iter().any(|tenant| !managed_networks.tenants.contains_key(tenant)))
 }
 
 fn is_route_localnet_sysctl(key: &str) -> bool {
@@ -298,9 +275,7 @@ fn required_route_localnet_sysctls(
         forward.to.is_ipv4() && forward.address.is_none_or(|address| address.is_loopback())
     });
     let has_loopback_forward = |subnet: &IpNetwork| {
-        loopback_forwards
-            .clone()
-            .any(|forward| subnet.contains(forward.to.ip()))
+        loopback_forwards.clone().any(|forward| subnet.contains(forward.to.ip()))
     };
     nat.gateways
         .iter()
@@ -383,18 +358,12 @@ pub(crate) fn plan_published_port_changes(
         existing.diff_against_desired(&table) != Some(NftTableDiff::Definition)
     };
     if let Some(existing) = existing.as_ref().filter(is_intact) {
-        table
-            .elements
-            .extend(existing_tunnel_guard_elements(existing));
-        table
-            .elements
-            .extend(store_guard::list_existing_elements(existing));
+        table.elements.extend(existing_tunnel_guard_elements(existing));
+        table.elements.extend(store_guard::list_existing_elements(existing));
     } else {
         let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, old_undo_state.as_ref())?;
         table = build_table_with(bridges)?;
-        table
-            .elements
-            .extend(desired_guard_elements(ctx, existing.as_ref())?);
+        table.elements.extend(desired_guard_elements(ctx, existing.as_ref())?);
     }
 
     let table_change = plan_nat_table_change(&nat, existing, table);
@@ -421,14 +390,8 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
     let forwards = list_host_port_forwards(ctx, &managed_networks, Some(&existing))?;
     let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, Some(&undo_state))?;
     let mut table = build_desired_nat_table(ctx, &nat, &undo_state, &forwards, &bridges)?;
-    table
-        .elements
-        .extend(desired_guard_elements(ctx, Some(&existing))?);
-    Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(
-        &nat,
-        Some(existing),
-        table,
-    ))))
+    table.elements.extend(desired_guard_elements(ctx, Some(&existing))?);
+    Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(&nat, Some(existing), table))))
 }
 
 fn read_nat_table_with_elements() -> Result<Option<NftTableSnapshot>> {
@@ -449,9 +412,7 @@ fn build_desired_nat_table(
         &forwarding::find_links_forwarding_only_for_nat(ctx, nat, undo_state)?,
         bridges,
     );
-    table
-        .elements
-        .extend(forwards.iter().map(PortForward::nft_map_element));
+    table.elements.extend(forwards.iter().map(PortForward::nft_map_element));
     Ok(table)
 }
 
@@ -461,20 +422,11 @@ fn plan_nat_table_change(
     table: NftTable,
 ) -> Option<PlannedChange> {
     let masqueraded_subnets = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    nft_diff::plan_table_change(
-        &HostOrRouterNetns::Host,
-        existing,
-        table,
-        masqueraded_subnets,
-    )
+    nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, masqueraded_subnets)
 }
 
 fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
-    existing
-        .elements
-        .iter()
-        .filter(|element| tunnel_guard::is_tunnel_set_element(element))
-        .cloned()
+    existing.elements.iter().filter(|element| tunnel_guard::is_tunnel_set_element(element)).cloned()
 }
 
 /// Returns the NAT table's set elements that keep containers out of the tunnels and the store.
@@ -495,16 +447,8 @@ fn desired_tunnel_guard_elements(
 ) -> Result<Vec<SetElement>> {
     let mut elements = Vec::new();
     // While a tunnel is being changed, its record includes the one that it replaces. Guard both.
-    for record in ctx
-        .registry()?
-        .tunnels()?
-        .iter()
-        .flat_map(TunnelRecord::current_and_replaced)
-    {
-        elements.extend(tunnel_guard::build_set_elements(
-            &record.encap,
-            &record.peers,
-        ));
+    for record in ctx.registry()?.tunnels()?.iter().flat_map(TunnelRecord::current_and_replaced) {
+        elements.extend(tunnel_guard::build_set_elements(&record.encap, &record.peers));
     }
 
     // The empty slice is the list of peers.
@@ -515,11 +459,7 @@ fn desired_tunnel_guard_elements(
                 owned_ports.flat_map(|port| tunnel_guard::build_set_elements(&port.encap, &[])),
             );
         }
-        Err(_) => elements.extend(
-            existing
-                .into_iter()
-                .flat_map(existing_tunnel_guard_elements),
-        ),
+        Err(_) => elements.extend(existing.into_iter().flat_map(existing_tunnel_guard_elements)),
     }
     Ok(elements)
 }
@@ -544,11 +484,7 @@ fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) 
         let value = sysctl::get(&key).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
         if value.is_some_and(|value| value != "0") {
             let value_before = "1";
-            steps.push(Step::new_set_sysctl(
-                NetnsSide::Host,
-                Sysctl::new(key, "0"),
-                value_before,
-            ));
+            steps.push(Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, "0"), value_before));
         }
     }
 
@@ -602,9 +538,7 @@ fn plan_gateway_setup(
         let addresses = read_link_addresses(host, link)?;
         let setup = vlan_link::plan_bridge_setup(ctx, host, link, &mut planned_bridges).and_then(
             |(bridge, mut steps)| {
-                steps.extend(ovs_link::plan_link_up(
-                    &bridge, &addresses, old_state, undo_state,
-                )?);
+                steps.extend(ovs_link::plan_link_up(&bridge, &addresses, old_state, undo_state)?);
                 Ok((bridge, steps))
             },
         );
@@ -627,8 +561,7 @@ fn plan_gateway_setup(
         };
 
         let description = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
-        plan.changes
-            .extend(PlannedChange::for_network(network, description, steps));
+        plan.changes.extend(PlannedChange::for_network(network, description, steps));
     }
     Ok(plan)
 }

@@ -47,10 +47,7 @@ impl EngineBridgeFilter {
     /// Reads the filter back from an existing NAT table, which avoids inspecting the host's
     /// firewall.
     pub(super) fn from_nft_table(table: &NftTableSnapshot) -> Self {
-        let elements = table
-            .elements
-            .iter()
-            .filter(|element| element.set == BRIDGES_SET);
+        let elements = table.elements.iter().filter(|element| element.set == BRIDGES_SET);
         Self {
             // The drop chain's name shows which kind of list the table has.
             has_unguarded_docker: table.chains.contains_key(BRIDGE_ALLOWLIST_CHAIN),
@@ -133,10 +130,7 @@ impl EngineBridgeFilter {
         listed.extend(bridges.into_iter().map(|bridge| bridge.name));
 
         let element = |name| SetElement::new(BRIDGES_SET, &[NftValue::Link(name)], &[]);
-        Self {
-            has_unguarded_docker,
-            elements: listed.into_iter().map(element).collect(),
-        }
+        Self { has_unguarded_docker, elements: listed.into_iter().map(element).collect() }
     }
 
     pub(super) fn build_drop_chain(&self) -> NftChain {
@@ -191,9 +185,8 @@ impl HostBridge {
     fn belongs_on_blocklist(&self) -> bool {
         // The NAT table blocks `docker*` and `podman*` by name, except for packets from a NAT
         // bridge whose own name matches the same pattern.
-        let is_blocked_by_name = ["docker", "podman"]
-            .iter()
-            .any(|prefix| self.name.starts_with(prefix));
+        let is_blocked_by_name =
+            ["docker", "podman"].iter().any(|prefix| self.name.starts_with(prefix));
         self.owner.is_some() && !self.belongs_on_allowlist() && !is_blocked_by_name
     }
 }
@@ -212,9 +205,7 @@ impl HostSubnets {
         let mut subnets = Self::default();
         for ipv6 in [false, true] {
             let (addresses, routes) = links::list_addresses_and_routes(host, ipv6)?;
-            subnets
-                .by_link
-                .extend(addresses.iter().map(|address| (address.link, address.ip)));
+            subnets.by_link.extend(addresses.iter().map(|address| (address.link, address.ip)));
             for route in &routes {
                 subnets.by_link.push((route.link, route.destination));
                 if route.is_default() {
@@ -247,13 +238,9 @@ impl HostSubnets {
     /// Forgets the subnets of the gateways that netpipe has added, and IPv6's link-local subnet.
     fn ignore_gateways_and_link_local(&mut self, undo_state: Option<&NatUndoState>) {
         let [_ipv4_link_local, ipv6_link_local] = crate::nft::link_local_subnets();
-        let gateways = undo_state
-            .iter()
-            .flat_map(|state| &state.addresses)
-            .map(|(_, ip)| ip);
+        let gateways = undo_state.iter().flat_map(|state| &state.addresses).map(|(_, ip)| ip);
         for ignored in gateways.chain([&ipv6_link_local]) {
-            self.by_link
-                .retain(|(_, subnet)| subnet.network() != ignored.network());
+            self.by_link.retain(|(_, subnet)| subnet.network() != ignored.network());
         }
     }
 
@@ -284,11 +271,7 @@ fn list_cni_container_ips(
     }
 
     let addresses = firewall::addresses_in_foreign_rules(IpFamily::from_ip(sample_ip))?;
-    Ok(addresses
-        .into_iter()
-        .filter(|(side, _)| *side == Source)
-        .map(|(_, ip)| ip)
-        .collect())
+    Ok(addresses.into_iter().filter(|(side, _)| *side == Source).map(|(_, ip)| ip).collect())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -321,11 +304,7 @@ fn identify_bridge_owner_by_rules(
     // The bridge counts as guarded only if no sample says otherwise. So prefer any other owner, and
     // fall back to the first.
     let needs_blocking = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
-    Ok(owners
-        .iter()
-        .find(needs_blocking)
-        .or(owners.first())
-        .copied())
+    Ok(owners.iter().find(needs_blocking).or(owners.first()).copied())
 }
 
 fn identify_owner_of_ip(
@@ -383,9 +362,7 @@ fn is_docker_veth_name(name: &str) -> bool {
 fn is_docker_running(owners: &[BridgeOwner], run_dir: &Path) -> bool {
     // The package podman-docker makes Docker's socket a link to Podman's.
     let socket = run_dir.join("docker.sock").canonicalize();
-    owners
-        .iter()
-        .any(|owner| *owner != BridgeOwner::OtherEngine)
+    owners.iter().any(|owner| *owner != BridgeOwner::OtherEngine)
         || run_dir.join("docker.pid").exists()
         || socket.is_ok_and(|path| !path.ends_with("podman.sock"))
 }
@@ -450,10 +427,7 @@ mod tests {
 
     #[test]
     fn the_queue_length_counts_only_for_an_empty_bridge() {
-        let bridge = |tx_queue_len| Link {
-            tx_queue_len,
-            ..Link::default()
-        };
+        let bridge = |tx_queue_len| Link { tx_queue_len, ..Link::default() };
         let port = Link::default();
 
         assert!(looks_like_empty_docker_bridge(&bridge(0), &[]));
@@ -464,13 +438,7 @@ mod tests {
     #[test]
     fn only_dockers_veth_names_are_recognised() {
         assert!(super::is_docker_veth_name("veth1a2b3c4"));
-        for other in [
-            "veth0",
-            "veth1a2b3c4d",
-            "veth1pl4242",
-            "vethXK3QZP",
-            "vnet0",
-        ] {
+        for other in ["veth0", "veth1a2b3c4d", "veth1pl4242", "vethXK3QZP", "vnet0"] {
             assert!(!super::is_docker_veth_name(other), "{other}");
         }
     }

@@ -40,11 +40,7 @@ pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<V
     if let Some(first) = surplus.first() {
         let description = format!("no network needs a firewall rule: {first}");
         let step = RouterStep::DelRules(surplus);
-        changes.push(PlannedChange::from_step(
-            description,
-            &HostOrRouterNetns::Host,
-            step,
-        ));
+        changes.push(PlannedChange::from_step(description, &HostOrRouterNetns::Host, step));
     }
     Ok(changes)
 }

@@ -52,11 +52,8 @@ fn list_links_needing_forwarding(
     // A route's `link` is 0 if its output link is unknown, or if the route has several next hops.
     routes.retain(|route| route.is_default() && route.link != 0);
 
-    let gateways: BTreeSet<_> = undo_state
-        .iter()
-        .flat_map(|state| &state.addresses)
-        .map(|(_, ip)| ip)
-        .collect();
+    let gateways: BTreeSet<_> =
+        undo_state.iter().flat_map(|state| &state.addresses).map(|(_, ip)| ip).collect();
     addresses.retain(|address| !gateways.contains(&address.ip));
 
     let uplink_supernet = names::uplink_supernet(IpFamily::from_is_ipv6(ipv6));
@@ -104,9 +101,7 @@ pub(crate) fn required_forwarding_sysctls(
             link_names.extend(list_links_needing_forwarding(host, ipv6, undo_state)?);
         }
         needed.extend(
-            link_names
-                .into_iter()
-                .map(|link| (link_sysctl_key(ipv6, link.as_str()), link)),
+            link_names.into_iter().map(|link| (link_sysctl_key(ipv6, link.as_str()), link)),
         );
     }
     Ok(needed)
@@ -123,10 +118,7 @@ fn plan_sysctl_enable(key: &str) -> PlannedChange {
 
 fn plan_sysctl_disable(key: &str) -> PlannedChange {
     let steps = sysctl_write_steps(Sysctl::new(key, "0"), "1");
-    PlannedChange::new(
-        format!("the sysctl `{key}` is 1, but no network needs it"),
-        steps,
-    )
+    PlannedChange::new(format!("the sysctl `{key}` is 1, but no network needs it"), steps)
 }
 
 /// Plans to turn on the `needed` sysctls, and to turn off those that netpipe turned on earlier and
@@ -195,11 +187,7 @@ pub(crate) fn plan_forwarding_on_tenant_uplinks(
     managed_networks: &ManagedNetworks,
 ) -> Vec<PlannedChange> {
     let mut keys = BTreeSet::new();
-    for spec in managed_networks
-        .networks
-        .values()
-        .filter(|spec| spec.has_outbound_nat())
-    {
+    for spec in managed_networks.networks.values().filter(|spec| spec.has_outbound_nat()) {
         if let Some(number) = managed_networks.tenant_number_of(spec) {
             let uplink = names::host_uplink_ifname(number);
             let families = spec.subnets.iter().map(IpNetwork::is_ipv6);
@@ -207,10 +195,7 @@ pub(crate) fn plan_forwarding_on_tenant_uplinks(
         }
     }
 
-    keys.iter()
-        .filter(|key| is_sysctl_off(key))
-        .map(|key| plan_sysctl_enable(key))
-        .collect()
+    keys.iter().filter(|key| is_sysctl_off(key)).map(|key| plan_sysctl_enable(key)).collect()
 }
 
 /// Returns the links on which forwarding is enabled only because NAT needs it.
@@ -273,9 +258,8 @@ pub(crate) fn plan_global_ipv6_forwarding(
         return Ok(None);
     }
 
-    let ipv6_route = direct_route::list_readable_records(ctx)?
-        .into_iter()
-        .find(|route| route.subnet.is_ipv6());
+    let ipv6_route =
+        direct_route::list_readable_records(ctx)?.into_iter().find(|route| route.subnet.is_ipv6());
     if is_needed_by_nat && is_sysctl_off(global_sysctl_key(IPV6)) {
         return plan_global_ipv6_enable(host, undo_state).map(Some);
     }
@@ -315,10 +299,7 @@ fn plan_global_ipv6_disable(
         let saved = std::mem::take(&mut undo_state.ipv6);
         // The final empty slice lists the other direct routes that still need forwarding: there are
         // none.
-        planner.plan_disable(
-            RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
-            &[],
-        )
+        planner.plan_disable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved), &[])
     })?;
     let description = "the host forwards IPv6, but no network needs it".into();
     Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))

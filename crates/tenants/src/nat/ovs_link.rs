@@ -29,29 +29,20 @@ pub(super) fn plan_link_up(
     let AttachPoint::Ovs(switch) = bridge else {
         return Ok(None);
     };
-    let is_foreign = switch
-        .row
-        .as_ref()
-        .is_some_and(|row| !is_netpipe_bridge(row));
+    let is_foreign = switch.row.as_ref().is_some_and(|row| !is_netpipe_bridge(row));
     let Some(link) = switch.link.as_ref().filter(|_| is_foreign) else {
         return Ok(None);
     };
 
     let name = &switch.name;
-    let known = old_state
-        .ovs_links
-        .get(name)
-        .filter(|known| known.index == link.index);
+    let known = old_state.ovs_links.get(name).filter(|known| known.index == link.index);
     // Release 0.6.0 noted only the gateways.
     let is_gateway = |ip: &IpNetwork| old_state.addresses.contains(&(name.clone(), *ip));
     if !link.up && (known.is_some() || addresses.iter().any(is_gateway)) {
         return Err(AwaitedLink::Down(name.clone()).to_error());
     }
 
-    let noted = known.copied().unwrap_or(OvsGatewayLink {
-        index: link.index,
-        was_down: !link.up,
-    });
+    let noted = known.copied().unwrap_or(OvsGatewayLink { index: link.index, was_down: !link.up });
     undo_state.ovs_links.insert(name.clone(), noted);
     Ok((!link.up).then(|| Step::new_link_up(NetnsSide::Host, name)))
 }

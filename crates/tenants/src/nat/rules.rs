@@ -77,10 +77,7 @@ impl HostNatConfig {
         nat_only: &LinksForwardingOnlyForNat,
         engine_filter: &EngineBridgeFilter,
     ) -> NftTable {
-        let rate_limit = self
-            .rates
-            .as_ref()
-            .map(|rates| rates.build_chains_and_sets());
+        let rate_limit = self.rates.as_ref().map(|rates| rates.build_chains_and_sets());
 
         let tunnel_chain = tunnel_guard::build_drop_from_containers_chain();
         let engine_chain = engine_filter.build_drop_chain();
@@ -108,12 +105,7 @@ impl HostNatConfig {
                 DSTNAT_PRIORITY,
                 self.build_prerouting_dnat_rules(),
             ),
-            base_chain(
-                "publish_own",
-                NfHook::Output,
-                DSTNAT_PRIORITY,
-                build_output_dnat_rules(),
-            ),
+            base_chain("publish_own", NfHook::Output, DSTNAT_PRIORITY, build_output_dnat_rules()),
             base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
             base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
             base_chain(
@@ -128,12 +120,7 @@ impl HostNatConfig {
                 LATE_SRCNAT_PRIORITY,
                 self.build_masquerade_rules(),
             ),
-            base_chain(
-                "leaving",
-                NfHook::Postrouting,
-                AFTER_SRCNAT_PRIORITY,
-                after_snat_rules,
-            ),
+            base_chain("leaving", NfHook::Postrouting, AFTER_SRCNAT_PRIORITY, after_snat_rules),
             tunnel_chain,
             engine_chain,
             store_guard::build_drop_chain(),
@@ -173,10 +160,8 @@ impl HostNatConfig {
 
         // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
         // no longer drop them as martians.
-        rules.extend(published_port_dnat_rules(&[
-            ipv4_loopback_subnet(),
-            ipv6_link_local_subnet(),
-        ]));
+        rules
+            .extend(published_port_dnat_rules(&[ipv4_loopback_subnet(), ipv6_link_local_subnet()]));
         rules
     }
 
@@ -362,10 +347,7 @@ impl HostNatConfig {
         // Allow masquerading for any other private address. Such an address may fall in one of the
         // tenant's own subnets, and would then get no replies.
         for (ip, length) in access::desired::PRIVATE_SUBNETS {
-            rules.push(allow_masquerade(Within(
-                Source,
-                build_ip_network(ip, length),
-            )));
+            rules.push(allow_masquerade(Within(Source, build_ip_network(ip, length))));
         }
         for family in IpFamily::ALL {
             rules.push(keep_source(NftExpr::IsFamily(family), family));
@@ -399,10 +381,8 @@ impl HostNatConfig {
 
         // A container on a bridge cannot reply to the host's `127.0.0.1`, so masquerade the
         // loopback clients of its ports.
-        for name in self
-            .uplink_and_bridge_names()
-            .into_iter()
-            .filter(|name| *name != UPLINK_IFNAME_PATTERN)
+        for name in
+            self.uplink_and_bridge_names().into_iter().filter(|name| *name != UPLINK_IFNAME_PATTERN)
         {
             let to = match_ifname(Destination, name);
             rules.push(

@@ -40,11 +40,7 @@ impl StoreEndpoints {
         if let Some(membership) = with_own_store {
             let fabric = &membership.fabric;
             let ports = BTreeSet::from([fabric.client_port(), fabric.peer_port()]);
-            return Ok(Self {
-                local_ports: ports.clone(),
-                fabric_ports: ports,
-                ..Self::default()
-            });
+            return Ok(Self { local_ports: ports.clone(), fabric_ports: ports, ..Self::default() });
         }
 
         if urls.is_empty() {

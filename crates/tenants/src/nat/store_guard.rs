@@ -54,11 +54,7 @@ pub(crate) fn build_drop_chain() -> NftChain {
     let mut rules = Vec::new();
     for family in IpFamily::ALL {
         let address = SetKeyField::Address(family, Destination);
-        let key = vec![
-            address,
-            SetKeyField::Protocol,
-            SetKeyField::Port(Destination),
-        ];
+        let key = vec![address, SetKeyField::Protocol, SetKeyField::Port(Destination)];
         let set = NftSet::name_with_family_suffix(STORE, family);
         rules.push(rule!(comment => NftExpr::In(set, key), Drop));
     }
@@ -77,11 +73,7 @@ pub(super) fn build_jump_rules(nat_subnets: &[(&str, IpNetwork)]) -> Vec<NftRule
 
     let [_ipv4, ipv6_link_local] = link_local_subnets();
     let mut sources = BTreeSet::from_iter(nat_subnets.iter().copied());
-    sources.extend(
-        nat_subnets
-            .iter()
-            .map(|&(bridge, _)| (bridge, ipv6_link_local)),
-    );
+    sources.extend(nat_subnets.iter().map(|&(bridge, _)| (bridge, ipv6_link_local)));
     for (bridge, subnet) in sources {
         let from_bridge = match_ifname(Source, bridge);
         rules.push(rule!("containers" => from_bridge, Within(Source, subnet), Jump(STORE)));
@@ -135,9 +127,7 @@ pub(crate) fn build_set_elements(
 
 pub(crate) fn list_existing_elements(table: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
     let elements = table.elements.iter();
-    elements
-        .filter(|element| element.set.starts_with(STORE))
-        .cloned()
+    elements.filter(|element| element.set.starts_with(STORE)).cloned()
 }
 
 fn parse_address_element(element: &SetElement) -> Option<SocketAddr> {

@@ -45,16 +45,10 @@ impl OtherMembers {
         }
         let Some(listed) = ctx.records.kv().ok().and_then(Kv::list_member_urls) else {
             let is_same_store = !last.configured.is_disjoint(&configured);
-            return if is_same_store {
-                last.clone()
-            } else {
-                Self::default()
-            };
+            return if is_same_store { last.clone() } else { Self::default() };
         };
 
-        let urls = listed
-            .iter()
-            .filter_map(|url| url.parse::<MemberEndpointUrl>().ok());
+        let urls = listed.iter().filter_map(|url| url.parse::<MemberEndpointUrl>().ok());
         let mut urls = BTreeSet::from_iter(urls.map(|url| url.to_string()));
         urls.retain(|url| !configured.contains(url));
         Self { configured, urls }
@@ -96,13 +90,7 @@ pub(super) fn resolve_urls(ctx: &Context, urls: &[MemberEndpointUrl]) -> Vec<Soc
         members: OtherMembers::find(ctx, urls, &last.members),
         ..LastAnswers::default()
     };
-    let members = Vec::from_iter(
-        current
-            .members
-            .urls
-            .iter()
-            .filter_map(|url| url.parse().ok()),
-    );
+    let members = Vec::from_iter(current.members.urls.iter().filter_map(|url| url.parse().ok()));
     let all_urls = || urls.iter().chain(&members);
     let answers = resolve_names(&Vec::from_iter(all_urls().filter(|url| url.needs_dns())));
 

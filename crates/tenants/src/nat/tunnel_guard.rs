@@ -30,29 +30,13 @@ const GENEVE_SIGNATURE: (u32, &[u8]) = (10, &[0x65, 0x58]);
 
 pub(crate) fn build_nft_sets() -> Vec<NftSet> {
     let peer_set = |family| {
-        let key = [
-            NftDataType::Address(family),
-            NftDataType::Protocol,
-            NftDataType::Port,
-        ];
-        NftSet::new(
-            NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, family),
-            &key,
-            &[],
-        )
+        let key = [NftDataType::Address(family), NftDataType::Protocol, NftDataType::Port];
+        NftSet::new(NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, family), &key, &[])
     };
 
     let mut sets = Vec::from(IpFamily::ALL.map(peer_set));
-    sets.push(NftSet::new(
-        TUNNEL_PORTS_SET,
-        &[NftDataType::Protocol, NftDataType::Port],
-        &[],
-    ));
-    sets.push(NftSet::new(
-        TUNNEL_PROTOCOLS_SET,
-        &[NftDataType::Protocol],
-        &[],
-    ));
+    sets.push(NftSet::new(TUNNEL_PORTS_SET, &[NftDataType::Protocol, NftDataType::Port], &[]));
+    sets.push(NftSet::new(TUNNEL_PROTOCOLS_SET, &[NftDataType::Protocol], &[]));
     sets
 }
 
@@ -96,10 +80,7 @@ pub fn build_set_elements(encap: &TunnelEncapParams, peers: &[IpAddr]) -> Vec<Se
         return vec![SetElement::new(TUNNEL_PROTOCOLS_SET, &[gre], &[])];
     };
 
-    let port = [
-        NftValue::Protocol(L4Protocol::Udp as u8),
-        NftValue::Port(port),
-    ];
+    let port = [NftValue::Protocol(L4Protocol::Udp as u8), NftValue::Port(port)];
     let peer_element = |ip: &IpAddr| {
         let key = [&[NftValue::Address(*ip)], &port[..]].concat();
         SetElement::new(

@@ -132,11 +132,7 @@ fn choose_tenant_snat_range(
     // wider subnet, or through a set. A failed simulation, `None`, counts as the lowest number.
     let private_blockers = count_blocking_rules_with_range(ctx, managed_networks, private);
     let link_local_blockers = count_blocking_rules_with_range(ctx, managed_networks, link_local);
-    Ok(if private_blockers > link_local_blockers {
-        link_local
-    } else {
-        private
-    })
+    Ok(if private_blockers > link_local_blockers { link_local } else { private })
 }
 
 /// Sets the range of `managed_networks` to `range`, and counts the firewall rules that then block
@@ -162,11 +158,7 @@ fn list_subnets_used_on_host(
     managed_networks: &ManagedNetworks,
 ) -> Result<Vec<IpNetwork>> {
     let mut used = list_host_route_destinations(ctx)?;
-    used.extend(
-        links::list_addresses(host)?
-            .iter()
-            .map(|address| address.ip),
-    );
+    used.extend(links::list_addresses(host)?.iter().map(|address| address.ip));
     used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
     if ctx.fabric_overlay().is_some() {
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
@@ -175,10 +167,7 @@ fn list_subnets_used_on_host(
 
     // Add the networks that belong to no tenant. A tenant's own subnets do not count, because they
     // are behind its router.
-    let host_networks = managed_networks
-        .networks
-        .values()
-        .filter(|spec| spec.tenant.is_none());
+    let host_networks = managed_networks.networks.values().filter(|spec| spec.tenant.is_none());
     used.extend(host_networks.flat_map(|spec| &spec.subnets));
     Ok(used)
 }
@@ -199,10 +188,7 @@ fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
         range.contains(ip) || (had_nat && is_any_link_local_source)
     };
 
-    if list_addresses_in_routing_rules(ctx)?
-        .into_iter()
-        .any(refers_to_range)
-    {
+    if list_addresses_in_routing_rules(ctx)?.into_iter().any(refers_to_range) {
         return Ok(true);
     }
     match firewall::addresses_in_foreign_rules(IpFamily::V4) {
@@ -244,18 +230,12 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
     let link_by_address =
         BTreeMap::from_iter(addresses.iter().map(|address| (address.ip, address.link)));
     for tenant_number in managed_networks.tenants.values().copied() {
-        let Some(route) = managed_networks
-            .snat_range
-            .host_route_to_tenant(tenant_number)
-        else {
+        let Some(route) = managed_networks.snat_range.host_route_to_tenant(tenant_number) else {
             continue;
         };
         let is_missing = matches!(&route, NetnsConfigObject::Route(route) if !routed_destinations.contains(&route.to));
         if is_missing && is_uplink_ready(&mut host, tenant_number, &link_by_address)? {
-            changes.push(PlannedChange::for_missing_object(
-                &HostOrRouterNetns::Host,
-                &route,
-            ));
+            changes.push(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &route));
         }
     }
     Ok(changes)

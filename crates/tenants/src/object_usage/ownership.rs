@@ -49,22 +49,12 @@ impl fmt::Display for ObjectUser {
         match self {
             Self::Command => f.write_str("the command that added it"),
             Self::Topology(name) => write!(f, "topology `{name}`"),
-            Self::Provider {
-                host,
-                project,
-                service,
-            } => {
-                write!(
-                    f,
-                    "the Compose service `{}/{project}/{service}`",
-                    escape_and_truncate(host)
-                )
+            Self::Provider { host, project, service } => {
+                write!(f, "the Compose service `{}/{project}/{service}`", escape_and_truncate(host))
             }
-            Self::Driver(id) => write!(
-                f,
-                "the Docker network {}",
-                escape_and_truncate(id.get(..12).unwrap_or(id))
-            ),
+            Self::Driver(id) => {
+                write!(f, "the Docker network {}", escape_and_truncate(id.get(..12).unwrap_or(id)))
+            }
             Self::Pool(_) => f.write_str("an address pool of a container engine"),
             Self::Unreadable => f.write_str("a record that this release cannot read"),
         }
@@ -190,10 +180,7 @@ mod tests {
         usage.recorded = usage.users_after_claim(Some(&topology));
         assert_eq!(usage.users_after_claim(Some(&topology)), usage.recorded);
         assert!(!usage.is_removed_when_released_by(&driver, true));
-        assert_eq!(
-            usage.users_after_release(&driver, true).owner,
-            Some(topology)
-        );
+        assert_eq!(usage.users_after_release(&driver, true).owner, Some(topology));
     }
 
     #[test]

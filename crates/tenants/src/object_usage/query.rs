@@ -49,10 +49,7 @@ impl NetworkBridgeOrTunnelRecord {
             Self::Tunnel(record) => (&record.topology, &record.sharing),
         };
 
-        let mut users = RecordedObjectUsers {
-            owner: owner.clone(),
-            sharing: sharing.clone(),
-        };
+        let mut users = RecordedObjectUsers { owner: owner.clone(), sharing: sharing.clone() };
         if let Self::Network(_, record) = self {
             // Two other things also mean that the network goes with its last user: the placeholder
             // that remains after Docker has released its address pools, and a declaration by a
@@ -87,11 +84,7 @@ pub struct ObjectUsageReader<'a> {
 
 impl<'a> ObjectUsageReader<'a> {
     pub fn new(ctx: &'a Context) -> Self {
-        Self {
-            ctx,
-            local_records: None,
-            all_hosts_records: None,
-        }
+        Self { ctx, local_records: None, all_hosts_records: None }
     }
 
     pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnelName) -> Result<ObjectUsage> {
@@ -115,13 +108,7 @@ impl<'a> ObjectUsageReader<'a> {
         };
 
         add_compose_users(&mut usage, &engine_records.services, object);
-        add_docker_users(
-            ctx,
-            &mut usage,
-            &engine_records.docker_networks,
-            object,
-            record,
-        )?;
+        add_docker_users(ctx, &mut usage, &engine_records.docker_networks, object, record)?;
         if let Some(NetworkBridgeOrTunnelRecord::Network(_, network)) = record {
             add_address_pool_users(&mut usage, network);
         }
@@ -174,9 +161,7 @@ fn add_docker_users(
         if docker_network_uses_object(ctx, docker_network, object, record)?
             && !docker_network.unfinished
         {
-            usage
-                .engines
-                .push(ObjectUser::Driver(docker_network.id.clone()));
+            usage.engines.push(ObjectUser::Driver(docker_network.id.clone()));
         }
     }
     Ok(())
@@ -191,11 +176,7 @@ fn docker_network_uses_object(
     record: Option<&NetworkBridgeOrTunnelRecord>,
 ) -> Result<bool> {
     if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record {
-        return Ok(docker_network_uses_netpipe_network(
-            docker_network,
-            name,
-            network,
-        ));
+        return Ok(docker_network_uses_netpipe_network(docker_network, name, network));
     }
     if matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
         return Ok(false);
@@ -245,22 +226,13 @@ pub fn network_objects_of_compose_service(
 ) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
     let mut objects = Vec::new();
     if let Some(claim) = &record.tunnel {
-        objects.push((
-            NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()),
-            claim.created,
-        ));
+        objects.push((NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()), claim.created));
     }
     if let Some(claim) = &record.network {
-        objects.push((
-            NetworkBridgeOrTunnelName::Network(claim.name.clone()),
-            claim.created,
-        ));
+        objects.push((NetworkBridgeOrTunnelName::Network(claim.name.clone()), claim.created));
     }
     if let Some(claim) = &record.bridge {
-        objects.push((
-            NetworkBridgeOrTunnelName::Bridge(claim.name.clone()),
-            claim.created,
-        ));
+        objects.push((NetworkBridgeOrTunnelName::Bridge(claim.name.clone()), claim.created));
     }
     objects
 }
@@ -281,12 +253,7 @@ pub fn links_and_networks_of_docker_network(
     }
     Ok(objects
         .iter()
-        .map(|object| {
-            (
-                object.clone(),
-                is_created_by_docker_network(docker_network, object),
-            )
-        })
+        .map(|object| (object.clone(), is_created_by_docker_network(docker_network, object)))
         .collect())
 }
 
@@ -316,19 +283,13 @@ fn links_of_docker_network(
         // `declaration` would mean that it declares a tenant's network instead.
         Ok(LinkArg::Network(name)) if docker_network.declaration.is_none() => {
             let network = ctx.registry()?.network(&name)?;
-            network
-                .filter(|spec| !spec.is_managed())
-                .and_then(|spec| spec.bridge)
+            network.filter(|spec| !spec.is_managed()).and_then(|spec| spec.bridge)
         }
         _ => None,
     };
 
     // `tunnel` was created for the Docker network, and `joined_tunnel` existed before.
-    let tunnels = docker_network
-        .tunnel
-        .iter()
-        .chain(&docker_network.joined_tunnel)
-        .cloned();
+    let tunnels = docker_network.tunnel.iter().chain(&docker_network.joined_tunnel).cloned();
     Ok(tunnels
         .map(NetworkBridgeOrTunnelName::Tunnel)
         .chain(bridge.map(NetworkBridgeOrTunnelName::Bridge))
@@ -350,10 +311,8 @@ fn docker_network_uses_netpipe_network(
     if let Ok(LinkArg::Network(referenced_name)) = docker_network.link_arg() {
         return referenced_name == *name;
     }
-    if let Some(referenced_name) = docker_network
-        .link_config()
-        .ok()
-        .and_then(|options| options.network)
+    if let Some(referenced_name) =
+        docker_network.link_config().ok().and_then(|options| options.network)
     {
         return referenced_name == *name;
     }
@@ -361,9 +320,7 @@ fn docker_network_uses_netpipe_network(
     // As a last resort, match by subnet, if netpipe allocates the Docker network's addresses
     // (`gives_addresses`). Skip that if the network lists its users, because any address pools that
     // use it are then already in the list.
-    let has_subnet = docker_network
-        .subnets
-        .iter()
-        .any(|subnet| network.spec.subnets.contains(subnet));
+    let has_subnet =
+        docker_network.subnets.iter().any(|subnet| network.spec.subnets.contains(subnet));
     docker_network.gives_addresses && has_subnet && network.users.is_empty()
 }

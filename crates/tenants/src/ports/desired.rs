@@ -38,10 +38,7 @@ impl ManagedNetworks {
     ) -> BTreeMap<HostPort, PortPublishers<'u>> {
         let mut ports = BTreeMap::new();
         for record in attachments.iter().filter(|record| !record.detaching) {
-            let spec = record
-                .network
-                .as_ref()
-                .and_then(|name| self.networks.get(name));
+            let spec = record.network.as_ref().and_then(|name| self.networks.get(name));
             let Some(spec) = spec.filter(|spec| spec.has_outbound_nat()) else {
                 continue;
             };
@@ -87,9 +84,8 @@ impl ManagedNetworks {
             // All publishers of a port have the same host side, so the first one stands for all.
             // Its forward leads straight to the container.
             let (_, direct_forward) = publishers.forwards[0];
-            let numbered_tenant = publishers
-                .tenant
-                .and_then(|tenant| self.tenants.get_key_value(tenant));
+            let numbered_tenant =
+                publishers.tenant.and_then(|tenant| self.tenants.get_key_value(tenant));
             let Some((tenant, &tenant_number)) = numbered_tenant else {
                 maps.host.insert(direct_forward);
                 continue;
@@ -120,22 +116,14 @@ pub fn to_l4_protocol(protocol: PortProtocol) -> L4Protocol {
 
 /// Returns whether an attachment, or the attachment that it replaces, publishes any port.
 pub fn attachment_publishes_ports(record: &AttachmentRecord) -> bool {
-    !record.publish.is_empty()
-        || record
-            .replaces
-            .as_deref()
-            .is_some_and(attachment_publishes_ports)
+    !record.publish.is_empty() || record.replaces.as_deref().is_some_and(attachment_publishes_ports)
 }
 
 /// Returns whether an attachment, or the attachment that it replaces, publishes a port or belongs
 /// to a tenant. The access lists of a tenant may refer to any of its attachments.
 pub fn has_tenant_or_published_ports(record: &AttachmentRecord) -> bool {
     let is_relevant = record.tenant.is_some() || !record.publish.is_empty();
-    is_relevant
-        || record
-            .replaces
-            .as_deref()
-            .is_some_and(has_tenant_or_published_ports)
+    is_relevant || record.replaces.as_deref().is_some_and(has_tenant_or_published_ports)
 }
 
 /// Returns forwards that send `ports` directly to the first of `addresses` in each IP family, as if
@@ -227,10 +215,7 @@ impl<'u> UplinkPortAllocator<'u> {
                 preferred.insert(UplinkPort::with_number_of(tenant, host_port));
             }
         }
-        Self {
-            preferred,
-            assigned: BTreeSet::new(),
-        }
+        Self { preferred, assigned: BTreeSet::new() }
     }
 
     /// Returns the number of the uplink port for `host_port`, or `None` if no port is left.
@@ -238,10 +223,7 @@ impl<'u> UplinkPortAllocator<'u> {
         let same_number = UplinkPort::with_number_of(tenant, host_port);
         let substitutes = (1..=u16::MAX)
             .rev()
-            .map(|number| UplinkPort {
-                number,
-                ..same_number
-            })
+            .map(|number| UplinkPort { number, ..same_number })
             .filter(|port| !self.preferred.contains(port));
         let chosen = std::iter::once(same_number)
             .chain(substitutes)
@@ -261,19 +243,12 @@ impl PortForwardMaps {
         for &(owner, direct_forward) in &publishers.forwards {
             // The packet arrives with the tenant's address, not the host's, so the router matches
             // the port on any address.
-            let forward = PortForward {
-                address: None,
-                port: uplink_port,
-                ..direct_forward
-            };
+            let forward = PortForward { address: None, port: uplink_port, ..direct_forward };
             if publishers.service.is_some() {
                 let backends = self.backends.entry(tenant.clone()).or_default();
                 backends.push((owner.clone(), forward));
             } else {
-                self.routers
-                    .entry(tenant.clone())
-                    .or_default()
-                    .insert(forward);
+                self.routers.entry(tenant.clone()).or_default().insert(forward);
             }
         }
     }

@@ -53,15 +53,9 @@ impl fmt::Display for FabricPortConflict {
         let local_user = &self.holder;
         let service = format!("service `{}` in tenant `{}`", self.service, self.tenant);
         if self.is_open {
-            write!(
-                f,
-                "port {port}/{protocol} leads to {service}, and not to {local_user}"
-            )
+            write!(f, "port {port}/{protocol} leads to {service}, and not to {local_user}")
         } else {
-            write!(
-                f,
-                "port {port}/{protocol} of {service} is already in use by {local_user}"
-            )
+            write!(f, "port {port}/{protocol} of {service} is already in use by {local_user}")
         }
     }
 }
@@ -168,9 +162,7 @@ impl<'r> LocalPortUser<'r> {
         {
             return Some(Self::Attachment(record));
         }
-        bound_ports
-            .contains(&(protocol, port))
-            .then_some(Self::Socket)
+        bound_ports.contains(&(protocol, port)).then_some(Self::Socket)
     }
 
     fn describe(&self) -> String {
@@ -201,18 +193,15 @@ fn publishes_on_this_host(record: &AttachmentRecord, protocol: PortProtocol, por
 /// Returns whether the fabric, or a backend on this host, has any fabric-wide port.
 pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
     Ok(!port_claims::read_fabric_port_claims(ctx)?.is_empty()
-        || ctx
-            .registry()?
-            .has_matching_attachment(AttachmentFilter::FabricPorts)?)
+        || ctx.registry()?.has_matching_attachment(AttachmentFilter::FabricPorts)?)
 }
 
 /// Returns the fabric-wide ports that something else on this host uses, naming the process of each
 /// socket.
 pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
     let mut conflicts = LocalFabricPorts::read_for_host(ctx)?.conflicts;
-    for conflict in conflicts
-        .iter_mut()
-        .filter(|conflict| conflict.holder == UNNAMED_SOCKET_OWNER_TEXT)
+    for conflict in
+        conflicts.iter_mut().filter(|conflict| conflict.holder == UNNAMED_SOCKET_OWNER_TEXT)
     {
         if let Some((_, description)) = listeners::find_first_used_port_and_process(
             to_l4_protocol(conflict.protocol),
@@ -256,12 +245,7 @@ pub(crate) fn plan_ingress_table_change(
     };
 
     let translated_subnets = Vec::new();
-    Ok(nft_diff::plan_table_change(
-        &step_netns,
-        existing,
-        desired,
-        translated_subnets,
-    ))
+    Ok(nft_diff::plan_table_change(&step_netns, existing, desired, translated_subnets))
 }
 
 /// Reads a router's ingress table, which has no set elements. Returns `None` if it is missing.

@@ -59,16 +59,11 @@ impl ManagedNetworks {
             transport: to_l4_protocol(protocol),
             port,
             to: SocketAddr::new(
-                self.snat_range
-                    .tenant_address(*tenant_number, IpFamily::from_is_ipv6(ipv6)),
+                self.snat_range.tenant_address(*tenant_number, IpFamily::from_is_ipv6(ipv6)),
                 port,
             ),
         };
-        [false, true]
-            .into_iter()
-            .filter(has_outbound_access)
-            .map(forward)
-            .collect()
+        [false, true].into_iter().filter(has_outbound_access).map(forward).collect()
     }
 
     /// Returns the routes through which a tenant's router sends replies back to each other host,
@@ -84,9 +79,7 @@ impl ManagedNetworks {
 
         // `0.0.0.0` and `::` stand for the IP families that need a default route: IPv4, and IPv6 if
         // the tenant has an IPv6 subnet.
-        let mut subnets = self
-            .networks_of_tenant(tenant)
-            .flat_map(|(_, spec)| &spec.subnets);
+        let mut subnets = self.networks_of_tenant(tenant).flat_map(|(_, spec)| &spec.subnets);
         let mut unspecified_ips = vec![IpAddr::from(Ipv4Addr::UNSPECIFIED)];
         if subnets.any(ipnetwork::IpNetwork::is_ipv6) {
             unspecified_ips.push(Ipv6Addr::UNSPECIFIED.into());
@@ -138,32 +131,12 @@ impl ManagedNetworks {
         let clear_mark_rules = vec![rule!("the mark stays here" => to_other_host(), clear_fwmark)];
 
         let chains = vec![
-            base_chain(
-                "source",
-                NfHook::Prerouting,
-                BEFORE_SOURCE_CHECK_PRIORITY,
-                source_rules,
-            ),
-            base_chain(
-                "arriving",
-                NfHook::Prerouting,
-                MANGLE_PRIORITY,
-                arriving_rules,
-            ),
+            base_chain("source", NfHook::Prerouting, BEFORE_SOURCE_CHECK_PRIORITY, source_rules),
+            base_chain("arriving", NfHook::Prerouting, MANGLE_PRIORITY, arriving_rules),
             base_chain("own", NfHook::Output, MANGLE_PRIORITY, own_reply_rules),
             base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
-            base_chain(
-                "leaving",
-                NfHook::Postrouting,
-                MANGLE_PRIORITY,
-                clear_mark_rules,
-            ),
-            base_chain(
-                "translate",
-                NfHook::Postrouting,
-                SRCNAT_PRIORITY,
-                snat_rules,
-            ),
+            base_chain("leaving", NfHook::Postrouting, MANGLE_PRIORITY, clear_mark_rules),
+            base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, snat_rules),
             senders_chain,
             zones_chain,
             members_chain,
@@ -268,11 +241,8 @@ fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHost
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(host_number)));
         rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_ingress_host(host_number))), Accept)
     };
-    let mut rules = Vec::from_iter(
-        overlay
-            .peer_hosts(hosts)
-            .map(|(node, _)| record_sender(node.number)),
-    );
+    let mut rules =
+        Vec::from_iter(overlay.peer_hosts(hosts).map(|(node, _)| record_sender(node.number)));
     rules.push(rule!("no way back" => Drop));
     regular_chain("senders", rules)
 }

@@ -53,10 +53,7 @@ impl Drop for PortReservationGuard {
     fn drop(&mut self) {
         let sockets = lock_ignoring_poison(self.0);
         let handed_over = choose_ports_for_fd_store(
-            sockets
-                .keys()
-                .map(|(protocol, address)| (*protocol, address.port()))
-                .collect(),
+            sockets.keys().map(|(protocol, address)| (*protocol, address.port())).collect(),
         );
 
         for (&(protocol, address), socket) in sockets.iter() {
@@ -90,9 +87,7 @@ pub fn sync_sockets_with_published_ports(
     // the same port.
     sockets.retain(|key, _| desired.contains(key));
     inherited.retain(|name, _| {
-        desired
-            .iter()
-            .any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
+        desired.iter().any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
     });
 
     for (protocol, address) in desired {
@@ -156,8 +151,7 @@ impl PublishedRange {
             Some(ip) => [ip, ip],
             None => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
         };
-        self.ports
-            .flat_map(move |port| ips.map(|ip| (protocol, SocketAddr::new(ip, port))))
+        self.ports.flat_map(move |port| ips.map(|ip| (protocol, SocketAddr::new(ip, port))))
     }
 }
 
@@ -172,9 +166,7 @@ fn list_ports_to_bind(
 
     // Use at most a quarter of the process's file descriptors.
     let limit = MAX_SOCKETS.min(procfile::raise_fd_limit() / 4);
-    let keys = ranges
-        .into_iter()
-        .flat_map(PublishedRange::into_socket_keys);
+    let keys = ranges.into_iter().flat_map(PublishedRange::into_socket_keys);
     Ok(keys.take(limit as usize).collect())
 }
 
@@ -192,11 +184,8 @@ fn list_free_fabric_ports(ctx: &Context) -> Result<Vec<PublishedRange>> {
         }
     }
 
-    let to_range = |(protocol, port)| PublishedRange {
-        protocol,
-        address: None,
-        ports: port..=port,
-    };
+    let to_range =
+        |(protocol, port)| PublishedRange { protocol, address: None, ports: port..=port };
     Ok(claims.into_keys().map(to_range).collect())
 }
 
@@ -245,9 +234,6 @@ mod tests {
     fn a_large_range_is_not_handed_over() {
         let few = [(Tcp, 80), (Tcp, 443), (Udp, 53), (Udp, 54), (Udp, u16::MAX)];
         let ports = (20001..=21000).map(|port| (Udp, port)).chain(few);
-        assert_eq!(
-            super::choose_ports_for_fd_store(ports.collect()),
-            few.into()
-        );
+        assert_eq!(super::choose_ports_for_fd_store(ports.collect()), few.into());
     }
 }

@@ -121,12 +121,7 @@ pub(crate) fn plan_router_changes(
     );
     let Some(desired) = desired else {
         let force = policy.removes_router_with_containers();
-        return Ok(plan_router_removal(
-            netns_name,
-            &router_state,
-            changes,
-            force,
-        ));
+        return Ok(plan_router_removal(netns_name, &router_state, changes, force));
     };
 
     if handle.is_none() {
@@ -179,10 +174,8 @@ fn plan_router_contents(
 /// Inserts `additions` before the last change that writes an nftables table, or else at the end.
 /// The router's main table must come last, because its existence shows that the router is complete.
 fn insert_before_last_table_write(changes: &mut Vec<PlannedChange>, additions: Vec<PlannedChange>) {
-    let position = changes
-        .iter()
-        .rposition(PlannedChange::writes_nft_table)
-        .unwrap_or(changes.len());
+    let position =
+        changes.iter().rposition(PlannedChange::writes_nft_table).unwrap_or(changes.len());
     changes.splice(position..position, additions);
 }
 
@@ -246,20 +239,13 @@ fn plan_router_removal(
         link.peer_in_other_netns && !names::is_uplink_vlan_tunnel_or_bridge(&link.name)
     });
     if !force && has_containers {
-        change.steps = Err(
-            Error::conflict("its tenant has no network, and containers are on it").with_hint(
-                "add its networks again, or disconnect the containers: netpipe gc --force",
-            ),
-        );
+        change.steps = Err(Error::conflict("its tenant has no network, and containers are on it")
+            .with_hint("add its networks again, or disconnect the containers: netpipe gc --force"));
         return vec![change];
     }
 
     // The removal of the router explains the deletion of its links, so do not describe those.
-    link_deletions
-        .into_iter()
-        .map(PlannedChange::without_description)
-        .chain([change])
-        .collect()
+    link_deletions.into_iter().map(PlannedChange::without_description).chain([change]).collect()
 }
 
 /// Returns the desired addresses and routes of the routed attachments' ports in the router. A
@@ -281,19 +267,15 @@ fn desired_container_veth_config(
             // still needs the gateway address: a port without an IPv4 address loses its routes.
             let mut addresses = record.routed_addresses();
             for address in &mut addresses {
-                if let Some(subnet) = spec
-                    .subnets
-                    .iter()
-                    .find(|subnet| subnet.contains(address.ip()))
+                if let Some(subnet) =
+                    spec.subnets.iter().find(|subnet| subnet.contains(address.ip()))
                 {
                     *address = names::build_ip_network(address.ip(), subnet.prefix());
                 }
             }
 
             // In a layer 2 network, the port belongs to that network's bridge in the router.
-            let bridge = spec
-                .layer2
-                .then(|| names::layer2_bridge_ifname(network_name));
+            let bridge = spec.layer2.then(|| names::layer2_bridge_ifname(network_name));
             objects.extend(desired_objects_for_container_port(
                 port,
                 &addresses,
@@ -313,11 +295,7 @@ fn plan_links_routes_and_tables(
     desired_router: DesiredRouter,
 ) -> Result<Vec<PlannedChange>> {
     let RouterSnapshot {
-        managed_networks,
-        netns,
-        router_state,
-        routed_attachments: routed,
-        ..
+        managed_networks, netns, router_state, routed_attachments: routed, ..
     } = *snapshot;
     let mut host = ctx.open_host_netlink()?;
 
@@ -339,16 +317,8 @@ fn plan_links_routes_and_tables(
     )?);
     changes.extend(diff.plan_tunnel_changes(&desired_router.tunnels, router_state));
     changes.extend(diff.plan_remaining_changes(fabric.is_current));
-    changes.extend(vlan_link::plan_gateway_announcements(
-        &desired_router,
-        router_state,
-    ));
-    changes.extend(plan_small_nft_tables(
-        ctx,
-        snapshot,
-        desired_router,
-        &fabric,
-    )?);
+    changes.extend(vlan_link::plan_gateway_announcements(&desired_router, router_state));
+    changes.extend(plan_small_nft_tables(ctx, snapshot, desired_router, &fabric)?);
     Ok(changes)
 }
 
@@ -366,36 +336,22 @@ fn add_desired_routes_to_other_hosts(
     snapshot: &RouterSnapshot<'_>,
     desired: &mut BTreeSet<NetnsConfigObject>,
 ) -> Result<FabricView> {
-    let RouterSnapshot {
-        managed_networks,
-        tenant,
-        router_state,
-        ..
-    } = *snapshot;
+    let RouterSnapshot { managed_networks, tenant, router_state, .. } = *snapshot;
     if managed_networks.overlay.is_none() {
-        return Ok(FabricView {
-            is_current: true,
-            ingress_hosts: None,
-        });
+        return Ok(FabricView { is_current: true, ingress_hosts: None });
     }
 
     lookup::reject_reuse_of_removed_tenants_router(ctx, managed_networks, tenant, router_state)?;
-    let networks: Vec<_> = managed_networks
-        .networks_of_tenant(tenant)
-        .map(|(name, _)| name)
-        .collect();
+    let networks: Vec<_> =
+        managed_networks.networks_of_tenant(tenant).map(|(name, _)| name).collect();
     let mesh::MeshSnapshot { mesh, is_current } =
         mesh::read_hosts_and_container_locations(ctx, &networks)?;
 
     // An address that a local container has stays routed locally, whatever the store says.
-    let local_keys: BTreeSet<_> = desired
-        .iter()
-        .filter_map(NetnsConfigObject::replacement_key)
-        .collect();
+    let local_keys: BTreeSet<_> =
+        desired.iter().filter_map(NetnsConfigObject::replacement_key).collect();
     for object in managed_networks.build_remote_routing_objects(tenant, &mesh) {
-        let is_local = object
-            .replacement_key()
-            .is_some_and(|key| local_keys.contains(&key));
+        let is_local = object.replacement_key().is_some_and(|key| local_keys.contains(&key));
         if !is_local {
             desired.insert(object);
         }
@@ -405,10 +361,7 @@ fn add_desired_routes_to_other_hosts(
     if has_fabric_port {
         desired.extend(managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh.hosts));
     }
-    Ok(FabricView {
-        is_current,
-        ingress_hosts: has_fabric_port.then_some(mesh.hosts),
-    })
+    Ok(FabricView { is_current, ingress_hosts: has_fabric_port.then_some(mesh.hosts) })
 }
 
 /// Plans the router's uplink and its links into VLANs. Records in `diff` which of them are
@@ -449,8 +402,7 @@ fn plan_veth_pairs_to_host(
         }
         if let Some(change) = change {
             if change.steps.is_err() {
-                diff.desired
-                    .retain(|object| object.link_name() != Some(link));
+                diff.desired.retain(|object| object.link_name() != Some(link));
             }
             changes.push(change);
         }
@@ -481,18 +433,12 @@ fn plan_small_nft_tables(
     let mut changes = Vec::new();
     let step_netns = HostOrRouterNetns::Router(router.netns.clone());
     for table in std::mem::take(&mut router.rules_only_tables) {
-        changes.push(nft_diff::plan_rules_only_table_change(
-            &step_netns,
-            netns,
-            table,
-        )?);
+        changes.push(nft_diff::plan_rules_only_table_change(&step_netns, netns, table)?);
     }
 
     // A router that still has a tunnel may be left from a fabric, and have an ingress table to
     // delete.
-    let has_tunnel = router_state
-        .link_by_name(&names::routed_vxlan_ifname())
-        .is_some();
+    let has_tunnel = router_state.link_by_name(&names::routed_vxlan_ifname()).is_some();
     if managed_networks.overlay.is_some() || has_tunnel {
         changes.push(fabric_ports::plan_ingress_table_change(
             ctx,
@@ -511,9 +457,7 @@ fn plan_small_nft_tables(
         routed,
         leaves_ports_to_agent,
     )?);
-    changes.push(plan_router_nft_table_change(
-        ctx, tenant, router, netns, &forwards,
-    )?);
+    changes.push(plan_router_nft_table_change(ctx, tenant, router, netns, &forwards)?);
     Ok(changes.into_iter().flatten().collect())
 }
 
@@ -528,12 +472,7 @@ fn read_port_publishing_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let uplink = tenant_number.copied().map(names::host_uplink_ifname);
-    for link in router
-        .vlan_links
-        .iter()
-        .map(|vlan| &vlan.bridge)
-        .chain(&uplink)
-    {
+    for link in router.vlan_links.iter().map(|vlan| &vlan.bridge).chain(&uplink) {
         if registry.link_is_used(link)? {
             return registry.attachments_publishing_ports();
         }
@@ -623,18 +562,14 @@ pub fn is_container_veth_or_lo_in_sync(
             )?);
     }
 
-    let routed = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
+    let routed = ctx.registry()?.find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
     let desired = desired_container_veth_config(&managed_networks, &routed, &router_state);
     let diff = NetnsDiff::new(&name, desired, Some(&netns), &router_state)?;
     let are_remote_records_current = true;
     // A link for which nothing is desired is no known container's port, and does not count as in
     // sync.
     Ok(!diff.desired.is_empty()
-        && diff
-            .plan_remaining_changes(are_remote_records_current)
-            .is_empty())
+        && diff.plan_remaining_changes(are_remote_records_current).is_empty())
 }
 
 fn has_only_gateway_addresses(
@@ -679,17 +614,12 @@ fn plan_router_nft_table_change(
     forwards: &PortForwardMaps,
 ) -> Result<Option<PlannedChange>> {
     let ports = forwards.routers.get(tenant).into_iter().flatten();
-    router
-        .table
-        .elements
-        .extend(ports.map(PortForward::nft_map_element));
+    router.table.elements.extend(ports.map(PortForward::nft_map_element));
     if ctx.fabric_overlay().is_some() {
         router
             .table
             .elements
-            .extend(mesh::blocked_addresses::build_host_and_reused_ip_elements(
-                ctx, tenant,
-            )?);
+            .extend(mesh::blocked_addresses::build_host_and_reused_ip_elements(ctx, tenant)?);
     }
 
     let with_elements = true;
@@ -698,16 +628,7 @@ fn plan_router_nft_table_change(
         None => None,
     };
     // A new router has no connections that began without NAT, so there are no stale flows to delete.
-    let translated = if netns.is_some() {
-        router.translated
-    } else {
-        Vec::new()
-    };
+    let translated = if netns.is_some() { router.translated } else { Vec::new() };
     let step_netns = HostOrRouterNetns::Router(router.netns);
-    Ok(nft_diff::plan_table_change(
-        &step_netns,
-        existing,
-        router.table,
-        translated,
-    ))
+    Ok(nft_diff::plan_table_change(&step_netns, existing, router.table, translated))
 }

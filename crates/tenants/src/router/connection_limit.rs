@@ -28,9 +28,7 @@ impl ManagedNetworks {
     /// Returns the tenant's explicit connection limit, or else the default, which is at most a
     /// quarter of the host's conntrack table.
     pub fn max_connections(&self, tenant: &TenantName) -> u32 {
-        let share = self
-            .conntrack_size
-            .map_or(DEFAULT_MAX_CONNECTIONS, |size| size.div_ceil(4));
+        let share = self.conntrack_size.map_or(DEFAULT_MAX_CONNECTIONS, |size| size.div_ceil(4));
         let explicit = self.limits.get(tenant).copied();
         explicit.unwrap_or(share.min(DEFAULT_MAX_CONNECTIONS))
     }
@@ -64,14 +62,9 @@ pub fn is_limit_drop_rule(rule: &DropRule) -> bool {
 /// still report it after the router is removed.
 pub(crate) fn remember_if_limit_was_hit(router: &Netns, number: u16) {
     let has_dropped = |rules: Vec<DropRule>| {
-        rules
-            .iter()
-            .any(|rule| is_limit_drop_rule(rule) && rule.packets > 0)
+        rules.iter().any(|rule| is_limit_drop_rule(rule) && rule.packets > 0)
     };
-    if matches!(
-        router.run_inside(|| list_counted_drop_rules().map(has_dropped)),
-        Ok(Ok(true))
-    ) {
+    if matches!(router.run_inside(|| list_counted_drop_rules().map(has_dropped)), Ok(Ok(true))) {
         let _ =
             connection_rate_limit::add_uplink_to_dropped_set(&names::host_uplink_ifname(number));
     }
@@ -95,10 +88,7 @@ mod tests {
         for limit in (1..70_000).chain([1 << 22]) {
             let (groups, per_group) = split_limit_into_buckets(limit);
             assert!(per_group < 2 * CONNECTIONS_PER_BUCKET, "{limit}");
-            assert!(
-                (limit - limit / 50..=limit).contains(&(groups * per_group)),
-                "{limit}"
-            );
+            assert!((limit - limit / 50..=limit).contains(&(groups * per_group)), "{limit}");
         }
     }
 

@@ -39,12 +39,7 @@ impl RouterToHostVethPair {
     /// that they are the same each time.
     fn new(owner_mark: &str, inside: IfName, outside: IfName) -> Self {
         let mac = |end| Mac::from_seed(format!("{end} {owner_mark} {outside}").as_bytes());
-        Self {
-            inside_mac: mac("router"),
-            outside_mac: mac("host"),
-            inside,
-            outside,
-        }
+        Self { inside_mac: mac("router"), outside_mac: mac("host"), inside, outside }
     }
 
     /// Creates a pair whose host end becomes a bridge port. That end's MAC is chosen so that it
@@ -131,9 +126,7 @@ impl ManagedNetworks {
             let router_bridge =
                 (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
             if let Some(bridge) = &router_bridge {
-                parts
-                    .inside
-                    .extend(desired_in_router_bridge_objects(bridge, spec));
+                parts.inside.extend(desired_in_router_bridge_objects(bridge, spec));
             }
             if let Some(bridge) = &router_bridge
                 && let Some((overlay, &segment)) = stretched
@@ -160,11 +153,8 @@ impl ManagedNetworks {
     ) -> Option<DesiredRouter> {
         let tenant_number = *self.tenants.get(tenant)?;
         let mark = names::router_owner_mark(tenant, store);
-        let NetworkParts {
-            mut inside,
-            tunnels,
-            vlan_links,
-        } = self.build_network_parts(tenant, tenant_number, &mark, store);
+        let NetworkParts { mut inside, tunnels, vlan_links } =
+            self.build_network_parts(tenant, tenant_number, &mark, store);
         inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
 
         let mut translated = Vec::new();
@@ -226,9 +216,7 @@ impl ManagedNetworks {
     }
 
     fn choose_uplink_mtu(&self) -> u32 {
-        self.overlay.map_or(DEFAULT_MTU, |overlay| {
-            overlay.choose_mtu(RoutedMtuSubject::Uplink)
-        })
+        self.overlay.map_or(DEFAULT_MTU, |overlay| overlay.choose_mtu(RoutedMtuSubject::Uplink))
     }
 
     fn build_uplink_objects(
@@ -241,21 +229,14 @@ impl ManagedNetworks {
         let mut objects = UplinkObjects::with_ip_config(pair, tenant_number, outbound_subnets);
 
         let mtu = self.choose_uplink_mtu();
-        objects
-            .inside
-            .insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
-        objects
-            .outside
-            .insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
+        objects.inside.insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
+        objects.outside.insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
 
         // The host needs a route to the address that stands for the tenant, if that is a private
         // IPv4 address. A link-local one needs no route.
         let has_ipv4 = outbound_subnets.iter().any(IpNetwork::is_ipv4);
-        let host_route = if has_ipv4 {
-            self.snat_range.host_route_to_tenant(tenant_number)
-        } else {
-            None
-        };
+        let host_route =
+            if has_ipv4 { self.snat_range.host_route_to_tenant(tenant_number) } else { None };
 
         // The router sends its frames for the host to a multicast MAC, which the host accepts only
         // while it has NAT's table, or the exit's table if the tenant has an exit.
@@ -286,18 +267,14 @@ impl ManagedNetworks {
             .networks_of_tenant(tenant)
             .map(|(_, spec)| spec)
             .filter(|spec| spec.is_routed() && !spec.layer2);
-        let mut tables = Vec::from(proxy_arp_mac_rewrite::build_nft_tables(
-            store,
-            routed_networks,
-        ));
+        let mut tables = Vec::from(proxy_arp_mac_rewrite::build_nft_tables(store, routed_networks));
 
-        let has_stretched_network = self
-            .networks_of_tenant(tenant)
-            .any(|(name, _)| self.segments.contains_key(name));
+        let has_stretched_network =
+            self.networks_of_tenant(tenant).any(|(name, _)| self.segments.contains_key(name));
         if has_stretched_network && let Some(overlay) = &self.overlay {
-            tables.push(
-                underlay_firewall::desired::build_unverified_vxlan_bridge_table(overlay, store),
-            );
+            tables.push(underlay_firewall::desired::build_unverified_vxlan_bridge_table(
+                overlay, store,
+            ));
         }
         tables
     }
@@ -324,8 +301,7 @@ impl ManagedNetworks {
             // Add routes for layer 2 networks too, so that both directions of a connection pass
             // through both routers.
             objects.extend(
-                mesh.routes_to_remote_containers(overlay, network)
-                    .map(NetnsConfigObject::Route),
+                mesh.routes_to_remote_containers(overlay, network).map(NetnsConfigObject::Route),
             );
             // A stretched network also floods frames for unknown MACs to all other hosts.
             if self.segments.contains_key(network) {
@@ -355,9 +331,9 @@ impl NetworkParts {
 
         let name = names::vlan_link_ifname(network);
         match router_bridge {
-            Some(router_bridge) => self
-                .inside
-                .extend(port_master_and_up_objects(&name, router_bridge)),
+            Some(router_bridge) => {
+                self.inside.extend(port_master_and_up_objects(&name, router_bridge))
+            }
             None => self
                 .inside
                 .extend(gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(&name, ip))),
@@ -382,8 +358,7 @@ impl NetworkParts {
         store: StoreId,
     ) {
         let name = names::layer2_vxlan_ifname(network);
-        self.inside
-            .extend(port_master_and_up_objects(&name, bridge));
+        self.inside.extend(port_master_and_up_objects(&name, bridge));
         // Give the link the MAC that every host's gateway has. VXLAN drops frames from its own MAC,
         // so containers see only their local gateway.
         let tunnel = overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store);
@@ -392,18 +367,14 @@ impl NetworkParts {
 
     fn add_routed_network(&mut self, spec: &NetworkSpec) {
         for &gateway in &spec.gateways {
-            self.inside.insert(NetnsConfigObject::Address(
-                names::lo_ifname(),
-                gateway.into(),
-            ));
+            self.inside.insert(NetnsConfigObject::Address(names::lo_ifname(), gateway.into()));
         }
         // Add a blackhole route for each subnet, so that the router drops packets for unassigned
         // addresses and does not answer ARP for them.
         for &subnet in &spec.subnets {
             let no_link = None;
             let no_gateway = None;
-            self.inside
-                .insert(build_route_object(subnet, no_link, no_gateway));
+            self.inside.insert(build_route_object(subnet, no_link, no_gateway));
         }
     }
 }
@@ -419,10 +390,7 @@ fn desired_in_router_bridge_objects(bridge: &IfName, spec: &NetworkSpec) -> Vec<
     objects.extend(gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(bridge, ip)));
 
     // Turn off br_netfilter, because the router's rules are meant for routed packets only.
-    let filters = [
-        "bridge/bridge-nf-call-iptables",
-        "bridge/bridge-nf-call-ip6tables",
-    ];
+    let filters = ["bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables"];
     objects.extend(filters.map(|key| NetnsConfigObject::new_global_sysctl(key, "0")));
     objects
 }
@@ -431,10 +399,7 @@ fn desired_in_router_bridge_objects(bridge: &IfName, spec: &NetworkSpec) -> Vec<
 /// kernel adds it only once, so its loss would otherwise go unnoticed.
 fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject; 2] {
     let subnet = names::build_ip_network(ip.network(), ip.prefix());
-    [
-        NetnsConfigObject::Address(link.clone(), ip),
-        build_route_object(subnet, Some(link), None),
-    ]
+    [NetnsConfigObject::Address(link.clone(), ip), build_route_object(subnet, Some(link), None)]
 }
 
 /// Returns the router's sysctls. A new namespace copies its IPv4 sysctls from the host, so every
@@ -525,12 +490,8 @@ impl UplinkObjects {
     ) {
         let [host_address, router_address] =
             names::uplink_address_pair(tenant_number, IpFamily::from_ip(unspecified));
-        self.outside.insert(NetnsConfigObject::Address(
-            pair.outside.clone(),
-            host_address,
-        ));
-        self.inside
-            .extend(address_and_subnet_route(&pair.inside, router_address));
+        self.outside.insert(NetnsConfigObject::Address(pair.outside.clone(), host_address));
+        self.inside.extend(address_and_subnet_route(&pair.inside, router_address));
         let default_destination = names::build_ip_network(unspecified, 0);
         self.inside.insert(build_route_object(
             default_destination,

@@ -66,13 +66,7 @@ pub(super) fn plan_pin_step(
             Some(_) => ovsdb::is_pin_missing(&db, &bridge, vlan, mac, &ctx.interrupt),
             None => ovsdb::has_pin_command(&db, &ctx.interrupt),
         };
-        return Ok(is_needed.then_some(Step::Ovs(OvsStep::PinMac {
-            db,
-            bridge,
-            port,
-            vlan,
-            mac,
-        })));
+        return Ok(is_needed.then_some(Step::Ovs(OvsStep::PinMac { db, bridge, port, vlan, mac })));
     }
 
     if let Some(link) = settled_port

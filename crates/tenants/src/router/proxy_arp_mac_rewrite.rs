@@ -26,10 +26,7 @@ pub(crate) fn build_nft_tables<'s>(
     routed: impl Iterator<Item = &'s NetworkSpec>,
 ) -> [NftTable; 2] {
     let networks = Vec::from_iter(routed);
-    [
-        build_frame_filter_table(store, &networks),
-        build_arp_rewrite_table(store, &networks),
-    ]
+    [build_frame_filter_table(store, &networks), build_arp_rewrite_table(store, &networks)]
 }
 
 fn build_frame_filter_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTable {
@@ -71,16 +68,8 @@ fn build_arp_rewrite_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTabl
         rules.push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
     }
 
-    let chains = vec![base_chain(
-        "answers",
-        NfHook::Output,
-        FILTER_PRIORITY,
-        rules,
-    )];
-    NftTable {
-        family: NftFamily::Arp,
-        ..build_table(NEIGHBOURS_NFT_TABLE, store, chains)
-    }
+    let chains = vec![base_chain("answers", NfHook::Output, FILTER_PRIORITY, rules)];
+    NftTable { family: NftFamily::Arp, ..build_table(NEIGHBOURS_NFT_TABLE, store, chains) }
 }
 
 fn ipv4_subnets(spec: &NetworkSpec) -> impl Iterator<Item = Ipv4Network> {

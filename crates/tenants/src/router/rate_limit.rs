@@ -22,10 +22,7 @@ pub(super) fn plan_rate_limit_changes(
     host_end: Option<&Link>,
 ) -> Result<Vec<PlannedChange>> {
     let mut outer = UplinkEnd::new(HostOrRouterNetns::Host, &pair.outside);
-    let mut inner = UplinkEnd::new(
-        HostOrRouterNetns::Router(router.netns.clone()),
-        &pair.inside,
-    );
+    let mut inner = UplinkEnd::new(HostOrRouterNetns::Router(router.netns.clone()), &pair.inside);
     if let Some(link) = host_end.filter(|link| link.has_qdisc) {
         outer.read_qdiscs(host, link)?;
     }
@@ -37,9 +34,7 @@ pub(super) fn plan_rate_limit_changes(
         inner.read_qdiscs(&mut handle.netlink, link)?;
     }
 
-    let changes = [outer, inner]
-        .into_iter()
-        .filter_map(|end| end.plan(router.rate_limit));
+    let changes = [outer, inner].into_iter().filter_map(|end| end.plan(router.rate_limit));
     Ok(match host_end {
         Some(_) => changes.collect(),
         None => changes.map(PlannedChange::without_description).collect(),
@@ -56,12 +51,7 @@ struct UplinkEnd<'a> {
 
 impl<'a> UplinkEnd<'a> {
     fn new(netns: HostOrRouterNetns, name: &'a IfName) -> Self {
-        Self {
-            netns,
-            name,
-            index: 0,
-            qdiscs: Vec::new(),
-        }
+        Self { netns, name, index: 0, qdiscs: Vec::new() }
     }
 
     fn read_qdiscs(&mut self, netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
@@ -76,10 +66,9 @@ impl<'a> UplinkEnd<'a> {
         let root = qdisc::classify_root_qdisc_ownership(&self.qdiscs, self.index);
         let description = match desired {
             Some(limit) if limit.is_on_link(&self.qdiscs, self.index) => return None,
-            Some(limit) => format!(
-                "`{name}` lacks the rate limit of {}",
-                BytesPerSecond(limit.tbf.rate)
-            ),
+            Some(limit) => {
+                format!("`{name}` lacks the rate limit of {}", BytesPerSecond(limit.tbf.rate))
+            }
             None if root.netpipe_shaping().is_empty() => return None,
             None => format!("no record requires the rate limit of `{name}`"),
         };

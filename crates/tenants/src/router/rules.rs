@@ -99,10 +99,7 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
         }
     }
 
-    NftTable {
-        sets,
-        ..build_table(ROUTER_TABLE, store, chains)
-    }
+    NftTable { sets, ..build_table(ROUTER_TABLE, store, chains) }
 }
 
 fn from_uplink() -> NftExpr {
@@ -141,10 +138,7 @@ fn build_helper_rules(helpers: &[ConntrackHelper], link_match: &NftExpr) -> Vec<
 fn build_dnat_rules(helpers: &[ConntrackHelper]) -> Vec<NftRule> {
     let mut rules = build_helper_rules(helpers, &from_uplink());
     for family in IpFamily::ALL {
-        let map = DnatPortMapKind {
-            family,
-            by_address: false,
-        };
+        let map = DnatPortMapKind { family, by_address: false };
         rules.push(rule!("published ports" => from_uplink(), map.dnat_expr()));
     }
     rules
@@ -157,9 +151,7 @@ fn build_forward_rules(
 ) -> Vec<NftRule> {
     let mut rules = Vec::new();
     if let Some(overlay) = inputs.overlay {
-        rules.extend(underlay_firewall::desired::build_tenant_encap_drop_rule(
-            overlay,
-        ));
+        rules.extend(underlay_firewall::desired::build_tenant_encap_drop_rule(overlay));
         rules.extend(reused_ip_jumps);
     }
 

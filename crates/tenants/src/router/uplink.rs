@@ -24,10 +24,8 @@ pub(super) fn plan_uplink_changes(
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = Vec::new();
     if !host_end.steps.is_empty() {
-        changes.push(PlannedChange::new(
-            "its uplink to the host is missing".into(),
-            host_end.steps,
-        ));
+        changes
+            .push(PlannedChange::new("its uplink to the host is missing".into(), host_end.steps));
     }
     changes.extend(rate_limits);
 
@@ -45,10 +43,7 @@ pub(super) fn plan_uplink_changes(
     let actual = UplinkState::read(host, router, &link, &name)?;
     changes.extend(plan_ipv6_forwarding_reset(router, &name));
     for missing in router.outside.difference(&actual.objects) {
-        changes.push(PlannedChange::for_missing_object(
-            &HostOrRouterNetns::Host,
-            missing,
-        ));
+        changes.push(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, missing));
     }
     changes.extend(plan_surplus_deletion(&router.outside, &actual.deletable));
     Ok(changes)
@@ -136,22 +131,14 @@ fn plan_surplus_deletion(
     desired: &BTreeSet<NetnsConfigObject>,
     deletable: &BTreeSet<NetnsConfigObject>,
 ) -> Vec<PlannedChange> {
-    let replaced_keys = BTreeSet::from_iter(
-        desired
-            .iter()
-            .filter_map(NetnsConfigObject::replacement_key),
-    );
+    let replaced_keys =
+        BTreeSet::from_iter(desired.iter().filter_map(NetnsConfigObject::replacement_key));
 
     let mut changes = Vec::new();
     for object in deletable.difference(desired) {
-        let is_replaced = object
-            .replacement_key()
-            .is_some_and(|key| replaced_keys.contains(&key));
+        let is_replaced = object.replacement_key().is_some_and(|key| replaced_keys.contains(&key));
         if !is_replaced {
-            changes.push(PlannedChange::for_extra_object(
-                &HostOrRouterNetns::Host,
-                object,
-            ));
+            changes.push(PlannedChange::for_extra_object(&HostOrRouterNetns::Host, object));
         }
     }
     changes

@@ -32,10 +32,7 @@ pub(crate) fn plan_veth_pair(
 ) -> Result<HostVethEndPlan> {
     let name = &pair.outside;
     let existing = links::find(host, name)?;
-    let router_end = router_state
-        .links
-        .values()
-        .find(|link| link.name == pair.inside.as_str());
+    let router_end = router_state.links.values().find(|link| link.name == pair.inside.as_str());
     let set_mark = Step::new_set_owner_mark(NetnsSide::Host, name, router.mark.clone());
 
     let mut steps = Vec::new();
@@ -47,10 +44,7 @@ pub(crate) fn plan_veth_pair(
             if link.alias.as_ref() != Some(&router.mark) {
                 steps.push(set_mark);
             }
-            return Ok(HostVethEndPlan {
-                link: Some(link),
-                steps,
-            });
+            return Ok(HostVethEndPlan { link: Some(link), steps });
         }
 
         // A host link has the wanted name but is not connected to this router. Delete it if it
@@ -65,10 +59,7 @@ pub(crate) fn plan_veth_pair(
             return Err(Error::conflict(format!(
                 "the host has a link `{name}` that does not belong to this state directory"
             ))
-            .with_hint(format!(
-                "if nothing needs it: {}",
-                command!("ip link del", name)
-            )));
+            .with_hint(format!("if nothing needs it: {}", command!("ip link del", name))));
         }
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
@@ -86,9 +77,7 @@ pub(crate) fn plan_veth_pair(
         mac: pair.outside_mac,
         mtu,
     };
-    steps.extend([
-        HostOrRouterNetns::Router(router.netns.clone()).wrap_step(create_pair),
-        set_mark,
-    ]);
+    steps
+        .extend([HostOrRouterNetns::Router(router.netns.clone()).wrap_step(create_pair), set_mark]);
     Ok(HostVethEndPlan { link: None, steps })
 }

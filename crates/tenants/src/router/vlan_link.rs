@@ -45,15 +45,9 @@ pub(crate) fn plan_bridge_setup(
     name: &IfName,
     planned_bridges: &mut AlreadyPlannedBridges,
 ) -> Result<(AttachPoint, Vec<Step>)> {
-    let kind = if ovs_bridge::name_refers_to_ovs(ctx, name)? {
-        LinkKind::Ovs
-    } else {
-        LinkKind::Bridge
-    };
-    let spec = LinkSpec {
-        kind: Some(kind),
-        name: name.clone(),
-    };
+    let kind =
+        if ovs_bridge::name_refers_to_ovs(ctx, name)? { LinkKind::Ovs } else { LinkKind::Bridge };
+    let spec = LinkSpec { kind: Some(kind), name: name.clone() };
     // `None` means that there is no earlier lookup of the link to reuse.
     let attach_point =
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
@@ -168,19 +162,9 @@ fn plan_vlan_link_steps(
 
     if let AttachPoint::Ovs(switch) = &attach_point {
         steps.extend(host_end.steps);
-        steps.extend(add_veth_to_ovs_vlan_steps(
-            ctx,
-            router,
-            vlan_link,
-            switch,
-            *is_new_pair,
-        )?);
+        steps.extend(add_veth_to_ovs_vlan_steps(ctx, router, vlan_link, switch, *is_new_pair)?);
     } else {
-        steps.extend(prepare_linux_bridge_steps(
-            host,
-            &vlan_link.bridge,
-            &attach_point,
-        )?);
+        steps.extend(prepare_linux_bridge_steps(host, &vlan_link.bridge, &attach_point)?);
         let port_steps = linux_bridge_port_steps(
             host,
             vlan_link,
@@ -192,30 +176,11 @@ fn plan_vlan_link_steps(
         steps.extend(port_steps.after_creation);
     }
 
-    let changes_port = |step: &Step| {
-        !matches!(
-            step,
-            Step::AddRules(_) | Step::SetMtu { .. } | Step::Router(..)
-        )
-    };
-    let settled_port = host_end
-        .link
-        .as_ref()
-        .filter(|_| !steps.iter().any(changes_port));
-    steps.extend(gateway_pin::plan_pin_step(
-        ctx,
-        host,
-        vlan_link,
-        &attach_point,
-        settled_port,
-    )?);
-    steps.extend(gateway_pin::plan_mac_steps(
-        ctx,
-        router,
-        router_state,
-        vlan_link,
-        *is_new_pair,
-    ));
+    let changes_port =
+        |step: &Step| !matches!(step, Step::AddRules(_) | Step::SetMtu { .. } | Step::Router(..));
+    let settled_port = host_end.link.as_ref().filter(|_| !steps.iter().any(changes_port));
+    steps.extend(gateway_pin::plan_pin_step(ctx, host, vlan_link, &attach_point, settled_port)?);
+    steps.extend(gateway_pin::plan_mac_steps(ctx, router, router_state, vlan_link, *is_new_pair));
 
     // Bring the link up last, so that no frame passes while the port is in another VLAN.
     if host_end.link.is_none_or(|link| !link.up) {
@@ -243,9 +208,9 @@ fn plan_fitting_veth_pair(
     let bridge_mtu = attach_point.host_link().map(|link| link.mtu);
     let may_need_other_mtu = inside_mtu != vlan_link.mtu.map(|mtu| mtu.0).or(bridge_mtu);
     let limits = match &port {
-        Some(_) if may_need_other_mtu && bridge_mtu.is_some() => Some(
-            mtu_limits::read_for_recreated_link(ctx, host, attach_point)?,
-        ),
+        Some(_) if may_need_other_mtu && bridge_mtu.is_some() => {
+            Some(mtu_limits::read_for_recreated_link(ctx, host, attach_point)?)
+        }
         Some(port) => mtu_refit::read_limits_if_port_may_resize(ctx, host, attach_point, port)?,
         None => Some(mtu_limits::read_for_new_link(ctx, host, attach_point)?),
     };
@@ -256,12 +221,9 @@ fn plan_fitting_veth_pair(
     let mtus = limits.router_link_mtus(vlan_link.mtu);
     match port {
         Some(port) if port.mtu == mtus.port && inside_mtu == Some(mtus.link) => return Ok(plan),
-        Some(port) => plan.steps.push(Step::new_set_mtu(
-            NetnsSide::Host,
-            &pair.outside,
-            mtus.port,
-            port.mtu,
-        )),
+        Some(port) => {
+            plan.steps.push(Step::new_set_mtu(NetnsSide::Host, &pair.outside, mtus.port, port.mtu))
+        }
         None => {
             plan = veth_pair::plan_veth_pair(host, router, router_state, pair, mtus.port)?;
             if mtus.link == mtus.port {
@@ -270,8 +232,7 @@ fn plan_fitting_veth_pair(
         }
     }
     let inside_mtu = RouterStep::Add(NetnsConfigObject::Mtu(pair.inside.clone(), mtus.link));
-    plan.steps
-        .push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(inside_mtu));
+    plan.steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(inside_mtu));
     Ok(plan)
 }
 
@@ -333,9 +294,7 @@ fn linux_bridge_port_steps(
     {
         let current_vlans = bridge_vlan::get_port_vlans(host, host_end.index)
             .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?;
-        steps
-            .after_creation
-            .extend(set_access_vlan_step(vlan_link, current_vlans));
+        steps.after_creation.extend(set_access_vlan_step(vlan_link, current_vlans));
         return Ok(steps);
     }
 
@@ -348,18 +307,11 @@ fn linux_bridge_port_steps(
     });
     let default_vlan = bridge_link.map_or(VlanId::new(1), |link| link.default_pvid);
     let initial_vlans = PortVlans::from_default_pvid(default_vlan);
-    steps
-        .after_creation
-        .extend(set_access_vlan_step(vlan_link, initial_vlans));
+    steps.after_creation.extend(set_access_vlan_step(vlan_link, initial_vlans));
 
     // Keep the link down while it joins the bridge, because a new port starts in the default VLAN.
     if host_end.is_some_and(|host_end| host_end.up) {
-        let set_up = |up| {
-            Step::Lan(HostIpConfigStep::SetAdmin {
-                name: port.clone(),
-                up,
-            })
-        };
+        let set_up = |up| Step::Lan(HostIpConfigStep::SetAdmin { name: port.clone(), up });
         steps.before_creation.push(set_up(false));
         steps.after_creation.push(set_up(true));
     }
@@ -420,10 +372,7 @@ fn add_veth_to_ovs_vlan_steps(
         protected: false,
         mark: router.mark.clone(),
     };
-    steps.push(Step::Ovs(OvsStep::AddPort {
-        db: switch.db.clone(),
-        port,
-    }));
+    steps.push(Step::Ovs(OvsStep::AddPort { db: switch.db.clone(), port }));
     Ok(steps)
 }
 
@@ -461,11 +410,7 @@ pub(crate) fn plan_gateway_announcements(
             let Some(old) = router_state.link_by_name(old) else {
                 continue;
             };
-            let moves = |ip| {
-                router
-                    .inside
-                    .contains(&NetnsConfigObject::Address(new.clone(), ip))
-            };
+            let moves = |ip| router.inside.contains(&NetnsConfigObject::Address(new.clone(), ip));
             let addresses = router_state.addresses.iter();
             let moved = addresses.filter(|address| address.link == old.index && moves(address.ip));
             let moved = Vec::from_iter(moved.map(|address| address.ip.ip()));
@@ -501,10 +446,7 @@ pub(crate) fn list_bridges_losing_port(
     changes: &[PlannedChange],
 ) -> Result<BTreeSet<IfName>> {
     let mut bridges = BTreeSet::new();
-    for step in changes
-        .iter()
-        .flat_map(|change| change.steps.iter().flatten())
-    {
+    for step in changes.iter().flat_map(|change| change.steps.iter().flatten()) {
         if let Step::Router(_, step) = step
             && let RouterStep::DelPort(name) = &**step
             && names::is_vlan_link_ifname(name.as_str())

@@ -44,9 +44,7 @@ impl CreatedServiceIds {
         if let Err(error) =
             remove_unused_services(&ctx.to_uninterruptible(), |id| self.0.contains(id), &[])
         {
-            ctx.warn(format!(
-                "a new service without backends is left for `netpipe gc`: {error}"
-            ));
+            ctx.warn(format!("a new service without backends is left for `netpipe gc`: {error}"));
         }
     }
 }
@@ -64,10 +62,7 @@ pub fn ensure_backend_services(
     let mut created = CreatedServiceIds::default();
     // A service without addresses is one that the attachment is just joining, so check that it can
     // be a backend at all.
-    if record
-        .services()
-        .any(|service| service.addresses.is_empty())
-    {
+    if record.services().any(|service| service.addresses.is_empty()) {
         if record.is_host_target() {
             return Err(Error::usage("the host cannot be a backend of a service")
                 .with_hint("give the service to a container"));
@@ -91,10 +86,7 @@ pub fn ensure_backend_services(
     }
 
     // Copy the addresses into the record only now that every service has them.
-    let services = record
-        .backend
-        .iter_mut()
-        .flat_map(|backend| &mut backend.services);
+    let services = record.backend.iter_mut().flat_map(|backend| &mut backend.services);
     for (service, addresses) in services.zip(service_addresses) {
         service.addresses = addresses;
     }
@@ -240,9 +232,9 @@ pub fn check_network_allows_backends(
     // A service is balanced in the tenant's router, so the network's traffic must pass through that
     // router.
     let reason = match network {
-        Some((name, spec)) => spec
-            .router_bypass_reason()
-            .map(|reason| format!("network `{name}` {reason}")),
+        Some((name, spec)) => {
+            spec.router_bypass_reason().map(|reason| format!("network `{name}` {reason}"))
+        }
         None => Some("this link belongs to no tenant".into()),
     };
     if let Some(reason) = reason {
@@ -332,14 +324,9 @@ fn choose_service_addresses(
 ) -> Result<ServiceRecord> {
     let registry = ctx.registry()?;
     let choose_in_subnet = |subnet: IpNetwork| {
-        let network = NetworkSpec {
-            subnets: vec![subnet],
-            ..spec.clone()
-        };
-        let pool = AddressPool {
-            from_top: true,
-            ..AddressPool::new(network_name, &network, taken_ips)
-        };
+        let network = NetworkSpec { subnets: vec![subnet], ..spec.clone() };
+        let pool =
+            AddressPool { from_top: true, ..AddressPool::new(network_name, &network, taken_ips) };
         pool.find_free_addresses(&registry, lost_races)
     };
 
@@ -353,11 +340,7 @@ fn choose_service_addresses(
             })?;
         addresses.extend(chosen.iter().map(IpNetwork::ip));
     }
-    Ok(ServiceRecord {
-        version: RECORD_VERSION,
-        network: network_name.clone(),
-        addresses,
-    })
+    Ok(ServiceRecord { version: RECORD_VERSION, network: network_name.clone(), addresses })
 }
 
 /// Returns the result of `choose` for the first of `subnets` that is not full, or else for the last.
@@ -379,9 +362,7 @@ fn choose_in_first_subnet_with_room(
 }
 
 fn is_full<T>(choice: &Result<T>) -> bool {
-    choice
-        .as_ref()
-        .is_err_and(|error| error.kind() == ErrorKind::Conflict)
+    choice.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict)
 }
 
 /// Runs `choose`. If it fails because the network is full, removes the network's unused services,
@@ -434,10 +415,7 @@ fn list_unused_services(ctx: &Context, network: &NetworkName) -> Result<Vec<Serv
     }
 
     let backends = registry.backends_by_service()?;
-    Ok(services
-        .into_keys()
-        .filter(|id| backends.for_service(id).is_empty())
-        .collect())
+    Ok(services.into_keys().filter(|id| backends.for_service(id).is_empty()).collect())
 }
 
 /// Removes the services that `is_selected` accepts and that have no backends other than

@@ -29,12 +29,7 @@ pub(crate) fn plan_service_changes(
     router: &RouterSnapshot<'_>,
     full_comparison: bool,
 ) -> Result<Vec<PlannedChange>> {
-    let RouterSnapshot {
-        netns,
-        router_state,
-        routed_attachments,
-        ..
-    } = *router;
+    let RouterSnapshot { netns, router_state, routed_attachments, .. } = *router;
     // `netns` is `None` for a router that does not exist yet, which needs the whole comparison in
     // any case.
     let may_skip_comparison = !full_comparison && netns.is_some();
@@ -71,9 +66,8 @@ pub fn vips_have_routes_and_backends_veths(
     // the map that counts each frontend's backends. The dummy address only selects the map's IP
     // family.
     let (count_map, _) = Frontend::Address(Ipv4Addr::UNSPECIFIED.into()).backend_count_key();
-    let counts = table
-        .read_set_elements(&count_map)
-        .or_fail_with(SERVICES_TABLE.read_error_message())?;
+    let counts =
+        table.read_set_elements(&count_map).or_fail_with(SERVICES_TABLE.read_error_message())?;
     let frontends = BackendsByFrontend::from_set_elements(&BTreeSet::from_iter(counts));
     Ok(frontends.service_address_routes() == table::existing_service_routes(router_state))
 }
@@ -86,10 +80,7 @@ fn has_backend_without_port(
 ) -> Result<bool> {
     let router_links = netns_diff::link_names_matching(router_state, |_| true);
     for record in attachments {
-        let has_port = record
-            .router_port
-            .as_ref()
-            .is_some_and(|port| router_links.contains(port));
+        let has_port = record.router_port.as_ref().is_some_and(|port| router_links.contains(port));
         if record.backend.is_none() || has_port {
             continue;
         }
@@ -98,9 +89,8 @@ fn has_backend_without_port(
         // is in the *hairpin* set, which holds the addresses of all active local backends.
         for address in &record.addresses {
             let (set, key) = hairpin_set_and_key(address.ip());
-            let element = table
-                .get_element(&set, &key)
-                .or_fail_with(SERVICES_TABLE.read_error_message())?;
+            let element =
+                table.get_element(&set, &key).or_fail_with(SERVICES_TABLE.read_error_message())?;
             if element.is_some() {
                 return Ok(true);
             }
@@ -114,10 +104,7 @@ fn tenant_has_no_services(ctx: &Context, router: &RouterSnapshot<'_>) -> Result<
     let kv = ctx.records.kv()?;
     // Nothing is proven while the store is unreachable, or if this host shows traces of a service:
     // a backend, or a route to a service address.
-    let has_backends = router
-        .routed_attachments
-        .iter()
-        .any(|record| record.backend.is_some());
+    let has_backends = router.routed_attachments.iter().any(|record| record.backend.is_some());
     let has_service_routes = !table::existing_service_routes(router.router_state).is_empty();
     if ctx.records.is_offline() || has_backends || has_service_routes {
         return Ok(false);
@@ -211,12 +198,7 @@ fn plan_tenant_nft_table_and_routes(
 
     let netns_name = names::router_netns_name(router.tenant, store);
     let existing_routes = table::existing_service_routes(router.router_state);
-    Ok(table::plan_table_and_route_changes(
-        change,
-        netns_name,
-        &existing_routes,
-        &desired_routes,
-    ))
+    Ok(table::plan_table_and_route_changes(change, netns_name, &existing_routes, &desired_routes))
 }
 
 fn get_or_read_mesh<'c>(

@@ -36,9 +36,7 @@ pub(crate) fn sync_services_of_local_attachments(
 ) -> Result<bool> {
     let mut changed = false;
     for (tenant, tenant_records) in group_attachments_by_tenant(records) {
-        let has_ports = tenant_records
-            .iter()
-            .any(|record| attachment_has_non_fabric_ports(record));
+        let has_ports = tenant_records.iter().any(|record| attachment_has_non_fabric_ports(record));
         let has_backend = tenant_records.iter().any(|record| record.backend.is_some());
         // A container that is no backend can still matter. Each published port has a port number on
         // the router's uplink, and this container's ports may change the numbers that the backends'
@@ -63,11 +61,7 @@ pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Resu
     }
 
     // A copy that is marked as detaching counts as removed, whatever the store still says.
-    let leaving = AttachmentRecord {
-        detaching: true,
-        replaces: None,
-        ..record.clone()
-    };
+    let leaving = AttachmentRecord { detaching: true, replaces: None, ..record.clone() };
     sync_services_of_local_attachments(ctx, &[&leaving])
 }
 
@@ -159,11 +153,7 @@ impl PartialTableReader {
         };
 
         let snapshot = NftTableSnapshot::default();
-        let mut reader = Self {
-            router,
-            table,
-            snapshot,
-        };
+        let mut reader = Self { router, table, snapshot };
 
         // The reader's snapshot keeps what `read_desired` has read, and so shows the frontends
         // before the edit.
@@ -210,17 +200,13 @@ impl PartialTableReader {
                 self.snapshot.elements.insert(backend_element);
             }
         }
-        Ok(BackendsByFrontend::from_set_elements(
-            &self.snapshot.elements,
-        ))
+        Ok(BackendsByFrontend::from_set_elements(&self.snapshot.elements))
     }
 
     /// Reads the maps of all host ports that this host's backends share.
     fn read_shared_port_maps(&mut self) -> KernelResult<()> {
         for set in services::desired::nft_maps_for_replica_host_ports() {
-            self.snapshot
-                .elements
-                .extend(self.table.read_set_elements(&set)?);
+            self.snapshot.elements.extend(self.table.read_set_elements(&set)?);
         }
         Ok(())
     }
@@ -363,17 +349,13 @@ fn desired_attachment_frontends(
     // Read the frontends of both versions of each attachment, the caller's and the store's: an
     // attachment may have left one service and joined another.
     let all_versions = Vec::from_iter(changed_records.iter().copied().chain(&stored_records));
-    let has_host_ports = all_versions
-        .iter()
-        .any(|record| attachment_has_non_fabric_ports(record));
+    let has_host_ports = all_versions.iter().any(|record| attachment_has_non_fabric_ports(record));
     let mut frontends = read_frontends_of_attachments(reader, &all_versions, has_host_ports)
         .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
     let is_host_drained = is_this_host_drained(ctx)?;
     let owners = BTreeSet::from_iter(
-        all_versions
-            .iter()
-            .map(|record| BackendOwnerHash::for_local_attachment(record)),
+        all_versions.iter().map(|record| BackendOwnerHash::for_local_attachment(record)),
     );
     frontends.remove_backends_if(|owner| owners.contains(&owner));
     let stays_in_tenant = |record: &&AttachmentRecord| {
@@ -408,11 +390,8 @@ fn read_frontends_of_attachments(
     if has_host_ports {
         reader.read_shared_port_maps()?;
     }
-    let backends = Vec::from_iter(
-        records
-            .iter()
-            .filter_map(|record| MeshBackend::from_record(record)),
-    );
+    let backends =
+        Vec::from_iter(records.iter().filter_map(|record| MeshBackend::from_record(record)));
     reader.read_frontends(backends.iter().flat_map(MeshBackend::frontends))
 }
 
@@ -420,9 +399,7 @@ fn is_marked_as_detaching(
     record: &AttachmentRecord,
     changed_records: &[&AttachmentRecord],
 ) -> bool {
-    changed_records
-        .iter()
-        .any(|changed| changed.detaching && changed.owner == record.owner)
+    changed_records.iter().any(|changed| changed.detaching && changed.owner == record.owner)
 }
 
 /// Replaces all frontends of shared ports with those of `publishers`, which are all of the host's
@@ -459,9 +436,7 @@ fn is_backend_in_table(
 
     let (set, key) = hairpin_set_and_key(address.ip());
     let element = table.get_element(&set, &key);
-    Ok(element
-        .or_fail_with(SERVICES_TABLE.read_error_message())?
-        .is_some())
+    Ok(element.or_fail_with(SERVICES_TABLE.read_error_message())?.is_some())
 }
 
 /// Applies `changes` to `frontends`. Adds no backend of a host that is drained or unreachable.

@@ -59,24 +59,15 @@ pub(super) fn add_to_shared_port_frontends(
     backends: &BackendsWithEligibility<'_>,
 ) {
     let serving = backends.iter().filter(|(_, is_eligible)| *is_eligible);
-    let owner_hashes = BTreeMap::from_iter(serving.map(|(record, _)| {
-        (
-            &record.owner,
-            BackendOwnerHash::for_local_attachment(record),
-        )
-    }));
-    let shared = tenant
-        .managed_networks
-        .build_port_forwards(published)
-        .backends
-        .remove(tenant.name);
+    let owner_hashes = BTreeMap::from_iter(
+        serving.map(|(record, _)| (&record.owner, BackendOwnerHash::for_local_attachment(record))),
+    );
+    let shared =
+        tenant.managed_networks.build_port_forwards(published).backends.remove(tenant.name);
 
     for (owner, forward) in shared.unwrap_or_default() {
-        let frontend = Frontend::Port(
-            IpFamily::from_ip(forward.to.ip()),
-            forward.transport,
-            forward.port,
-        );
+        let frontend =
+            Frontend::Port(IpFamily::from_ip(forward.to.ip()), forward.transport, forward.port);
         frontends.add_frontend(frontend);
         if let Some(owner_hash) = owner_hashes.get(&owner) {
             frontends.add_backend(*owner_hash, [(frontend, forward.to)]);

@@ -32,10 +32,7 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
 pub(crate) fn existing_service_routes(
     router_state: &RouterNetlinkDump,
 ) -> BTreeSet<NetnsConfigObject> {
-    let Some(index) = router_state
-        .link_by_name(&names::lo_ifname())
-        .map(|link| link.index)
-    else {
+    let Some(index) = router_state.link_by_name(&names::lo_ifname()).map(|link| link.index) else {
         return BTreeSet::new();
     };
 
@@ -60,19 +57,12 @@ pub(super) fn plan_table_and_route_changes(
 ) -> Vec<PlannedChange> {
     let netns = HostOrRouterNetns::Router(router);
     let is_explained = change.is_some();
-    let deletions = before
-        .difference(after)
-        .map(|route| PlannedChange::for_extra_object(&netns, route));
-    let additions = after
-        .difference(before)
-        .map(|route| PlannedChange::for_missing_object(&netns, route));
-    let additions = additions.map(|addition| {
-        if is_explained {
-            addition.without_description()
-        } else {
-            addition
-        }
-    });
+    let deletions =
+        before.difference(after).map(|route| PlannedChange::for_extra_object(&netns, route));
+    let additions =
+        after.difference(before).map(|route| PlannedChange::for_missing_object(&netns, route));
+    let additions = additions
+        .map(|addition| if is_explained { addition.without_description() } else { addition });
     deletions.chain(change).chain(additions).collect()
 }
 
@@ -90,10 +80,6 @@ pub fn read_active_backends(
         .read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?))
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .unwrap_or_default();
-    let frontends = BackendsByFrontend::from_set_elements(&snapshot.elements)
-        .0
-        .into_iter();
-    Ok(frontends
-        .map(|(frontend, backends)| (frontend, backends.into_keys().collect()))
-        .collect())
+    let frontends = BackendsByFrontend::from_set_elements(&snapshot.elements).0.into_iter();
+    Ok(frontends.map(|(frontend, backends)| (frontend, backends.into_keys().collect())).collect())
 }

@@ -33,22 +33,13 @@ pub(crate) fn plan_host_table_change(
     let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, with_elements)?;
     let store = ctx.store_id()?;
     let owner = table_owner_comment(store);
-    if existing
-        .as_ref()
-        .is_some_and(|table| table.has_other_owner(&owner))
-    {
+    if existing.as_ref().is_some_and(|table| table.has_other_owner(&owner)) {
         // The error reads "another state directory VERB the nftables table".
         let verb = "of this host is in a fabric, and has";
-        return Err(nft_diff::table_owned_by_other_store_error(
-            UNDERLAY_FIREWALL_TABLE,
-            verb,
-        ));
+        return Err(nft_diff::table_owned_by_other_store_error(UNDERLAY_FIREWALL_TABLE, verb));
     }
 
-    let store_ports = [
-        membership.fabric.client_port(),
-        membership.fabric.peer_port(),
-    ];
+    let store_ports = [membership.fabric.client_port(), membership.fabric.peer_port()];
     let control_plane = ControlPlanePortsAndLanLinks {
         control_port: membership.fabric.control_port,
         store_ports: membership.etcd.is_none().then_some(store_ports),
@@ -63,12 +54,7 @@ pub(crate) fn plan_host_table_change(
         store,
     );
     let translated_subnets = Vec::new();
-    Ok(nft_diff::plan_table_change(
-        &HostOrRouterNetns::Host,
-        existing,
-        table,
-        translated_subnets,
-    ))
+    Ok(nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, translated_subnets))
 }
 
 /// Plans the deletion of the host's fabric table, unless it belongs to another store.

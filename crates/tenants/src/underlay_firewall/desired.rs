@@ -95,11 +95,8 @@ pub fn build_host_nft_table(
     // Keep arriving tunnel packets out of conntrack, and send them to the reverse path check. That
     // check asks whether the route back to the sender leads through the link of arrival.
     let check_reverse_path = [NftExpr::NoTrack, Jump(anti_spoof_chain.name)];
-    let source_rules = Vec::from_iter(rule_for_tunnel_packets(
-        overlay,
-        "the way back",
-        &check_reverse_path,
-    ));
+    let source_rules =
+        Vec::from_iter(rule_for_tunnel_packets(overlay, "the way back", &check_reverse_path));
     // With WireGuard, which authenticates its senders itself, there is no rule for tunnel packets,
     // and the set of senders stays empty.
     let needs_sender_elements = !source_rules.is_empty();
@@ -110,12 +107,7 @@ pub fn build_host_nft_table(
 
     let chains = vec![
         base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source_rules),
-        base_chain(
-            "own",
-            NfHook::Output,
-            RAW_PRIORITY,
-            build_output_rules(overlay, control_plane),
-        ),
+        base_chain("own", NfHook::Output, RAW_PRIORITY, build_output_rules(overlay, control_plane)),
         base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
         base_chain(
             "forward",
@@ -191,18 +183,11 @@ fn build_drop_from_containers_chain() -> NftChain {
     let container_link_matches = by_name.into_iter().chain(by_kind);
     let drops =
         container_link_matches.map(|link_match| rule!(ANTI_SPOOF_RULE_COMMENT => link_match, Drop));
-    regular_chain(
-        "routed",
-        [build_lan_accept_rule()].into_iter().chain(drops).collect(),
-    )
+    regular_chain("routed", [build_lan_accept_rule()].into_iter().chain(drops).collect())
 }
 
 fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
-    NftSet::new(
-        NftSet::name_with_family_suffix(stem, family),
-        &[NftDataType::Address(family)],
-        &[],
-    )
+    NftSet::new(NftSet::name_with_family_suffix(stem, family), &[NftDataType::Address(family)], &[])
 }
 
 fn match_fabric_host_destination(family: IpFamily) -> NftExpr {
@@ -223,26 +208,15 @@ fn rule_for_tunnel_packets(
         FabricTransport::Wireguard => return None,
         FabricTransport::Vxlan => [
             NftExpr::Port(Udp, Destination, overlay.port?),
-            NftExpr::Bits(
-                VXLAN_VNI_OFFSET,
-                vec![FABRIC_VNI_MASK],
-                vec![names::VNI_HIGH_BYTE],
-            ),
+            NftExpr::Bits(VXLAN_VNI_OFFSET, vec![FABRIC_VNI_MASK], vec![names::VNI_HIGH_BYTE]),
         ],
         FabricTransport::Gre => [
             NftExpr::Protocol(libc::IPPROTO_GRE as u8),
-            NftExpr::Bits(
-                GRE_KEY_OFFSET,
-                vec![0xff; 4],
-                names::GRE_KEY.to_be_bytes().into(),
-            ),
+            NftExpr::Bits(GRE_KEY_OFFSET, vec![0xff; 4], names::GRE_KEY.to_be_bytes().into()),
         ],
     };
     let terms = [&tunnel_packet_matches, extra_terms].concat();
-    Some(NftRule {
-        description: comment,
-        terms,
-    })
+    Some(NftRule { description: comment, terms })
 }
 
 /// Builds a router's rule that drops VXLAN packets which the host's table has not verified, for
@@ -267,12 +241,7 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
 ) -> NftTable {
     let mut chains = Vec::new();
     if let Some(drop_unverified) = build_unverified_vxlan_drop_rule(overlay) {
-        chains.push(base_chain(
-            "source",
-            NfHook::Prerouting,
-            RAW_PRIORITY,
-            vec![drop_unverified],
-        ));
+        chains.push(base_chain("source", NfHook::Prerouting, RAW_PRIORITY, vec![drop_unverified]));
 
         // Mark outgoing frames as verified too. VXLAN turns an oversized frame into an ICMP error
         // that keeps the frame's mark (its skb priority) and appears to come from the tunnel.
@@ -287,10 +256,7 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
             vec![mark_outgoing],
         ));
     }
-    NftTable {
-        family: NftFamily::Bridge,
-        ..build_table(ROUTER_TABLE, store, chains)
-    }
+    NftTable { family: NftFamily::Bridge, ..build_table(ROUTER_TABLE, store, chains) }
 }
 
 /// Builds a router's rule that stops containers from sending the fabric's tunnel packets. It
@@ -306,11 +272,8 @@ fn build_output_rules(
 ) -> Vec<NftRule> {
     // Do not track tunnel packets, whose two directions have different ports anyway. NAT skips
     // untracked packets, so it never gives these packets the host's address.
-    let untracked = rule_for_tunnel_packets(
-        overlay,
-        "each direction has other ports",
-        &[NftExpr::NoTrack],
-    );
+    let untracked =
+        rule_for_tunnel_packets(overlay, "each direction has other ports", &[NftExpr::NoTrack]);
 
     // Drop tunnel packets that leave through a link other than the fabric's private link: while a
     // VPN has lost its routes, they would follow the default route.
@@ -432,15 +395,10 @@ fn build_tenant_to_peer_host_chain(
 /// as verified, and drop all other tunnel packets.
 fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders_set: &NftSet) -> Vec<NftRule> {
     let family = IpFamily::from_ip(overlay.local);
-    let from_fabric_host = NftExpr::In(
-        senders_set.name.clone(),
-        vec![SetKeyField::Address(family, Source)],
-    );
-    let accept_verified = [
-        from_fabric_host,
-        NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY),
-        Accept,
-    ];
+    let from_fabric_host =
+        NftExpr::In(senders_set.name.clone(), vec![SetKeyField::Address(family, Source)]);
+    let accept_verified =
+        [from_fabric_host, NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY), Accept];
     let rules = [
         rule_for_tunnel_packets(overlay, "hosts of the fabric", &accept_verified),
         // This rule exists for its conntrack expression, which makes the kernel reassemble

@@ -34,12 +34,8 @@ pub(super) fn apply_plans(
     progress: &dyn Fn(usize, usize),
 ) {
     let tasks = plans.iter().flat_map(|plan| &plan.tasks);
-    let attaching_tasks = tasks.filter(|task| {
-        matches!(
-            task.action,
-            AttachmentAction::New | AttachmentAction::Attach(_)
-        )
-    });
+    let attaching_tasks = tasks
+        .filter(|task| matches!(task.action, AttachmentAction::New | AttachmentAction::Attach(_)));
     let _shared_probes = SharedProbes::expect(ctx, attaching_tasks.map(|task| &task.request));
 
     let total = plans.iter().map(|plan| plan.tasks.len()).sum();
@@ -67,10 +63,8 @@ pub(super) fn apply_plans(
     for plan in batch_queue.into_iter().chain(unbatchable) {
         let task_count = plan.tasks.len();
         if note_pending_signal_in_report(ctx, report) {
-            let not_started = plan
-                .tasks
-                .into_iter()
-                .map(|task| (task.change, ChangeResult::NotStarted));
+            let not_started =
+                plan.tasks.into_iter().map(|task| (task.change, ChangeResult::NotStarted));
             report.changes.extend(not_started);
         } else {
             apply_target_plan(ctx, plan, options, report);
@@ -91,9 +85,7 @@ pub(super) fn adopt_guards_of_unchanged(ctx: &Context, plans: &mut Vec<TargetCha
         });
         if let Err(error) = result {
             let owner = &record.owner;
-            ctx.warn(format!(
-                "cannot record who has set the guards of {owner}: {error}"
-            ));
+            ctx.warn(format!("cannot record who has set the guards of {owner}: {error}"));
         }
     }
     plans.retain(|plan| !plan.tasks.is_empty());
@@ -139,10 +131,7 @@ fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
 /// Returns how many operations the plan's attachments need in a transaction of the store, which is
 /// limited to `MAX_TXN_OPS`.
 fn count_plan_txn_ops(plan: &TargetChangePlan) -> usize {
-    plan.tasks
-        .iter()
-        .map(|task| group::count_txn_ops(&task.request))
-        .sum()
+    plan.tasks.iter().map(|task| group::count_txn_ops(&task.request)).sum()
 }
 
 /// Removes and returns the next plans that fit into one transaction, and whose targets differ.
@@ -182,13 +171,7 @@ fn attach_batch(
     // plans get here, so every target has been resolved.
     let mut resolved_targets = Vec::new();
     let mut plans = Vec::new();
-    for TargetChangePlan {
-        resolved_target,
-        wait,
-        tasks,
-        ..
-    } in batch
-    {
+    for TargetChangePlan { resolved_target, wait, tasks, .. } in batch {
         resolved_targets.extend(resolved_target);
         plans.push(PlanWithoutTarget { wait, tasks });
     }
@@ -266,9 +249,7 @@ fn add_batch_results_to_report(
         match outcome {
             Ok(attach_outcomes) => {
                 for (change, outcome) in changes.zip(attach_outcomes) {
-                    report
-                        .changes
-                        .push((change, ChangeResult::Attached(Box::new(outcome))));
+                    report.changes.push((change, ChangeResult::Attached(Box::new(outcome))));
                 }
             }
             Err(error) => add_target_failure_to_report(changes, error, report),
@@ -298,9 +279,8 @@ fn add_target_failure_to_report(
 /// anything is changed.
 fn move_rejected_task_first(tasks: Vec<AttachmentTask>) -> VecDeque<AttachmentTask> {
     let mut tasks = VecDeque::from(tasks);
-    let rejected_index = tasks
-        .iter()
-        .position(|task| matches!(task.action, AttachmentAction::Rejected(_)));
+    let rejected_index =
+        tasks.iter().position(|task| matches!(task.action, AttachmentAction::Rejected(_)));
     if let Some(task) = rejected_index.and_then(|index| tasks.remove(index)) {
         tasks.push_front(task);
     }
@@ -319,10 +299,7 @@ fn apply_target_plan(
     let options = &ApplyOptions { wait, ..*options };
 
     if let Err(error) = plan.resolved_target {
-        let target = plan
-            .tasks
-            .first()
-            .map_or_default(|task| task.request.target.to_string());
+        let target = plan.tasks.first().map_or_default(|task| task.request.target.to_string());
         let error = error.with_prefix(&format!("cannot attach `{target}`"));
         let changes = plan.tasks.into_iter().map(|task| task.change);
         return add_target_failure_to_report(changes, error, report);
@@ -347,9 +324,7 @@ fn apply_target_plan(
                 for (change, _) in finished_changes {
                     report.changes.push((change, ChangeResult::RolledBack));
                 }
-                report
-                    .changes
-                    .push((task.change, ChangeResult::Failed(error)));
+                report.changes.push((task.change, ChangeResult::Failed(error)));
                 add_skipped_tasks_to_report(tasks, report);
                 return;
             }

@@ -40,11 +40,7 @@ pub(super) struct FileDecision {
 
 impl FileDecision {
     pub(super) fn without_reasons(action: AttachmentAction) -> Self {
-        Self {
-            action,
-            reasons: Vec::new(),
-            decision: None,
-        }
+        Self { action, reasons: Vec::new(), decision: None }
     }
 }
 
@@ -66,20 +62,14 @@ pub(super) fn decide_attachment_action(
         } else {
             "it belongs to an earlier container".into()
         };
-        let mode = if is_replaceable {
-            mode
-        } else {
-            ChangeMode::Extend
-        };
+        let mode = if is_replaceable { mode } else { ChangeMode::Extend };
         return Ok(FileDecision {
             reasons: vec![reason],
             ..FileDecision::without_reasons(AttachmentAction::Attach(mode))
         });
     }
 
-    let object = AttachmentObject {
-        record: record.clone(),
-    };
+    let object = AttachmentObject { record: record.clone() };
     let drift = compare_object_with_host(checker, &object)?;
     let networks = host_records.network_specs();
     let mut facts = AttachmentFacts::read(ctx, request, record, &networks);
@@ -126,11 +116,7 @@ pub(super) fn decide_attachment_action(
         AttachAction::Repair if can_repair => AttachmentAction::Repair,
         _ => AttachmentAction::Attach(mode),
     };
-    Ok(FileDecision {
-        action,
-        reasons,
-        decision: Some(decision),
-    })
+    Ok(FileDecision { action, reasons, decision: Some(decision) })
 }
 
 pub(super) fn choose_mode(
@@ -164,9 +150,7 @@ fn add_ownership_hints(error: Error, record: &AttachmentRecord) -> Error {
         Some(other) => format!("it belongs to the topology `{other}`"),
         None => "it does not belong to this topology".into(),
     };
-    error
-        .replace_hints(owner_hint)
-        .with_hint("pass --replace to change it, or another ifname")
+    error.replace_hints(owner_hint).with_hint("pass --replace to change it, or another ifname")
 }
 
 /// Returns whether the attachment will publish only the file's ports, so that another attachment

@@ -108,10 +108,7 @@ pub(super) fn has_guard_of_others(
     record: &AttachmentRecord,
 ) -> bool {
     let ctx = host_records.ctx;
-    if record
-        .guard_setters
-        .has_setter_besides(&ctx.origin.guard_setter())
-    {
+    if record.guard_setters.has_setter_besides(&ctx.origin.guard_setter()) {
         return true;
     }
 
@@ -167,15 +164,9 @@ fn blocks_other_attachment(
 ) -> bool {
     let mut freed_addresses = record.addresses.clone();
     freed_addresses.retain(|freed_address| {
-        request
-            .static_addresses()
-            .all(|address| address.ip != *freed_address)
+        request.static_addresses().all(|address| address.ip != *freed_address)
     });
-    let mut other_requests = host_records
-        .topology
-        .attachments
-        .iter()
-        .map(|item| &item.request);
+    let mut other_requests = host_records.topology.attachments.iter().map(|item| &item.request);
     other_requests.any(|other| needs_freed_address(other, request, &freed_addresses))
 }
 

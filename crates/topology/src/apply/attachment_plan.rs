@@ -100,21 +100,14 @@ fn plan_attachments_of_target(
 ) -> TargetChangePlan {
     let wait = longest_container_wait(items, host_records.options);
     let resolved_target = host_records.ctx.resolve_target(target, wait);
-    let requests: Vec<Result<AttachRequest>> = items
-        .iter()
-        .map(|item| build_request(host_records, item))
-        .collect();
+    let requests: Vec<Result<AttachRequest>> =
+        items.iter().map(|item| build_request(host_records, item)).collect();
 
     // The records are filed under the resolved target, which may be spelled differently from the
     // file's.
-    let canonical_target = resolved_target
-        .as_ref()
-        .map_or(target, |resolved_target| &resolved_target.target);
-    let records = host_records
-        .attachments
-        .get(canonical_target)
-        .cloned()
-        .unwrap_or_default();
+    let canonical_target =
+        resolved_target.as_ref().map_or(target, |resolved_target| &resolved_target.target);
+    let records = host_records.attachments.get(canonical_target).cloned().unwrap_or_default();
     let record_indexes = match_requests_to_records(host_records, &requests, &records);
 
     // Read the target's state from the kernel once, for all of its attachments.
@@ -143,12 +136,7 @@ fn plan_attachments_of_target(
     if let Ok(resolved_target) = &resolved_target {
         assign_ifnames_to_new_links(host_records, resolved_target, &records, &mut tasks);
     }
-    TargetChangePlan {
-        resolved_target,
-        wait,
-        tasks,
-        adoptions,
-    }
+    TargetChangePlan { resolved_target, wait, tasks, adoptions }
 }
 
 fn build_request(
@@ -268,23 +256,12 @@ fn build_attachment_task(
     record: Option<&AttachmentRecord>,
     file_decision: FileDecision,
 ) -> AttachmentTask {
-    let FileDecision {
-        action,
-        reasons,
-        decision,
-    } = file_decision;
+    let FileDecision { action, reasons, decision } = file_decision;
     let gives_up_ports = matches!(action, AttachmentAction::Attach(_))
         && decision.is_some()
         && record.is_some_and(|record| gives_up_ports(host_records, &request, record));
     let change = build_attachment_report_entry(&request, record, &action, reasons);
-    AttachmentTask {
-        request,
-        action,
-        record: record.cloned(),
-        decision,
-        gives_up_ports,
-        change,
-    }
+    AttachmentTask { request, action, record: record.cloned(), decision, gives_up_ports, change }
 }
 
 fn build_attachment_report_entry(
@@ -348,11 +325,7 @@ fn assign_ifnames_to_new_links(
         .map(|record| record.owner.ifname.clone())
         .chain(tasks.iter().filter_map(|task| task.request.ifname.clone()))
         .collect();
-    let veths = host_records
-        .veth_peers
-        .get(&resolved_target.target)
-        .into_iter()
-        .flatten();
+    let veths = host_records.veth_peers.get(&resolved_target.target).into_iter().flatten();
     used_names.extend(veths.map(|(name, _)| name.clone()));
 
     for task in tasks.iter_mut().filter(|task| is_nameless(task)) {

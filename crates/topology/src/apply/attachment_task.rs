@@ -38,10 +38,7 @@ pub(super) fn apply_one_attachment_change(
     }
 
     let outcome = run_task_action(ctx, task, options)?;
-    undos.extend(AttachmentUndo::list_for_outcome(
-        &outcome,
-        task.record.as_ref(),
-    ));
+    undos.extend(AttachmentUndo::list_for_outcome(&outcome, task.record.as_ref()));
     apply_traffic_shaping(ctx, task, outcome, undos)
 }
 
@@ -62,9 +59,9 @@ fn run_task_action(
         }
         (AttachmentAction::Repair, Some(record)) => repair_attachment(ctx, record),
         // The caller sets the shaping.
-        (AttachmentAction::Reshape | AttachmentAction::Unchanged, Some(record)) => Ok(
-            AttachOutcome::new(AttachChangeKind::Reshaped, record.clone()),
-        ),
+        (AttachmentAction::Reshape | AttachmentAction::Unchanged, Some(record)) => {
+            Ok(AttachOutcome::new(AttachChangeKind::Reshaped, record.clone()))
+        }
     }
 }
 
@@ -80,17 +77,11 @@ fn repair_attachment(ctx: &Context, old_record: &AttachmentRecord) -> Result<Att
     // Read the record again, because the repair may have changed it. If the container has restarted
     // and something else has taken the recorded interface name, the link now has a new name, and is
     // found by its MAC.
-    let records = ctx
-        .registry()?
-        .attachment_list_of_target(&old_record.owner.target)?
-        .records;
-    let by_name = records
-        .iter()
-        .rfind(|record| record.owner == old_record.owner);
+    let records = ctx.registry()?.attachment_list_of_target(&old_record.owner.target)?.records;
+    let by_name = records.iter().rfind(|record| record.owner == old_record.owner);
     let by_mac = records.iter().rfind(|record| record.mac == old_record.mac);
-    let record = by_name
-        .or(by_mac)
-        .ok_or_else(|| Error::failed("it was detached in the meantime"))?;
+    let record =
+        by_name.or(by_mac).ok_or_else(|| Error::failed("it was detached in the meantime"))?;
     Ok(AttachOutcome::new(change, record.clone()))
 }
 
@@ -104,10 +95,9 @@ fn apply_traffic_shaping(
 ) -> Result<AttachOutcome> {
     // A link that was just created already has the request's shaping. If a replacement changed the
     // old link in place, the shaping still has to be applied.
-    let has_new_link = matches!(
-        outcome.change,
-        AttachChangeKind::Attached | AttachChangeKind::Replaced
-    ) && outcome.changed_in_place.is_none();
+    let has_new_link =
+        matches!(outcome.change, AttachChangeKind::Attached | AttachChangeKind::Replaced)
+            && outcome.changed_in_place.is_none();
     if has_new_link {
         return Ok(outcome);
     }
@@ -120,11 +110,7 @@ fn apply_traffic_shaping(
     };
 
     // Undoing the shaping would make the file the setter of the old limit.
-    if task
-        .decision
-        .as_ref()
-        .is_some_and(|decision| decision.reshapes)
-    {
+    if task.decision.as_ref().is_some_and(|decision| decision.reshapes) {
         let setters = outcome.record.guard_setters.clone();
         undos.push(AttachmentUndo::Reassign(owner.clone(), setters));
     }
@@ -291,12 +277,8 @@ fn roll_back_added_addresses(
     // and leases marked as being added. Recovery then takes them away.
     let mut pending_record = after.clone();
     pending_record.state = RecordState::Pending;
-    pending_record.adding = after
-        .addresses
-        .iter()
-        .filter(|ip| !before.addresses.contains(ip))
-        .copied()
-        .collect();
+    pending_record.adding =
+        after.addresses.iter().filter(|ip| !before.addresses.contains(ip)).copied().collect();
     pending_record.leasing.adding = after
         .leasing
         .requested_kinds
@@ -316,11 +298,6 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
         return Err(Error::failed("its record no longer exists"));
     };
 
-    remove::roll_back_replacement(
-        ctx,
-        TargetPresence::Here(&resolved_target),
-        &current,
-        before,
-    )?;
+    remove::roll_back_replacement(ctx, TargetPresence::Here(&resolved_target), &current, before)?;
     attach::restore_torn_down_attachment(ctx, &resolved_target, before)
 }

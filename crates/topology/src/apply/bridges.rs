@@ -64,12 +64,8 @@ pub(super) fn plan_creation_or_change(
     if !item.addresses.is_empty() {
         description.push(format!("with {}", join_with_commas(&item.addresses)));
     }
-    let mut change = ResourceChange::new(
-        action,
-        ResourceKind::Bridge,
-        &item.name,
-        description.join(" "),
-    );
+    let mut change =
+        ResourceChange::new(action, ResourceKind::Bridge, &item.name, description.join(" "));
 
     let task = build_bridge_task(host_records, item);
     if let Ok(task) = &task {
@@ -80,16 +76,10 @@ pub(super) fn plan_creation_or_change(
         }
 
         change.reasons.clone_from(&task.repairs.reasons);
-        change.reasons.extend(
-            task.pruned_ports
-                .iter()
-                .map(|port| format!("it has the port `{}`", port.nic)),
-        );
-        change.reasons.extend(
-            task.exact_change
-                .iter()
-                .flat_map(|exact| exact.reasons.clone()),
-        );
+        change
+            .reasons
+            .extend(task.pruned_ports.iter().map(|port| format!("it has the port `{}`", port.nic)));
+        change.reasons.extend(task.exact_change.iter().flat_map(|exact| exact.reasons.clone()));
     }
     Some((change, task))
 }
@@ -102,10 +92,7 @@ fn build_bridge_task(
 ) -> Result<BridgeTask> {
     let ctx = host_records.ctx;
     let name = &item.name;
-    let record = host_records
-        .bridges
-        .iter()
-        .find(|record| record.name == *name);
+    let record = host_records.bridges.iter().find(|record| record.name == *name);
     if let Some(awaited) = ownership::find_wait_for_recorded_bridge(ctx, name)? {
         return Err(awaited.to_error());
     }
@@ -159,9 +146,7 @@ fn merge_without_pruning(
     record: Option<&BridgeRecord>,
 ) -> Result<Option<DesiredBridgeConfig>> {
     if let Some(recorded) = record.and_then(|record| record.config.as_ref()) {
-        named
-            .addresses
-            .retain(|ip| !recorded.addresses.contains(ip));
+        named.addresses.retain(|ip| !recorded.addresses.contains(ip));
         named.addresses = [&recorded.addresses[..], &named.addresses].concat();
         named.ports.retain(|port| !recorded.ports.contains(port));
         named.ports = [&recorded.ports[..], &named.ports].concat();
@@ -178,20 +163,12 @@ fn options_missing_from_record(
     recorded: &RecordedBridgeConfig,
     mut additions: DesiredBridgeConfig,
 ) -> Option<DesiredBridgeConfig> {
-    additions
-        .addresses
-        .retain(|ip| !recorded.addresses.contains(ip));
-    additions
-        .ports
-        .retain(|port| !recorded.ports.contains(port));
+    additions.addresses.retain(|ip| !recorded.addresses.contains(ip));
+    additions.ports.retain(|port| !recorded.ports.contains(port));
     additions.mtu.take_if(|mtu| recorded.mtu == Some(*mtu));
     additions.mac.take_if(|mac| recorded.mac == Some(*mac));
-    additions
-        .vlans
-        .take_if(|vlans| recorded.vlans == Some(*vlans));
-    additions
-        .datapath
-        .take_if(|kind| recorded.datapath == Some(*kind));
+    additions.vlans.take_if(|vlans| recorded.vlans == Some(*vlans));
+    additions.datapath.take_if(|kind| recorded.datapath == Some(*kind));
     if recorded.stp {
         additions.stp = false;
     }
@@ -291,12 +268,7 @@ fn split_off_deferred_addresses(
     }
 
     // Leave the MTU and MAC out of the deferred change: a tunnel may have lowered the MTU by then.
-    Some(DesiredBridgeConfig {
-        addresses: deferred,
-        mtu: None,
-        mac: None,
-        ..additions.clone()
-    })
+    Some(DesiredBridgeConfig { addresses: deferred, mtu: None, mac: None, ..additions.clone() })
 }
 
 /// Returns whether an attachment on the bridge has the address `ip` now, but will lose it when the
@@ -327,10 +299,7 @@ fn will_lose_ip(
         .map(|item| &item.request)
         .filter(|request| canonicalize_netns_path(&request.target) == record.owner.target)
         .collect();
-    if target_requests
-        .iter()
-        .any(|request| may_keep_ip(request, ip))
-    {
+    if target_requests.iter().any(|request| may_keep_ip(request, ip)) {
         return false;
     }
 
@@ -344,10 +313,7 @@ fn will_lose_ip(
 /// Returns whether a request could end up with `ip`: it names that address, or lets netpipe choose
 /// one, which may be the same.
 fn may_keep_ip(request: &AttachRequest, ip: IpAddr) -> bool {
-    request.wants_auto_address()
-        || request
-            .static_addresses()
-            .any(|address| address.ip.ip() == ip)
+    request.wants_auto_address() || request.static_addresses().any(|address| address.ip.ip() == ip)
 }
 
 fn list_vanished_ports(
@@ -497,11 +463,7 @@ fn bridge_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
         |nic: &IfName| command!("netpipe bridge port del", name, nic).to_string();
 
     let mut commands = Vec::new();
-    commands.extend(
-        task.pruned_ports
-            .iter()
-            .map(|port| port_del_command(&port.nic)),
-    );
+    commands.extend(task.pruned_ports.iter().map(|port| port_del_command(&port.nic)));
     if let Some(exact) = &task.exact_change {
         commands.extend(exact.commands.iter().cloned());
     } else if let Some(settings) = &task.settings {
@@ -590,8 +552,7 @@ fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
     for nic in &task.vanished_ports {
         port::delete(ctx, &task.name, nic)?;
     }
-    task.repairs
-        .repair_objects_of_kind(ctx, ObjectKind::Bridge)?;
+    task.repairs.repair_objects_of_kind(ctx, ObjectKind::Bridge)?;
     add_and_repair_nic_ports(ctx, task)
 }
 

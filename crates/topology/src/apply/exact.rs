@@ -10,11 +10,8 @@ use netpipe_context::Context;
 use netpipe_spec::topology::{BridgeItem, FilePosition, NetworkItem, TunnelItem};
 use netpipe_spec::{NetworkName, NetworkRequest, Topology, TunnelSpec};
 
-const EXACT_APPLY_OPTIONS: ApplyOptions = ApplyOptions {
-    prune: PruneMode::Settings,
-    replace: true,
-    wait: None,
-};
+const EXACT_APPLY_OPTIONS: ApplyOptions =
+    ApplyOptions { prune: PruneMode::Settings, replace: true, wait: None };
 
 #[derive(Debug)]
 pub struct ExactObjectRequest {
@@ -42,11 +39,7 @@ impl ExactObjectRequest {
             position: FilePosition::default(),
             name,
             // A partial request is validated once it is merged with the record.
-            request: if request.is_partial {
-                request
-            } else {
-                request.validated()?
-            },
+            request: if request.is_partial { request } else { request.validated()? },
         });
         Self::new(ctx, topology)
     }
@@ -59,10 +52,9 @@ impl ExactObjectRequest {
 
     pub fn for_tunnel(ctx: &Context, spec: TunnelSpec) -> Result<Self> {
         let mut topology = Topology::default();
-        topology.tunnels.push(TunnelItem {
-            position: FilePosition::default(),
-            spec: spec.validated()?,
-        });
+        topology
+            .tunnels
+            .push(TunnelItem { position: FilePosition::default(), spec: spec.validated()? });
         Self::new(ctx, topology)
     }
 
@@ -81,10 +73,7 @@ impl ExactObjectRequest {
         let Some((change, result)) = report.changes.pop() else {
             // An empty report may also mean that a signal interrupted the comparison.
             ctx.interrupt.fail_if_interrupted()?;
-            return Ok(ExactApplyOutcome {
-                action: None,
-                differences: Vec::new(),
-            });
+            return Ok(ExactApplyOutcome { action: None, differences: Vec::new() });
         };
 
         match result {
@@ -96,10 +85,7 @@ impl ExactObjectRequest {
             }
         }
 
-        Ok(ExactApplyOutcome {
-            action: Some(change.action),
-            differences: change.reasons,
-        })
+        Ok(ExactApplyOutcome { action: Some(change.action), differences: change.reasons })
     }
 
     pub fn dry_run(&self, ctx: &Context) -> Result<ExactDryRunReport> {

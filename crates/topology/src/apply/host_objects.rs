@@ -23,24 +23,14 @@ use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_host::{setup, vlan};
 
 /// The functions that plan the file's sections, in the order for a dry run.
-pub(super) const SECTION_PLANNERS: [SectionPlanner; 5] = [
-    plan_unmanaged_networks,
-    plan_bridges,
-    plan_vlans,
-    plan_tunnels,
-    plan_managed_networks,
-];
+pub(super) const SECTION_PLANNERS: [SectionPlanner; 5] =
+    [plan_unmanaged_networks, plan_bridges, plan_vlans, plan_tunnels, plan_managed_networks];
 
 /// The order in which an apply plans and applies the sections. A port's VLANs are recorded before
 /// the port joins its bridge, because it would otherwise start in the default VLAN and could form a
 /// loop.
-const APPLY_ORDER: [SectionPlanner; 5] = [
-    plan_unmanaged_networks,
-    plan_vlans,
-    plan_bridges,
-    plan_tunnels,
-    plan_managed_networks,
-];
+const APPLY_ORDER: [SectionPlanner; 5] =
+    [plan_unmanaged_networks, plan_vlans, plan_bridges, plan_tunnels, plan_managed_networks];
 
 type SectionPlanner = fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
 
@@ -56,11 +46,7 @@ struct DeferredChange {
 impl DeferredBridgeAddresses {
     /// Adds the deferred addresses. A failure turns the bridge's entry in `report` into a failure.
     pub fn add_to_bridges(self, ctx: &Context, report: &mut ApplyReport) {
-        for DeferredChange {
-            report_index,
-            config,
-        } in self.0
-        {
+        for DeferredChange { report_index, config } in self.0 {
             if let Err(error) = ctx.run_unless_interrupted(|| bridge::add(ctx, &config))
                 && let Some((_, result)) = report.changes.get_mut(report_index)
             {
@@ -115,9 +101,7 @@ pub(super) fn apply_network_and_link_sections(
             }
             // Routers and NAT follow the links' addresses, which is part of the links' change.
             let only_follows_links = change.kind == ResourceKind::Network
-                && outdated_networks
-                    .as_ref()
-                    .is_some_and(|names| !names.contains(&change.name));
+                && outdated_networks.as_ref().is_some_and(|names| !names.contains(&change.name));
 
             let result = match groups.run(ctx, &task, tasks.as_slice()) {
                 Some(result) => result,
@@ -132,10 +116,7 @@ pub(super) fn apply_network_and_link_sections(
             if result.is_ok()
                 && let Some(config) = deferred_addresses
             {
-                deferred.push(DeferredChange {
-                    report_index: report.changes.len(),
-                    config,
-                });
+                deferred.push(DeferredChange { report_index: report.changes.len(), config });
             }
             report.add_result(change, result);
         }
@@ -168,9 +149,8 @@ fn plan_networks(
     items.retain(|item| networks::is_applied_after_bridges(host_records, item) == after_bridges);
 
     let mut compared_objects = BTreeSet::new();
-    let planned = items
-        .iter()
-        .map(|item| networks::plan_network(host_records, item, &mut compared_objects));
+    let planned =
+        items.iter().map(|item| networks::plan_network(host_records, item, &mut compared_objects));
     collect_section_plan(host_records.ctx, planned, HostObjectTask::Network)
 }
 
@@ -206,10 +186,8 @@ fn collect_section_plan<T>(
     let total = planned.len();
     // An earlier change may have ended the snapshot. If the store fails, so does each item.
     let _snapshot = (total > 1).then(|| ctx.records.take_snapshot());
-    let tasks: Vec<_> = planned
-        .flatten()
-        .map(|(change, task)| (change, task.map(Box::new).map(to_task)))
-        .collect();
+    let tasks: Vec<_> =
+        planned.flatten().map(|(change, task)| (change, task.map(Box::new).map(to_task))).collect();
     let unchanged_count = total - tasks.len();
     (tasks, unchanged_count)
 }

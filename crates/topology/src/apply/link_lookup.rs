@@ -13,15 +13,8 @@ use netpipe_spec::{AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Topology,
 use netpipe_tenants::ipam::network;
 
 fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> {
-    let bridge = topology
-        .bridges
-        .iter()
-        .find(|bridge| bridge.name == *name)?;
-    Some(if bridge.ovs {
-        LinkKind::Ovs
-    } else {
-        LinkKind::Bridge
-    })
+    let bridge = topology.bridges.iter().find(|bridge| bridge.name == *name)?;
+    Some(if bridge.ovs { LinkKind::Ovs } else { LinkKind::Bridge })
 }
 
 /// Fails if the file's network has not been applied because of an earlier failure: either a network
@@ -75,10 +68,7 @@ fn bridge_or_router_of_declared_network(
     }
 
     if let Some(card) = &spec.parent {
-        return Ok(LinkSpec {
-            kind: Some(LinkKind::Macvlan),
-            name: card.clone(),
-        });
+        return Ok(LinkSpec { kind: Some(LinkKind::Macvlan), name: card.clone() });
     }
 
     let bridge = spec.bridge.clone().ok_or_else(|| {
@@ -90,10 +80,7 @@ fn bridge_or_router_of_declared_network(
         None if ovs_bridge::name_refers_to_ovs(host_records.ctx, &bridge)? => LinkKind::Ovs,
         None => LinkKind::Bridge,
     };
-    Ok(LinkSpec {
-        kind: Some(kind),
-        name: bridge,
-    })
+    Ok(LinkSpec { kind: Some(kind), name: bridge })
 }
 
 /// Converts a file's attachment into an attach request for this host. The file's networks and
@@ -130,10 +117,7 @@ fn resolve_item_link(
     let topology = host_records.topology;
 
     if let LinkArg::Network(name) = &item.link
-        && let Some(network) = topology
-            .networks
-            .iter()
-            .find(|network| network.name == *name)
+        && let Some(network) = topology.networks.iter().find(|network| network.name == *name)
     {
         let spec = &network.request.spec;
         return Ok(ItemLink {
@@ -144,9 +128,7 @@ fn resolve_item_link(
     }
 
     if let LinkArg::Link(link) = &item.link {
-        let kind = link
-            .kind
-            .or_else(|| declared_bridge_kind(topology, &link.name));
+        let kind = link.kind.or_else(|| declared_bridge_kind(topology, &link.name));
         let name = item.request.link.name.clone();
         return Ok(ItemLink {
             link: LinkSpec { kind, name },

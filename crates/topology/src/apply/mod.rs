@@ -216,13 +216,7 @@ impl ResourceChange {
         name: &dyn ToString,
         description: String,
     ) -> Self {
-        Self {
-            action,
-            kind,
-            name: name.to_string(),
-            what: description,
-            reasons: Vec::new(),
-        }
+        Self { action, kind, name: name.to_string(), what: description, reasons: Vec::new() }
     }
 }
 
@@ -288,10 +282,7 @@ impl ApplyReport {
     }
 
     pub fn count_matching(&self, predicate: impl Fn(&ChangeResult) -> bool) -> usize {
-        self.changes
-            .iter()
-            .filter(|(_, result)| predicate(result))
-            .count()
+        self.changes.iter().filter(|(_, result)| predicate(result)).count()
     }
 }
 

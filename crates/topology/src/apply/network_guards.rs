@@ -22,10 +22,9 @@ pub(super) fn keep_omitted_guards(
     let left_tenant = old.tenant.as_ref().filter(|_| old.tenant != spec.tenant);
     let limit = match record {
         NetworkRecord { rate: Some(_), .. } => Some(("rate", command!("--rate none"))),
-        NetworkRecord {
-            max_connections: Some(_),
-            ..
-        } => Some(("connection", command!("--max-connections default"))),
+        NetworkRecord { max_connections: Some(_), .. } => {
+            Some(("connection", command!("--max-connections default")))
+        }
         _ => None,
     };
     if let Some(tenant) = left_tenant

@@ -75,10 +75,7 @@ pub(super) fn plan_network(
 
     let Some(record) = record else {
         change.action = ChangeAction::Add;
-        return Some((
-            change,
-            Ok(NetworkTask::Add(name.clone(), Box::new(requested.clone()))),
-        ));
+        return Some((change, Ok(NetworkTask::Add(name.clone(), Box::new(requested.clone())))));
     };
     let desired_spec = match with_kept_guards_and_excludes(host_records, item, record, requested) {
         Ok(spec) => spec,
@@ -124,17 +121,10 @@ fn plan_repairs(
     compared_objects: &mut BTreeSet<ObjectId>,
 ) -> Result<TaskWithReasons> {
     let repairs = plan_router_and_nat_repairs(host_records, spec, compared_objects)?;
-    let mut reasons = describe_member_updates(
-        host_records.ctx,
-        name,
-        record,
-        &host_records.pruned_attachments,
-    )?;
+    let mut reasons =
+        describe_member_updates(host_records.ctx, name, record, &host_records.pruned_attachments)?;
     reasons.extend_from_slice(&repairs.reasons);
-    Ok(TaskWithReasons {
-        task: NetworkTask::Repair(name.clone(), repairs),
-        reasons,
-    })
+    Ok(TaskWithReasons { task: NetworkTask::Repair(name.clone(), repairs), reasons })
 }
 
 fn plan_existing_network_edit(
@@ -157,22 +147,15 @@ fn plan_existing_network_edit(
     // Some attachment records do not say which of their settings came from the network. For them,
     // `original` keeps the network's earlier settings to compare with.
     after.original = find_original_network_settings(host_records.ctx, name, record, spec)?;
-    let reasons = describe_member_updates(
-        host_records.ctx,
-        name,
-        &after,
-        &host_records.pruned_attachments,
-    )?;
+    let reasons =
+        describe_member_updates(host_records.ctx, name, &after, &host_records.pruned_attachments)?;
 
     let edit = NetworkEdit {
         before: record.clone(),
         after,
         moved_by_file: list_members_given_new_link_or_route(host_records, &record.spec, spec),
     };
-    Ok(TaskWithReasons {
-        task: NetworkTask::Change(name.clone(), Box::new(edit)),
-        reasons,
-    })
+    Ok(TaskWithReasons { task: NetworkTask::Change(name.clone(), Box::new(edit)), reasons })
 }
 
 /// Returns the attachments that a network's change need not update, because the file itself gives
@@ -224,10 +207,8 @@ fn pair_requests_with_records<'r>(
         return Vec::new();
     };
 
-    let requests: Vec<_> = items
-        .iter()
-        .map(|item| file_item_to_attach_request(host_records, item))
-        .collect();
+    let requests: Vec<_> =
+        items.iter().map(|item| file_item_to_attach_request(host_records, item)).collect();
     let record_indexes = match_requests_to_records(host_records, &requests, records);
 
     let mut pairs = Vec::new();

@@ -55,10 +55,7 @@ pub(super) fn claim_shared_objects_in_file(
     if let Some(first) = objects.first()
         && let Err(error) = object_claims::claim_for_topology_or_command(host_records.ctx, &objects)
     {
-        report.add_result(
-            build_report_entry_for_object(first, String::new()),
-            Err(error),
-        );
+        report.add_result(build_report_entry_for_object(first, String::new()), Err(error));
     }
 }
 
@@ -82,9 +79,7 @@ pub(super) fn find_objects_dropped_from_file(
     let mut dropped = ObjectsDroppedFromFile::default();
 
     if host_records.options.prune == PruneMode::All {
-        dropped
-            .unused
-            .extend(undefined.map(|recorded| recorded.object));
+        dropped.unused.extend(undefined.map(|recorded| recorded.object));
         return Ok(dropped);
     }
     // A file without a topology name has no objects or claims of its own to give up.
@@ -125,21 +120,14 @@ fn is_shared_bridge_of_file_tunnel(topology: &Topology, recorded: &RecordedObjec
         return false;
     };
     !recorded.sharing.is_empty()
-        && topology
-            .tunnels
-            .iter()
-            .any(|item| item.spec.bridge.as_ref() == Some(bridge))
+        && topology.tunnels.iter().any(|item| item.spec.bridge.as_ref() == Some(bridge))
 }
 
 fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
-    let networks = topology
-        .networks
-        .iter()
-        .map(|item| NetworkBridgeOrTunnelName::Network(item.name.clone()));
-    let bridges = topology
-        .bridges
-        .iter()
-        .map(|item| NetworkBridgeOrTunnelName::Bridge(item.name.clone()));
+    let networks =
+        topology.networks.iter().map(|item| NetworkBridgeOrTunnelName::Network(item.name.clone()));
+    let bridges =
+        topology.bridges.iter().map(|item| NetworkBridgeOrTunnelName::Bridge(item.name.clone()));
     let tunnels = topology
         .tunnels
         .iter()
@@ -161,23 +149,19 @@ fn list_recorded_objects<'s>(
         owner: record.topology.as_ref(),
         sharing: &record.sharing,
     });
-    let bridges = host_records
-        .bridges
-        .iter()
-        .filter(|record| record.records_bridge_itself())
-        .map(|record| RecordedObject {
-            object: NetworkBridgeOrTunnelName::Bridge(record.name.clone()),
-            owner: record.topology.as_ref(),
-            sharing: &record.sharing,
+    let bridges =
+        host_records.bridges.iter().filter(|record| record.records_bridge_itself()).map(|record| {
+            RecordedObject {
+                object: NetworkBridgeOrTunnelName::Bridge(record.name.clone()),
+                owner: record.topology.as_ref(),
+                sharing: &record.sharing,
+            }
         });
-    let networks = host_records
-        .networks
-        .iter()
-        .map(|(name, record)| RecordedObject {
-            object: NetworkBridgeOrTunnelName::Network(name.clone()),
-            owner: record.topology.as_ref(),
-            sharing: &record.sharing,
-        });
+    let networks = host_records.networks.iter().map(|(name, record)| RecordedObject {
+        object: NetworkBridgeOrTunnelName::Network(name.clone()),
+        owner: record.topology.as_ref(),
+        sharing: &record.sharing,
+    });
     tunnels.chain(bridges).chain(networks)
 }
 

@@ -46,10 +46,7 @@ pub(super) fn build_plan(
     let pruned = records.filter(|record| to_prune.will_detach(&record.owner));
     host_records.pruned_attachments = pruned.map(|record| record.owner.clone()).collect();
     let (early_removals, late_removals) = to_prune.dry_run_commands(ctx);
-    let mut plan = ApplyPlan {
-        changes: early_removals,
-        ..ApplyPlan::default()
-    };
+    let mut plan = ApplyPlan { changes: early_removals, ..ApplyPlan::default() };
 
     read_ahead::read_owners_of_link_addresses(&host_records);
     for plan_section in host_objects::SECTION_PLANNERS {
@@ -81,11 +78,7 @@ pub(super) fn build_plan(
     read_ahead::read_owners_of_attachment_addresses(&host_records, &target_plans);
     for target_plan in target_plans {
         ctx.interrupt.fail_if_interrupted()?;
-        plan.changes.extend(dry_run_target_changes(
-            &host_records,
-            &new_bridges,
-            target_plan,
-        ));
+        plan.changes.extend(dry_run_target_changes(&host_records, &new_bridges, target_plan));
     }
 
     plan.changes.extend(late_removals);
@@ -130,9 +123,7 @@ fn predict_new_bridge_links(
             && links::find(&mut ctx.open_host_netlink()?, name)?.is_none()
             && !ovs_bridge::name_refers_to_ovs(ctx, name)?;
         if is_created_by_network {
-            bridges
-                .entry(name.clone())
-                .or_insert_with(|| new_bridge_link(name));
+            bridges.entry(name.clone()).or_insert_with(|| new_bridge_link(name));
         }
         // A network in a VLAN turns on its bridge's VLAN filtering.
         if let Some(link) = bridges.get_mut(name) {
@@ -177,10 +168,8 @@ fn list_changes_of_unresolved_target(
     tasks: Vec<AttachmentTask>,
     error: Error,
 ) -> Vec<ChangeWithCommands> {
-    let mut changes: Vec<ChangeWithCommands> = tasks
-        .into_iter()
-        .map(|task| (task.change, Ok(Vec::new())))
-        .collect();
+    let mut changes: Vec<ChangeWithCommands> =
+        tasks.into_iter().map(|task| (task.change, Ok(Vec::new()))).collect();
     if let Some((_, commands)) = changes.first_mut() {
         *commands = Err(error);
     }
@@ -204,15 +193,9 @@ impl<'a> SimulatedTarget<'a> {
         resolved_target: &'a ResolvedTarget,
         requests: &[&AttachRequest],
     ) -> Result<Self> {
-        let records = host_records
-            .attachments
-            .get(&resolved_target.target)
-            .cloned();
+        let records = host_records.attachments.get(&resolved_target.target).cloned();
         let records = records.unwrap_or_default();
-        let veth_peer_ends = host_records
-            .veth_peers
-            .get(&resolved_target.target)
-            .cloned();
+        let veth_peer_ends = host_records.veth_peers.get(&resolved_target.target).cloned();
         let veth_peer_ends = veth_peer_ends.unwrap_or_default();
 
         let mut open_target = open_target_with_known_peer_ends(
@@ -324,11 +307,8 @@ impl<'a> SimulatedTarget<'a> {
 
         // Only the target's first attachment on a missing bridge creates that bridge. The count includes
         // the record that was just added.
-        let attachments_on_bridge = self
-            .records
-            .iter()
-            .filter(|record| record.link == *bridge)
-            .count();
+        let attachments_on_bridge =
+            self.records.iter().filter(|record| record.link == *bridge).count();
         let creates_bridge_again = |step: &Step| {
             attachments_on_bridge > 1
                 && matches!(step, Step::AddBridge { name, .. } if name == bridge)
@@ -391,10 +371,7 @@ pub(super) fn list_prunable_objects(
     }
 
     // Plan a second time, with `--prune`, and report what that plan has beyond the first.
-    let prune_options = ApplyOptions {
-        prune: PruneMode::Own,
-        ..*options
-    };
+    let prune_options = ApplyOptions { prune: PruneMode::Own, ..*options };
 
     // Discard the second plan's warnings, because they repeat the first plan's.
     let prune_plan = without_new_warnings(ctx, || build_plan(ctx, topology, &prune_options));
@@ -430,16 +407,10 @@ fn describe_prune_only_changes(
         if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
             let planned_commands =
                 change_without_prune.and_then(|(_, commands)| commands.as_deref().ok());
-            (
-                commands.as_deref().unwrap_or_default(),
-                planned_commands.unwrap_or_default(),
-            )
+            (commands.as_deref().unwrap_or_default(), planned_commands.unwrap_or_default())
         } else {
             let planned_reasons = change_without_prune.map(|(other, _)| other.reasons.as_slice());
-            (
-                change.reasons.as_slice(),
-                planned_reasons.unwrap_or_default(),
-            )
+            (change.reasons.as_slice(), planned_reasons.unwrap_or_default())
         };
 
     details

@@ -80,11 +80,8 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
     // Of the networks, bridges and tunnels that the file no longer has, the `unused` ones are
     // removed, and the `shared` ones stay for their other users.
     let dropped = ownership::find_objects_dropped_from_file(host_records)?;
-    let claiming_topology = if prunes_all {
-        None
-    } else {
-        host_records.ctx.origin.topology_name().cloned()
-    };
+    let claiming_topology =
+        if prunes_all { None } else { host_records.ctx.origin.topology_name().cloned() };
     let mut to_prune = PruneSet {
         shared: dropped.shared,
         user: claiming_topology,
@@ -105,9 +102,7 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
     }
 
     // A name is pruned once, even if both a tunnel and a bridge record have it.
-    to_prune
-        .bridges
-        .retain(|name| !to_prune.tunnels.contains(name));
+    to_prune.bridges.retain(|name| !to_prune.tunnels.contains(name));
 
     // Spare every link that the file has, whether as a bridge or as a tunnel, and list each other
     // link once.
@@ -220,15 +215,10 @@ fn match_requests_by_target(
         let resolved_target = host_records.ctx.resolve_target(&target, None);
         let canonical_target = resolved_target
             .map_or_else(|_| target.clone(), |resolved_target| resolved_target.target);
-        let requests: Vec<_> = items
-            .iter()
-            .map(|item| file_item_to_attach_request(host_records, item))
-            .collect();
+        let requests: Vec<_> =
+            items.iter().map(|item| file_item_to_attach_request(host_records, item)).collect();
 
-        let records = host_records
-            .attachments
-            .get(&canonical_target)
-            .map(Vec::as_slice);
+        let records = host_records.attachments.get(&canonical_target).map(Vec::as_slice);
         let records = records.unwrap_or_default();
         // The file may refer to one container by both its name and its ID.
         let matched = by_target.entry(canonical_target).or_default();
@@ -328,12 +318,7 @@ fn build_object_removal_report_entry(object: &NetworkBridgeOrTunnelName) -> Reso
 fn build_detach_report_entry(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
     let description = format!("from {}", record.link_label());
-    ResourceChange::new(
-        ChangeAction::Remove,
-        ResourceKind::Attachment,
-        &name,
-        description,
-    )
+    ResourceChange::new(ChangeAction::Remove, ResourceKind::Attachment, &name, description)
 }
 
 impl PruneSet {
@@ -342,13 +327,11 @@ impl PruneSet {
     }
 
     pub fn will_detach(&self, owner: &AttachmentId) -> bool {
-        self.attachment_records()
-            .any(|record| record.owner == *owner)
+        self.attachment_records().any(|record| record.owner == *owner)
     }
 
     pub fn will_detach_from_network(&self, network: &NetworkName) -> bool {
-        self.attachment_records()
-            .any(|record| record.network.as_ref() == Some(network))
+        self.attachment_records().any(|record| record.network.as_ref() == Some(network))
     }
 
     pub fn is_network_removed_early(&self, network: &NetworkName) -> bool {
@@ -400,16 +383,8 @@ impl PruneSet {
             remove_vlans_of_one_bridge(ctx, ports, report);
         }
 
-        let bridges = self
-            .bridges
-            .iter()
-            .cloned()
-            .map(NetworkBridgeOrTunnelName::Bridge);
-        self.remove_objects(
-            &context_for_bulk_change(ctx, &self.bridges),
-            bridges,
-            report,
-        );
+        let bridges = self.bridges.iter().cloned().map(NetworkBridgeOrTunnelName::Bridge);
+        self.remove_objects(&context_for_bulk_change(ctx, &self.bridges), bridges, report);
 
         self.remove_networks(ctx, self.other_networks(), report);
         for (object, change) in &self.shared {
@@ -528,10 +503,7 @@ impl PruneSet {
         &self,
         ctx: &Context,
     ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
-        (
-            self.dry_run_early_removals(ctx),
-            self.dry_run_late_removals(ctx),
-        )
+        (self.dry_run_early_removals(ctx), self.dry_run_late_removals(ctx))
     }
 
     /// Lists the changes that `remove_before_apply` would make, in the same order.
@@ -560,10 +532,7 @@ impl PruneSet {
         for (bridge, port) in &self.vlans {
             let change = build_removal_report_entry(ResourceKind::Vlan, port);
             let dry_run = true;
-            removals.push((
-                change,
-                remove_recorded_port_vlans(ctx, bridge, port, dry_run),
-            ));
+            removals.push((change, remove_recorded_port_vlans(ctx, bridge, port, dry_run)));
         }
         for name in &self.bridges {
             let change = build_removal_report_entry(ResourceKind::Bridge, name);
@@ -604,10 +573,7 @@ pub(super) fn context_for_bulk_change(ctx: &Context, links: &[IfName]) -> Contex
 
 fn dry_run_network_removal(name: &NetworkName) -> ChangeWithCommands {
     let change = build_removal_report_entry(ResourceKind::Network, name);
-    (
-        change,
-        Ok(vec![command!("netpipe network del", name).to_string()]),
-    )
+    (change, Ok(vec![command!("netpipe network del", name).to_string()]))
 }
 
 /// Reports one result for several changes. On failure, the first change carries the error, and the
@@ -626,9 +592,7 @@ fn add_same_result_to_report(
         if is_done {
             report.add_result(change, Ok(()));
         } else {
-            report
-                .changes
-                .push((change, super::ChangeResult::NotStarted));
+            report.changes.push((change, super::ChangeResult::NotStarted));
         }
     }
 }
@@ -638,9 +602,9 @@ fn remove_vlans_of_one_bridge(ctx: &Context, ports: &[(IfName, IfName)], report:
     let no_edits = VlanEdits::default();
     let edits = Vec::from_iter(ports.iter().map(|(_, port)| (port, &no_edits)));
     let are_removed = match ports {
-        [(bridge, _), _, ..] => ctx
-            .run_unless_interrupted(|| vlan::replace_vlans_of_ports(ctx, bridge, &edits))
-            .is_ok(),
+        [(bridge, _), _, ..] => {
+            ctx.run_unless_interrupted(|| vlan::replace_vlans_of_ports(ctx, bridge, &edits)).is_ok()
+        }
         _ => false,
     };
 

@@ -81,10 +81,7 @@ impl<'a> HostRecordsSnapshot<'a> {
             ctx.warn(unreadable.to_string());
         }
 
-        let GroupedAttachments {
-            attachments,
-            veth_peers,
-        } = group_by_target(list.records);
+        let GroupedAttachments { attachments, veth_peers } = group_by_target(list.records);
 
         let bridges =
             registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
@@ -159,10 +156,7 @@ impl<'a> HostRecordsSnapshot<'a> {
     }
 
     pub fn find_network(&self, name: &NetworkName) -> Option<&NetworkRecord> {
-        self.networks
-            .iter()
-            .find(|(network, _)| network == name)
-            .map(|(_, record)| record)
+        self.networks.iter().find(|(network, _)| network == name).map(|(_, record)| record)
     }
 
     /// Returns the registered networks, with the file's networks added or replaced. Networks that

@@ -59,11 +59,7 @@ impl TunnelTask {
 
 fn describe_tunnel(spec: &TunnelSpec) -> String {
     let first_address = spec.first_destination().or(spec.group).or(spec.local);
-    format!(
-        "{} to {}",
-        spec.kind,
-        join_with_commas(first_address.iter().chain(&spec.peers))
-    )
+    format!("{} to {}", spec.kind, join_with_commas(first_address.iter().chain(&spec.peers)))
 }
 
 /// Plans the change that a tunnel needs. Returns `None` if the tunnel is unchanged.
@@ -82,10 +78,7 @@ pub(super) fn plan_change(
         describe_tunnel(&item.spec),
     );
     let Some(record) = find_tunnel_record(host_records, &item.spec) else {
-        let task = TunnelTask {
-            spec: item.spec.clone(),
-            mode: TunnelChangeMode::Add,
-        };
+        let task = TunnelTask { spec: item.spec.clone(), mode: TunnelChangeMode::Add };
         return Some((change, Ok(task)));
     };
 
@@ -101,10 +94,7 @@ fn find_tunnel_record<'r>(
     host_records: &'r HostRecordsSnapshot<'_>,
     spec: &TunnelSpec,
 ) -> Option<&'r TunnelRecord> {
-    host_records
-        .tunnels
-        .iter()
-        .find(|record| record.name == spec.name)
+    host_records.tunnels.iter().find(|record| record.name == spec.name)
 }
 
 /// Plans the change for a tunnel that has a record. Adds the differences that it finds to `reasons`,
@@ -297,11 +287,7 @@ fn find_bridge_to_be_created<'r>(
     if !host_records.is_bridge_to_be_created(name) {
         return None;
     }
-    host_records
-        .topology
-        .bridges
-        .iter()
-        .find(|bridge| bridge.name == *name)
+    host_records.topology.bridges.iter().find(|bridge| bridge.name == *name)
 }
 
 fn dry_run_extension(
@@ -312,10 +298,7 @@ fn dry_run_extension(
     let extended = amend::with_requested_peers_and_vlans(record, spec);
     let mut steps = tunnels::hosts::plan_following(ctx, record)?.unwrap_or_default();
     steps.extend(PeerAndVlanChange::new(ctx, record, extended)?.plan_steps(ctx)?);
-    Ok(messages::steps_to_shell_commands(
-        &steps,
-        NsenterPrefix::NONE,
-    ))
+    Ok(messages::steps_to_shell_commands(&steps, NsenterPrefix::NONE))
 }
 
 fn dry_run_exact_change(
@@ -356,15 +339,9 @@ fn dry_run_add_to_new_bridge(
     };
 
     let is_bridge_itself = false;
-    commands.extend(super::vlans::dry_run_for_new_port(
-        name,
-        is_bridge_itself,
-        &spec.vlans,
-    ));
+    commands.extend(super::vlans::dry_run_for_new_port(name, is_bridge_itself, &spec.vlans));
     commands.extend(
-        spec.peers
-            .iter()
-            .map(|ip| command!("netpipe tunnel peer add", name, ip).to_string()),
+        spec.peers.iter().map(|ip| command!("netpipe tunnel peer add", name, ip).to_string()),
     );
     Ok(commands)
 }

@@ -18,10 +18,7 @@ use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
 pub(super) fn find_unchanged_ports(host_records: &HostRecordsSnapshot<'_>) -> BTreeSet<IfName> {
     let mut items_by_bridge = BTreeMap::<_, Vec<_>>::new();
     for item in &host_records.topology.vlans {
-        let record = host_records
-            .bridges
-            .iter()
-            .find(|record| record.name == item.bridge);
+        let record = host_records.bridges.iter().find(|record| record.name == item.bridge);
         if let Some(recorded) = record.and_then(|record| record.vlans_of_port(&item.port))
             && item_with_kept_edits(host_records, item, &recorded.edits).edits == recorded.edits
         {
@@ -44,12 +41,8 @@ pub(super) fn plan_change(
     item: &PortVlanItem,
 ) -> Option<(ResourceChange, Result<PortVlanItem>)> {
     let description = format!("in {}: {}", item.bridge, item.edits.added);
-    let mut change = ResourceChange::new(
-        ChangeAction::Add,
-        ResourceKind::Vlan,
-        &item.port,
-        description,
-    );
+    let mut change =
+        ResourceChange::new(ChangeAction::Add, ResourceKind::Vlan, &item.port, description);
     let recorded =
         match vlan::read_recorded_edits_of_port(host_records.ctx, &item.bridge, &item.port) {
             Ok(recorded) => recorded,
@@ -75,10 +68,7 @@ fn item_with_kept_edits(
     item: &PortVlanItem,
     recorded: &VlanEdits,
 ) -> PortVlanItem {
-    let record = host_records
-        .bridges
-        .iter()
-        .find(|record| record.name == item.bridge);
+    let record = host_records.bridges.iter().find(|record| record.name == item.bridge);
     let topology = record.and_then(|record| record.vlans_of_port(&item.port)?.topology.as_ref());
     let mut desired = item.clone();
     if host_records.should_prune_settings_of(topology) {
@@ -102,17 +92,10 @@ pub(super) fn dry_run_commands(
     host_records: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
 ) -> Result<Vec<String>> {
-    let PortVlanItem {
-        bridge,
-        port,
-        edits,
-    } = item;
+    let PortVlanItem { bridge, port, edits } = item;
     let is_bridge_itself = port == bridge;
     let is_in_file = host_records.topology.bridges.iter().any(|bridge_item| {
-        let has_port = bridge_item
-            .ports
-            .iter()
-            .any(|port_item| port_item.name == *port);
+        let has_port = bridge_item.ports.iter().any(|port_item| port_item.name == *port);
         bridge_item.name == *bridge && (is_bridge_itself || has_port)
     });
 
@@ -139,11 +122,6 @@ pub(super) fn dry_run_for_new_port(
     let port = port.clone();
     let before = PortVlans::for_access_port(VlanId::DEFAULT);
     let desired = edits.applied_to(before.clone(), before.pvid);
-    let step = VlanStep::SetPortVlans {
-        port,
-        is_bridge_itself,
-        desired,
-        before,
-    };
+    let step = VlanStep::SetPortVlans { port, is_bridge_itself, desired, before };
     step.to_shell_command().lines().map(Into::into).collect()
 }

@@ -27,11 +27,7 @@ pub(super) fn read_inheritable_mtus(ctx: &Context) -> Result<HashMap<String, u32
         // came from its first attachment. An attachment with any other MTU is then exported with an
         // explicit `mtu`.
         let is_auto_bridge = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
-        let mtu = if is_auto_bridge {
-            DEFAULT_MTU
-        } else {
-            link.mtu
-        };
+        let mtu = if is_auto_bridge { DEFAULT_MTU } else { link.mtu };
         mtus.insert(link.name, mtu);
     }
     Ok(mtus)
@@ -53,9 +49,7 @@ pub(super) fn attachment_to_yaml(
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<MappingBuilder> {
-    let network = networks
-        .iter()
-        .find(|(name, _)| record.network.as_ref() == Some(name));
+    let network = networks.iter().find(|(name, _)| record.network.as_ref() == Some(name));
     let specs = networks.iter().map(|(_, spec)| spec);
     let without_defaults = managed_network::copy_without_network_defaults(
         ctx,
@@ -90,19 +84,14 @@ pub(super) fn attachment_to_yaml(
     }
 
     let mut out = MappingBuilder::new();
-    let link = gateway_network.map_or_else(
-        || format_link_arg(record),
-        |(name, _)| format!("net:{name}"),
-    );
+    let link =
+        gateway_network.map_or_else(|| format_link_arg(record), |(name, _)| format!("net:{name}"));
     out.add_value("link", link);
     out.add_values("address", format_address_args(record));
 
     out.add_section("shape", shape_to_yaml(record.shape));
     let peer = record.peer.as_ref();
-    out.add_section(
-        "peer-shape",
-        shape_to_yaml(peer.and_then(|peer| peer.shape)),
-    );
+    out.add_section("peer-shape", shape_to_yaml(peer.and_then(|peer| peer.shape)));
     add_link_config_to_yaml(&mut out, &config);
     Ok(out)
 }
@@ -113,10 +102,7 @@ fn default_network_of_link(
     config: &AttachLinkOptions,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Option<NetworkName> {
-    let link = LinkSpec {
-        kind: None,
-        name: record.link.clone(),
-    };
+    let link = LinkSpec { kind: None, name: record.link.clone() };
     let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
     request.config = config.clone();
     network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok()
@@ -124,11 +110,7 @@ fn default_network_of_link(
 
 fn format_address_args(record: &AttachmentRecord) -> Vec<String> {
     let addresses = record.addresses.iter().map(ToString::to_string);
-    let leases = record
-        .leasing
-        .requested_kinds
-        .iter()
-        .map(ToString::to_string);
+    let leases = record.leasing.requested_kinds.iter().map(ToString::to_string);
     let mut args: Vec<String> = addresses.chain(leases).collect();
     if args.is_empty() {
         args.push("none".into());
@@ -150,11 +132,7 @@ fn format_link_arg(record: &AttachmentRecord) -> String {
         LinkKind::Dummy => name.as_str() == LinkKind::Dummy.as_str(),
         _ => false,
     };
-    if name_implies_kind {
-        name.to_string()
-    } else {
-        format!("{}:{name}", record.kind)
-    }
+    if name_implies_kind { name.to_string() } else { format!("{}:{name}", record.kind) }
 }
 
 /// Clears the names, MACs, mode and MTU that netpipe would choose again by itself.
@@ -171,21 +149,15 @@ fn clear_default_link_options(
     let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|mode| Some(*mode) == default_mode);
 
-    config
-        .mac
-        .take_if(|LiteralOrHashedMac(mac)| is_default_mac(record, *mac));
+    config.mac.take_if(|LiteralOrHashedMac(mac)| is_default_mac(record, *mac));
     if let Some(peer) = &record.peer {
         let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
-        config
-            .peer_mac
-            .take_if(|LiteralOrHashedMac(mac)| *mac == derived);
+        config.peer_mac.take_if(|LiteralOrHashedMac(mac)| *mac == derived);
     }
 
     let default_mtu = default_attachment_mtu(record, mtus);
     let is_fitted_to_tunnel = record.own_mtu == Some(false) && record.least_port_mtu.is_some();
-    config
-        .mtu
-        .take_if(|Mtu(mtu)| *mtu == default_mtu || is_fitted_to_tunnel);
+    config.mtu.take_if(|Mtu(mtu)| *mtu == default_mtu || is_fitted_to_tunnel);
     Ok(())
 }
 
@@ -195,10 +167,9 @@ fn is_default_mac(record: &AttachmentRecord, mac: Mac) -> bool {
         // The MAC of an InfiniBand interface cannot be set.
         LinkKind::Ipoib => true,
         // A NIC that was moved into the container keeps the MAC that it had on the host.
-        LinkKind::Phys => record
-            .original_nic_state
-            .as_ref()
-            .is_none_or(|original| original.mac == mac),
+        LinkKind::Phys => {
+            record.original_nic_state.as_ref().is_none_or(|original| original.mac == mac)
+        }
         _ => record.shares_parent_mac() || mac == names::derive_target_mac(&record.owner),
     }
 }
@@ -212,9 +183,7 @@ fn default_attachment_mtu(record: &AttachmentRecord, mtus: &HashMap<String, u32>
     if record.kind == LinkKind::Routed {
         return DEFAULT_MTU;
     }
-    mtus.get(record.parent_link().as_str())
-        .copied()
-        .unwrap_or(DEFAULT_MTU)
+    mtus.get(record.parent_link().as_str()).copied().unwrap_or(DEFAULT_MTU)
 }
 
 fn shape_to_yaml(shape: Option<TrafficShape>) -> MappingBuilder {

@@ -99,9 +99,8 @@ fn is_moved_from_port(ip: IpNetwork, ports: &[NicPortRecord]) -> bool {
 fn list_gateways_only_for_nat(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
-    let recorded_addresses = record
-        .and_then(|record| record.config)
-        .map_or_default(|config| config.addresses);
+    let recorded_addresses =
+        record.and_then(|record| record.config).map_or_default(|config| config.addresses);
 
     let networks = registry.shared_networks()?;
     let mut nat_gateways = netpipe_tenants::managed_network::nat_gateways_on_bridge(
@@ -146,10 +145,8 @@ fn add_bridge_ports_to_yaml(
     records: &[NicPortRecord],
     plain_ports: Vec<&str>,
 ) {
-    let mut ports: Vec<YamlOutputNode> = plain_ports
-        .into_iter()
-        .map(|name| YamlOutputNode::Text(name.to_owned()))
-        .collect();
+    let mut ports: Vec<YamlOutputNode> =
+        plain_ports.into_iter().map(|name| YamlOutputNode::Text(name.to_owned())).collect();
     ports.extend(records.iter().map(|record| {
         let mut port = MappingBuilder::new();
         port.add_value("name", &record.nic);
@@ -170,34 +167,21 @@ pub(super) fn ovs_bridge_to_yaml(
     // Take the MTU from the record, because the link's current MTU may come from its ports.
     let config = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.config);
     let mac = state.link.as_ref().and_then(|link| link.mac);
-    let netpipe_ports = state
-        .bridge
-        .ports_except_local()
-        .filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
+    let netpipe_ports =
+        state.bridge.ports_except_local().filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
 
     let mut entry = MappingBuilder::new();
     entry.add_options(&BridgeOptions {
         // The `ovs` key is needed only if the bridge's name does not imply Open vSwitch.
         ovs: !has_ovs_prefix(name),
-        datapath: state
-            .bridge
-            .has_userspace_datapath()
-            .then_some(OvsDatapath::Netdev),
-        addresses: state
-            .addresses
-            .iter()
-            .map(|address| address.ip.into())
-            .collect(),
+        datapath: state.bridge.has_userspace_datapath().then_some(OvsDatapath::Netdev),
+        addresses: state.addresses.iter().map(|address| address.ip.into()).collect(),
         mtu: config.and_then(|config| config.mtu).map(Mtu),
-        mac: mac
-            .filter(|mac| *mac != default_mac(ctx, name))
-            .map(LiteralOrHashedMac),
+        mac: mac.filter(|mac| *mac != default_mac(ctx, name)).map(LiteralOrHashedMac),
         stp: state.bridge.stp,
         vlan_filtering: false,
         vlan_protocol: None,
-        ports: netpipe_ports
-            .filter_map(|port| port.name.parse().ok())
-            .collect(),
+        ports: netpipe_ports.filter_map(|port| port.name.parse().ok()).collect(),
     });
     Ok(entry)
 }

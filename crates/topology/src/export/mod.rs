@@ -43,11 +43,7 @@ pub fn host_state_to_topology_yaml(
     topology_filter: Option<&TopologyName>,
 ) -> Result<YamlOutputNode> {
     let _snapshot = ctx.records.take_snapshot()?;
-    let mut exporter = Exporter {
-        ctx,
-        topology_filter,
-        exported_topologies: Vec::new(),
-    };
+    let mut exporter = Exporter { ctx, topology_filter, exported_topologies: Vec::new() };
 
     let networks = exporter.networks_section()?;
     let bridges = exporter.bridges_section()?;
@@ -61,10 +57,8 @@ pub fn host_state_to_topology_yaml(
     if let Some(name) = topology_filter
         && is_empty
     {
-        return Err(
-            Error::not_found(format!("no object belongs to the topology `{name}`"))
-                .with_hint("without --name, export writes all objects"),
-        );
+        return Err(Error::not_found(format!("no object belongs to the topology `{name}`"))
+            .with_hint("without --name, export writes all objects"));
     }
 
     let mut file = MappingBuilder::new();
@@ -96,11 +90,7 @@ impl Exporter<'_> {
 
     fn common_topology(&self) -> Option<&TopologyName> {
         let (first, others) = self.exported_topologies.split_first()?;
-        if others.iter().all(|other| other == first) {
-            first.as_ref()
-        } else {
-            None
-        }
+        if others.iter().all(|other| other == first) { first.as_ref() } else { None }
     }
 
     fn networks_section(&mut self) -> Result<MappingBuilder> {
@@ -195,10 +185,7 @@ impl Exporter<'_> {
         }
 
         for port_vlans in &record.port_vlans {
-            if !link_names
-                .iter()
-                .any(|name| name == port_vlans.port.as_str())
-            {
+            if !link_names.iter().any(|name| name == port_vlans.port.as_str()) {
                 self.ctx.warn(format!(
                     "left out: the VLANs of `{}`, which is no longer a port of `{}`",
                     port_vlans.port, record.name

@@ -16,9 +16,8 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     let links = record.per_link_records().into_iter();
     // A file must name a remote host, so a tunnel that waits names the absent ones.
     let awaited = record.absent_hosts().filter(|_| record.is_waiting());
-    let remotes = links
-        .filter_map(|link| link.encap.remote)
-        .chain(awaited.map(|host| host.address));
+    let remotes =
+        links.filter_map(|link| link.encap.remote).chain(awaited.map(|host| host.address));
     let has_default_port = encap.port == encap.kind.default_udp_port();
     let port = if has_default_port { None } else { encap.port };
     let (key, vni) = if encap.kind.is_gre() {
@@ -27,11 +26,7 @@ pub(super) fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         (None, encap.id.map(Vni))
     };
     // Omit a local address that netpipe chose, because the file would otherwise pin it.
-    let local = if record.chosen_local.is_some() {
-        None
-    } else {
-        encap.local
-    };
+    let local = if record.chosen_local.is_some() { None } else { encap.local };
 
     let mut out = MappingBuilder::new();
     out.add_value("kind", encap.kind);

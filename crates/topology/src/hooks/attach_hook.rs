@@ -39,10 +39,7 @@ impl LockedProjectHooks {
 
         // Give a one-off container (`docker compose run`) no ports, aliases or services, so that it
         // receives none of its service's traffic, as on Docker's networks.
-        if self
-            .find_container(target)
-            .is_some_and(|container| container.is_one_off)
-        {
+        if self.find_container(target).is_some_and(|container| container.is_one_off) {
             args.options.publish.clear();
             args.options.aliases.clear();
             args.options.services.clear();
@@ -84,10 +81,7 @@ impl LockedProjectHooks {
         // Clear other outdated links out of the way first, sparing the one that the hook reuses.
         self.remove_outdated_conflicts(position, &request_with_network, reused_record)?;
         if !matches!(link, HookLink::Shared(_)) {
-            for record in records
-                .iter()
-                .filter(|record| Some(*record) != reused_record)
-            {
+            for record in records.iter().filter(|record| Some(*record) != reused_record) {
                 if self.is_link_of_expired_hook(record) {
                     self.detach_conflicting_link(position, record)?;
                 }
@@ -119,11 +113,7 @@ impl LockedProjectHooks {
     ) -> Result<AttachOutcome> {
         let extending_hooks =
             self.list_hooks_extending_link(position, request_with_network, record);
-        let hooks_of_link = self
-            .record
-            .hooks
-            .iter()
-            .filter(|other| other.has_link(&record.owner));
+        let hooks_of_link = self.record.hooks.iter().filter(|other| other.has_link(&record.owner));
         let replaced = hooks_of_link
             .filter_map(RecordedHook::as_attach)
             .filter(|other| !extending_hooks.contains(other))
@@ -154,10 +144,7 @@ impl LockedProjectHooks {
     fn remember_for_rollback(&mut self, outcome: &AttachOutcome) {
         // `touched` lists every link whose settings have changed, and `created` the new ones among
         // them.
-        if !matches!(
-            outcome.change,
-            AttachChangeKind::Unchanged | AttachChangeKind::Repaired
-        ) {
+        if !matches!(outcome.change, AttachChangeKind::Unchanged | AttachChangeKind::Repaired) {
             self.touched.push(outcome.record.owner.clone());
         }
         if outcome.change == AttachChangeKind::Attached {
@@ -269,9 +256,8 @@ impl LockedProjectHooks {
 
     /// Returns whether an attachment belongs to the project, but no current hook requests it.
     pub fn is_attachment_outdated(&self, position: usize, record: &AttachmentRecord) -> bool {
-        let mut current_hooks = self
-            .list_other_current_hooks(position)
-            .chain([&self.record.hooks[position]]);
+        let mut current_hooks =
+            self.list_other_current_hooks(position).chain([&self.record.hooks[position]]);
         self.owns_attachment(record)
             && current_hooks.all(|hook| hook.find_requested_link(&record.owner).is_none())
     }
@@ -388,20 +374,15 @@ impl LockedProjectHooks {
                 && self.is_attachment_outdated(position, record)
         });
 
-        let blocking_on_segment = blocking
-            .clone()
-            .filter(|record| request_with_network.shares_segment(record));
+        let blocking_on_segment =
+            blocking.clone().filter(|record| request_with_network.shares_segment(record));
 
         fitting_record
             .into_iter()
             .chain(blocking_on_segment)
             .chain(blocking)
             .chain(outdated_on_segment)
-            .chain(
-                records
-                    .iter()
-                    .filter(|record| self.is_link_of_expired_hook(record)),
-            )
+            .chain(records.iter().filter(|record| self.is_link_of_expired_hook(record)))
             .find(fits_name)
     }
 
@@ -468,9 +449,7 @@ impl LockedProjectHooks {
 }
 
 pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
-    let command = clap::Command::new("attach")
-        .no_binary_name(true)
-        .disable_help_flag(true);
+    let command = clap::Command::new("attach").no_binary_name(true).disable_help_flag(true);
     let matches = AttachLinkArgs::augment_args(command).try_get_matches_from(&hook.args);
     matches
         .and_then(|matches| AttachLinkArgs::from_arg_matches(&matches))
@@ -488,11 +467,7 @@ pub(super) fn detach_if_recorded(ctx: &Context, owner: &AttachmentId) -> Result<
 /// Returns whether the user chose the interface's name with `-i`, and the name is not of the
 /// default form `ethN` or `npN`.
 fn has_custom_ifname(record: &AttachmentRecord) -> bool {
-    let stem = record
-        .owner
-        .ifname
-        .as_str()
-        .trim_end_matches(|c: char| c.is_ascii_digit());
+    let stem = record.owner.ifname.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
     record.named == Some(true) && !matches!(stem, "eth" | "np") && !record.is_host_target()
 }
 

@@ -41,11 +41,7 @@ impl AttachRequestWithNetwork {
             Vec::new()
         };
 
-        Self {
-            request,
-            network,
-            pools,
-        }
+        Self { request, network, pools }
     }
 
     pub fn shares_segment(&self, record: &AttachmentRecord) -> bool {
@@ -123,17 +119,12 @@ impl AttachRequestWithNetwork {
         // and the request does not allow that.
         let pool_overlaps = !request.same_subnet
             && self.pools.iter().any(|pool| {
-                existing_addresses
-                    .iter()
-                    .any(|address| subnets_overlap(*address, *pool))
+                existing_addresses.iter().any(|address| subnets_overlap(*address, *pool))
             });
         let is_ifname_taken = request.ifname.as_ref() == Some(&record.owner.ifname);
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
         let is_route_taken = request.routes.iter().any(|requested_route| {
-            record
-                .routes
-                .iter()
-                .any(|route| route_key(route) == route_key(requested_route))
+            record.routes.iter().any(|route| route_key(route) == route_key(requested_route))
         });
         let is_port_taken = self.list_nonconflicting_ports(record) != record.publish;
 
@@ -196,9 +187,7 @@ mod tests {
 
     fn sample_request(target: &str, line: &str) -> AttachRequestWithNetwork {
         let args = parse_attach_args(line);
-        let LinkArg::Link(link) = args.link else {
-            unreachable!()
-        };
+        let LinkArg::Link(link) = args.link else { unreachable!() };
         let mut request = AttachRequest::new(target.parse().unwrap(), link, args.addresses);
         request.config = args.options;
         AttachRequestWithNetwork::new(request, &[])
@@ -261,20 +250,10 @@ mod tests {
     #[test]
     fn replicas_share_a_hook_without_fixed_values() {
         for line in ["net:acme", "br0 auto", "eth0 dhcp -i lan"] {
-            assert_eq!(
-                describe_single_container_option(&parse_attach_args(line)),
-                None
-            );
+            assert_eq!(describe_single_container_option(&parse_attach_args(line)), None);
         }
-        for line in [
-            "br0 auto fd00::5/64",
-            "phys:eth1 dhcp",
-            "br0 auto --mac U:web",
-        ] {
-            assert!(
-                describe_single_container_option(&parse_attach_args(line)).is_some(),
-                "{line}"
-            );
+        for line in ["br0 auto fd00::5/64", "phys:eth1 dhcp", "br0 auto --mac U:web"] {
+            assert!(describe_single_container_option(&parse_attach_args(line)).is_some(), "{line}");
         }
     }
 }

@@ -34,10 +34,7 @@ pub(super) struct HookTargets {
 impl HookTargets {
     fn all_of(replicas: &[&ProjectContainer]) -> Self {
         Self {
-            selected: replicas
-                .iter()
-                .map(|container| container_target(container))
-                .collect(),
+            selected: replicas.iter().map(|container| container_target(container)).collect(),
             rejections: Vec::new(),
         }
     }
@@ -70,9 +67,7 @@ fn choose_replica_for_exclusive_hook<'c>(
         candidates.retain(|container| !container.is_one_off);
     }
 
-    let holder = candidates
-        .iter()
-        .find(|container| holders.contains(&container_target(container)));
+    let holder = candidates.iter().find(|container| holders.contains(&container_target(container)));
     holder.or(candidates.first()).copied()
 }
 
@@ -93,9 +88,7 @@ impl LockedProjectHooks {
         };
 
         let mut replicas = Vec::from_iter(
-            self.containers
-                .iter()
-                .filter(|container| container.service == *service),
+            self.containers.iter().filter(|container| container.service == *service),
         );
         replicas.dedup_by_key(|container| container.name.clone());
 
@@ -124,9 +117,7 @@ impl LockedProjectHooks {
         }
 
         targets.selected.push(container_target(chosen_replica));
-        self.record.hooks[position]
-            .links
-            .retain(|link| targets.selected.contains(&link.target));
+        self.record.hooks[position].links.retain(|link| targets.selected.contains(&link.target));
         Ok(targets)
     }
 
@@ -155,15 +146,8 @@ impl LockedProjectHooks {
             let is_same_link =
                 args.link == current_args.link && args.options.vlan == current_args.options.vlan;
             if is_same_link && let Some(description) = describe_single_container_option(&args) {
-                let holders = sibling
-                    .links
-                    .iter()
-                    .map(|link| link.target.clone())
-                    .collect();
-                return Ok(Some(ExclusiveResource {
-                    description,
-                    holders,
-                }));
+                let holders = sibling.links.iter().map(|link| link.target.clone()).collect();
+                return Ok(Some(ExclusiveResource { description, holders }));
             }
         }
         Ok(None)
@@ -235,9 +219,7 @@ impl LockedProjectHooks {
         target: &Target,
     ) -> Result<Option<AttachOrShapeOutcome>> {
         // A target outside the project is not watched for restarts, and gets a single attempt.
-        let Some(container_id) = self
-            .find_container(target)
-            .map(|container| container.id.clone())
+        let Some(container_id) = self.find_container(target).map(|container| container.id.clone())
         else {
             return self.apply_hook_to_running_target(position, target);
         };
@@ -262,10 +244,7 @@ impl LockedProjectHooks {
     /// Returns the PID of a running container. Checks /proc too, because the engine learns of a
     /// process's exit a moment after the kernel.
     fn find_container_pid(&self, container_id: &str) -> Result<Option<u32>> {
-        let pid = match self
-            .ctx
-            .connect_engine()?
-            .find_container(container_id, &self.ctx.interrupt)
+        let pid = match self.ctx.connect_engine()?.find_container(container_id, &self.ctx.interrupt)
         {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             container => container?.pid,
@@ -369,10 +348,7 @@ impl LockedProjectHooks {
                 "`{target}` has the interface `{}`, but no hook requests `{name}`",
                 first.owner.ifname
             ))
-            .with_hint(format!(
-                "add `{}` to its `attach` hook",
-                command!("-i", name)
-            )));
+            .with_hint(format!("add `{}` to its `attach` hook", command!("-i", name))));
         }
         Ok(Some(name.clone()))
     }
@@ -402,22 +378,13 @@ mod tests {
     #[test]
     fn a_static_address_stays_with_its_container() {
         assert_eq!(chosen_owner_name(&["1", "2"], "2").unwrap(), "2");
-        assert_eq!(
-            chosen_owner_name(&["1-off", "2"], "1-off").unwrap(),
-            "1-off"
-        );
+        assert_eq!(chosen_owner_name(&["1-off", "2"], "1-off").unwrap(), "1-off");
         assert_eq!(chosen_owner_name(&["1", "2"], "removed").unwrap(), "1");
     }
 
     #[test]
     fn a_job_gets_a_static_address_only_while_it_is_alone() {
-        assert_eq!(
-            chosen_owner_name(&["1-off", "run"], "run").unwrap(),
-            "1-off"
-        );
-        assert_eq!(
-            chosen_owner_name(&["run-off", "run"], "run-off").unwrap(),
-            "run"
-        );
+        assert_eq!(chosen_owner_name(&["1-off", "run"], "run").unwrap(), "1-off");
+        assert_eq!(chosen_owner_name(&["run-off", "run"], "run-off").unwrap(), "run");
     }
 }

@@ -168,9 +168,7 @@ impl HostObjectReplacedByHook {
             }
             HostObjectRequest::DirectRoute(route) => {
                 let mut routes = direct_route::list_readable_records(ctx)?.into_iter();
-                routes
-                    .find(|old| old.subnet == route.subnet)
-                    .map(|old| Self::Route(old.into()))
+                routes.find(|old| old.subnet == route.subnet).map(|old| Self::Route(old.into()))
             }
             _ => None,
         })
@@ -211,24 +209,17 @@ impl HostObjectReplacedByHook {
         ctx: &Context,
         conflicts: impl Fn(&NicPortRecord) -> bool,
     ) -> Result<Option<Self>> {
-        let records = ctx
-            .registry()?
-            .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
-        Ok(records
-            .into_iter()
-            .flatten()
-            .find(conflicts)
-            .map(|old| Self::Port(old.into())))
+        let records = ctx.registry()?.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
+        Ok(records.into_iter().flatten().find(conflicts).map(|old| Self::Port(old.into())))
     }
 
     fn to_object(&self) -> HookHostObjectId {
         match self {
             Self::Network(name, _) => HookHostObjectId::Network(name.clone()),
             Self::Tunnel(old) => HookHostObjectId::Tunnel(old.name.clone()),
-            Self::Port(old) => HookHostObjectId::Port {
-                bridge: old.bridge.clone(),
-                nic: old.nic.clone(),
-            },
+            Self::Port(old) => {
+                HookHostObjectId::Port { bridge: old.bridge.clone(), nic: old.nic.clone() }
+            }
             Self::Route(old) => HookHostObjectId::DirectRoute(old.subnet),
         }
     }
@@ -244,10 +235,7 @@ impl HostObjectReplacedByHook {
                 ctx.registry()?.insert_record(&*old)?;
                 repairs::reconcile_object_with_record(
                     ctx,
-                    &ObjectId {
-                        kind: ObjectKind::Tunnel,
-                        key: old.key(),
-                    },
+                    &ObjectId { kind: ObjectKind::Tunnel, key: old.key() },
                 )
                 .map(drop)
             }

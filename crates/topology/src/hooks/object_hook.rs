@@ -51,10 +51,7 @@ impl LockedProjectHooks {
     ) -> Result<()> {
         // Add a port without the project as its owner, because each edit of the bridge would
         // otherwise prune the port.
-        if matches!(
-            request,
-            HostObjectRequest::Part(HookHostObjectId::Port { .. })
-        ) {
+        if matches!(request, HostObjectRequest::Part(HookHostObjectId::Port { .. })) {
             return command(&self.ctx.for_origin(RequestOrigin::Netpipe));
         }
         command(&self.ctx)
@@ -117,9 +114,9 @@ impl LockedProjectHooks {
                 }
                 self.change_network(position, &name, &network_request)
             }
-            HostObjectRequest::Bridge(item) => ExactObjectRequest::for_bridge(&self.ctx, *item)?
-                .apply(&self.ctx)
-                .map(drop),
+            HostObjectRequest::Bridge(item) => {
+                ExactObjectRequest::for_bridge(&self.ctx, *item)?.apply(&self.ctx).map(drop)
+            }
             HostObjectRequest::Tunnel(spec) => self.change_tunnel(&spec, &replaced_objects),
             HostObjectRequest::DirectRoute(_) | HostObjectRequest::Part(_) => Ok(()),
         }
@@ -158,11 +155,7 @@ impl LockedProjectHooks {
     pub fn remove_unnamed_guards(&self, name: &NetworkName, mut guards: Vec<Guard>) -> Result<()> {
         let subject = HookHostObjectId::Network(name.clone());
         let others = self.list_other_projects()?;
-        for hook in others
-            .iter()
-            .chain([&self.record])
-            .flat_map(|record| &record.hooks)
-        {
+        for hook in others.iter().chain([&self.record]).flat_map(|record| &record.hooks) {
             if !hook.expired && hook.objects().first() == Some(&subject) {
                 guards.retain(|guard| !names_guard(hook, *guard));
             }
@@ -170,15 +163,8 @@ impl LockedProjectHooks {
 
         // An exit belongs to the whole tenant.
         let networks = self.ctx.registry()?.readable_networks()?;
-        let tenant = self
-            .ctx
-            .registry()?
-            .network(name)?
-            .and_then(|spec| spec.tenant);
-        if networks
-            .iter()
-            .any(|(other, spec)| other != name && spec.tenant == tenant)
-        {
+        let tenant = self.ctx.registry()?.network(name)?.and_then(|spec| spec.tenant);
+        if networks.iter().any(|(other, spec)| other != name && spec.tenant == tenant) {
             guards.retain(|guard| *guard != Guard::Exit);
         }
         if guards.is_empty() {
@@ -196,8 +182,7 @@ impl LockedProjectHooks {
     }
 
     fn is_defined_by_other_hook(&self, position: usize, subject: &HookHostObjectId) -> bool {
-        self.list_other_current_hooks(position)
-            .any(|hook| hook.objects().first() == Some(subject))
+        self.list_other_current_hooks(position).any(|hook| hook.objects().first() == Some(subject))
     }
 
     /// Changes a tunnel to match `spec`, but keeps the peers and VLANs that `spec` does not
@@ -279,9 +264,8 @@ impl LockedProjectHooks {
         // The network's addresses also show its other attachments, such as those of other projects
         // or hosts.
         let addresses = self.ctx.registry()?.used_addresses(Some(name))?;
-        let mut owners = addresses
-            .iter()
-            .filter_map(|(_, _, address_record)| address_record.owner.as_ref());
+        let mut owners =
+            addresses.iter().filter_map(|(_, _, address_record)| address_record.owner.as_ref());
         Ok(owners
             .all(|owner| records.iter().any(|record| record.owner == *owner))
             .then_some(records))
@@ -345,9 +329,7 @@ impl LockedProjectHooks {
             vlan_protocol: settings.vlans,
             ports: Vec::new(),
         };
-        ExactObjectRequest::for_bridge(&self.ctx, item)?
-            .apply(&self.ctx)
-            .map(drop)
+        ExactObjectRequest::for_bridge(&self.ctx, item)?.apply(&self.ctx).map(drop)
     }
 }
 
@@ -357,8 +339,7 @@ fn names_guard(hook: &RecordedHook, guard: Guard) -> bool {
         return false;
     };
     let option = guard.removal_option().replace("--no-", "--");
-    args.iter()
-        .any(|arg| arg.split('=').next() == Some(option.as_str()))
+    args.iter().any(|arg| arg.split('=').next() == Some(option.as_str()))
 }
 
 /// Adds the tunnel's existing peers and, if its bridge stays the same, its tagged VLANs to the
@@ -381,11 +362,7 @@ fn with_existing_peers_and_vlans(
     let awaited = record.absent_hosts().filter(|host| is_kept(host.address));
     extended.hosts.extend(awaited.cloned());
 
-    let mut tagged = record
-        .vlans
-        .added
-        .tagged
-        .without(&spec.vlans.added.all_vlans());
+    let mut tagged = record.vlans.added.tagged.without(&spec.vlans.added.all_vlans());
     for object in dropped {
         if let HookHostObjectId::Vlans { ids, .. } = object {
             tagged.remove_all(ids);

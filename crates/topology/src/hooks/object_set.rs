@@ -46,10 +46,7 @@ impl HostObjectRequest {
     /// and bridge ports.
     pub fn list_objects_of_file(topology: &Topology) -> Vec<HookHostObjectId> {
         let mut objects = Vec::from_iter(
-            topology
-                .tunnels
-                .iter()
-                .flat_map(|item| list_objects_of_tunnel(&item.spec)),
+            topology.tunnels.iter().flat_map(|item| list_objects_of_tunnel(&item.spec)),
         );
 
         objects.extend(topology.vlans.iter().map(|item| HookHostObjectId::Vlans {
@@ -71,10 +68,9 @@ impl HostObjectRequest {
 /// Returns the tunnel itself, followed by its peers, its bridge and its VLANs.
 fn list_objects_of_tunnel(spec: &TunnelSpec) -> Vec<HookHostObjectId> {
     let mut objects = vec![HookHostObjectId::Tunnel(spec.name.clone())];
-    objects.extend(spec.remotes().map(|address| HookHostObjectId::Peer {
-        tunnel: spec.name.clone(),
-        address,
-    }));
+    objects.extend(
+        spec.remotes().map(|address| HookHostObjectId::Peer { tunnel: spec.name.clone(), address }),
+    );
 
     if let Some(bridge) = &spec.bridge {
         objects.push(HookHostObjectId::Bridge(bridge.clone()));
@@ -120,10 +116,7 @@ pub(super) fn subtract_objects(
     objects: &[HookHostObjectId],
     removed: &[HookHostObjectId],
 ) -> Vec<HookHostObjectId> {
-    objects
-        .iter()
-        .filter_map(|object| remainder_of_object(object, removed))
-        .collect()
+    objects.iter().filter_map(|object| remainder_of_object(object, removed)).collect()
 }
 
 /// Returns what remains of `object` without `removed`. A set of VLANs may remain in part, while any
@@ -138,11 +131,8 @@ fn remainder_of_object(
 
     let mut remaining_ids = ids.clone();
     for other in removed {
-        if let HookHostObjectId::Vlans {
-            bridge: other_bridge,
-            port: other_port,
-            ids: other_ids,
-        } = other
+        if let HookHostObjectId::Vlans { bridge: other_bridge, port: other_port, ids: other_ids } =
+            other
             && other_bridge == bridge
             && other_port == port
         {
@@ -153,11 +143,7 @@ fn remainder_of_object(
         return None;
     }
 
-    Some(HookHostObjectId::Vlans {
-        bridge: bridge.clone(),
-        port: port.clone(),
-        ids: remaining_ids,
-    })
+    Some(HookHostObjectId::Vlans { bridge: bridge.clone(), port: port.clone(), ids: remaining_ids })
 }
 
 /// Returns the parts of `objects` that are also in `others`.
@@ -183,18 +169,11 @@ mod tests {
         };
         let tunnel = HookHostObjectId::Tunnel("wan".parse().unwrap());
         let objects = [vlans("wan", "10-12"), tunnel.clone()];
-        let others = [
-            vlans("wan", "10"),
-            vlans("eth1", "11"),
-            vlans("wan", "12,20"),
-            tunnel.clone(),
-        ];
+        let others =
+            [vlans("wan", "10"), vlans("eth1", "11"), vlans("wan", "12,20"), tunnel.clone()];
 
         assert_eq!(subtract_objects(&objects, &others), [vlans("wan", "11")]);
-        assert_eq!(
-            intersect_objects(&objects, &others),
-            [vlans("wan", "10,12"), tunnel]
-        );
+        assert_eq!(intersect_objects(&objects, &others), [vlans("wan", "10,12"), tunnel]);
         assert_eq!(subtract_objects(&objects, &objects), []);
     }
 }

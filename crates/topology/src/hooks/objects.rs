@@ -34,12 +34,7 @@ use netpipe_tenants::object_claims::{
 /// Takes the lock that prevents one project from removing a peer or a VLAN while another project
 /// starts using it.
 pub(super) fn acquire_hook_objects_file_lock(ctx: &Context) -> Result<FileLock> {
-    lock::acquire_exclusive(
-        &ctx.state_dir,
-        "objects",
-        "the objects of hooks",
-        &ctx.interrupt,
-    )
+    lock::acquire_exclusive(&ctx.state_dir, "objects", "the objects of hooks", &ctx.interrupt)
 }
 
 /// Keeps hooks and other commands from changing an existing bridge or tunnel while a command merges
@@ -66,11 +61,7 @@ pub(super) fn list_objects_of_hooks<'h>(
 }
 
 pub(super) fn list_parts(objects: &[HookHostObjectId]) -> Vec<HookHostObjectId> {
-    objects
-        .iter()
-        .filter(|object| to_network_bridge_or_tunnel(object).is_none())
-        .cloned()
-        .collect()
+    objects.iter().filter(|object| to_network_bridge_or_tunnel(object).is_none()).cloned().collect()
 }
 
 /// Returns the objects that exist on the host, which for most kinds means that they have a record.
@@ -126,9 +117,7 @@ fn is_current_or_recorded_port(ctx: &Context, bridge: &IfName, nic: &IfName) -> 
 
 /// Returns a port's VLANs: the recorded VLANs, and any that another program has added.
 fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanSet> {
-    let mut ids = vlan::read_recorded_edits_of_port(ctx, bridge, port)?
-        .added
-        .all_vlans();
+    let mut ids = vlan::read_recorded_edits_of_port(ctx, bridge, port)?.added.all_vlans();
     // `None` lists the VLANs of all bridges.
     for listed in vlan::list(ctx, None)? {
         if listed.bridge.name == bridge.as_str() && listed.member.name == port.as_str() {
@@ -178,10 +167,7 @@ pub fn keep_peers_and_vlans_of_hooks(
 
         for object in list_objects_of_hooks(&record.hooks) {
             match object {
-                HookHostObjectId::Peer {
-                    tunnel: name,
-                    address,
-                } if name == tunnel.name => {
+                HookHostObjectId::Peer { tunnel: name, address } if name == tunnel.name => {
                     let peer = find_named_peer(ctx, tunnel, address)?;
                     match peer.peer() {
                         _ if !peer.is_in(tunnel) => {}
@@ -194,11 +180,7 @@ pub fn keep_peers_and_vlans_of_hooks(
                     }
                 }
                 HookHostObjectId::Vlans { port, ids, .. } if port == tunnel.name && keeps_trunk => {
-                    let omitted = tunnel
-                        .vlans
-                        .added
-                        .tagged
-                        .without(&spec.vlans.added.all_vlans());
+                    let omitted = tunnel.vlans.added.tagged.without(&spec.vlans.added.all_vlans());
                     let kept = VlanSet::from_iter(omitted.ids().filter(|id| ids.contains(*id)));
                     if !kept.is_empty() {
                         spec.vlans.added.add_tagged(&kept);
@@ -216,12 +198,8 @@ impl LockedProjectHooks {
     /// Returns the hook records of the other projects. Fails if a record is unreadable, because it
     /// may name any object.
     pub fn list_other_projects(&self) -> Result<Vec<ProjectHooksRecord>> {
-        let mut records = self
-            .ctx
-            .registry()?
-            .list_hooks()?
-            .into_iter()
-            .collect::<Result<Vec<_>>>()?;
+        let mut records =
+            self.ctx.registry()?.list_hooks()?.into_iter().collect::<Result<Vec<_>>>()?;
         records.retain(|record| record.project != self.record.project);
         Ok(records)
     }
@@ -241,10 +219,10 @@ impl LockedProjectHooks {
     /// Returns whether this project's hooks are the only user of the object.
     pub fn is_only_user(&self, object: &HookHostObjectId) -> Result<bool> {
         match to_network_bridge_or_tunnel(object) {
-            Some(whole_object) => Ok(ObjectUsageReader::new(&self.ctx)
-                .read_usage(&whole_object)?
-                .users()
-                == [self.as_object_user()]),
+            Some(whole_object) => {
+                Ok(ObjectUsageReader::new(&self.ctx).read_usage(&whole_object)?.users()
+                    == [self.as_object_user()])
+            }
             // A peer, port, route or set of VLANs must be among this project's recorded objects,
             // and be named by no other project's hooks.
             None => Ok(self.record.objects.contains(object)
@@ -259,10 +237,9 @@ impl LockedProjectHooks {
         let mut still_used = Vec::new();
         for object in filter_existing_on_host(&self.ctx, &self.record.objects)? {
             let is_still_used = match to_network_bridge_or_tunnel(&object) {
-                Some(whole_object) => usage_reader
-                    .read_usage(&whole_object)?
-                    .users()
-                    .contains(&self.as_object_user()),
+                Some(whole_object) => {
+                    usage_reader.read_usage(&whole_object)?.users().contains(&self.as_object_user())
+                }
                 // A peer, port, route or set of VLANs has no list of users, so it counts as used
                 // while it exists.
                 None => true,
@@ -384,9 +361,7 @@ fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
     let users = ObjectUsageReader::new(ctx)
         .read_usage(&NetworkBridgeOrTunnelName::Tunnel(tunnel.clone()))?
         .users();
-    Ok(users
-        .iter()
-        .any(|user| !matches!(user, ObjectUser::Command | ObjectUser::Topology(_))))
+    Ok(users.iter().any(|user| !matches!(user, ObjectUser::Command | ObjectUser::Topology(_))))
 }
 
 /// Removes VLANs from a port.

@@ -50,10 +50,7 @@ impl LockedProjectHooks {
         // Another hook may have taken some of the ports for its own link.
         let mut attachments = self.list_attachments()?;
         attachments.retain(|other| other.owner != record.owner);
-        let taken: PortIndex = attachments
-            .iter()
-            .flat_map(|other| &other.publish)
-            .collect();
+        let taken: PortIndex = attachments.iter().flat_map(|other| &other.publish).collect();
         keep_unless!(|list, named| {
             is_subset(list, named) && named.iter().all(|port| list.contains(port) || taken.conflicts_with(port))
         }; publish);
@@ -76,13 +73,9 @@ impl LockedProjectHooks {
 
         // Each of these options, like a lease, brings values for the others, and perhaps a route.
         let replaced_addresses = || replaced.iter().flat_map(|args| &args.addresses);
-        let names_gateway = replaced
-            .iter()
-            .any(|args| names_default_route(&args.options))
+        let names_gateway = replaced.iter().any(|args| names_default_route(&args.options))
             || names_default_route(&request.config)
-            || replaced_addresses()
-                .chain(&request.addresses)
-                .any(brings_gateway);
+            || replaced_addresses().chain(&request.addresses).any(brings_gateway);
         if names_gateway {
             kept.config.routes.retain(|route| {
                 let mut gateways = record.gateways.iter();
@@ -118,18 +111,9 @@ impl LockedProjectHooks {
         let mut setters = record.guard_setters.clone();
         for options in replaced.iter().map(|args| &args.options) {
             for (guard, is_named) in [
-                (
-                    Guard::In,
-                    options.inbound.is_some() && options.inbound == record.inbound,
-                ),
-                (
-                    Guard::Out,
-                    options.outbound.is_some() && options.outbound == record.outbound,
-                ),
-                (
-                    Guard::PortSecurity,
-                    options.port_security && record.has_port_security(),
-                ),
+                (Guard::In, options.inbound.is_some() && options.inbound == record.inbound),
+                (Guard::Out, options.outbound.is_some() && options.outbound == record.outbound),
+                (Guard::PortSecurity, options.port_security && record.has_port_security()),
             ] {
                 if is_named {
                     setters.note_named(guard, &self.ctx.origin.guard_setter(), false);

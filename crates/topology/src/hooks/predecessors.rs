@@ -26,19 +26,12 @@ impl<'h> HookSegment<'h> {
         let vlan = words().find_map(|word| word.strip_prefix("--vlan="));
 
         let network = networks.iter().find(|(name, spec)| {
-            let is_on_link = spec
-                .bridge
-                .as_ref()
-                .is_some_and(|bridge| bridge.as_str() == link);
+            let is_on_link = spec.bridge.as_ref().is_some_and(|bridge| bridge.as_str() == link);
             let is_named = name.as_str() == link;
             let is_in_vlan = spec.vlan.map(|id| id.to_string()).as_deref() == vlan;
             (is_named && vlan.is_none()) || ((is_named || is_on_link) && is_in_vlan)
         });
-        Self {
-            link,
-            vlan,
-            network,
-        }
+        Self { link, vlan, network }
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -82,11 +75,8 @@ fn choose_predecessors(
         return Vec::from_iter(candidates.find(|index| *index == first));
     }
 
-    let in_other_tenants = Vec::from_iter(
-        candidates
-            .clone()
-            .filter(|index| earlier[*index].is_in_other_tenant(new)),
-    );
+    let in_other_tenants =
+        Vec::from_iter(candidates.clone().filter(|index| earlier[*index].is_in_other_tenant(new)));
     if !in_other_tenants.is_empty() {
         return in_other_tenants;
     }
@@ -96,9 +86,9 @@ fn choose_predecessors(
         return Vec::new();
     }
     match candidates.clone().next() {
-        Some(first) => candidates
-            .filter(|index| earlier[*index].is_same(&earlier[first]))
-            .collect(),
+        Some(first) => {
+            candidates.filter(|index| earlier[*index].is_same(&earlier[first])).collect()
+        }
         None => Vec::new(),
     }
 }
@@ -124,16 +114,11 @@ impl LockedProjectHooks {
                 };
                 let new = HookSegment::new(attach_hook, &networks);
                 // A hook that adds settings to a link of this run moves nothing.
-                if list_segments(&current)
-                    .iter()
-                    .any(|other| other.is_same(&new))
-                {
+                if list_segments(&current).iter().any(|other| other.is_same(&new)) {
                     return Ok(());
                 }
 
-                let declared = declared
-                    .iter()
-                    .filter(|hook| hook.target == attach_hook.target);
+                let declared = declared.iter().filter(|hook| hook.target == attach_hook.target);
                 let declared =
                     Vec::from_iter(declared.map(|hook| HookSegment::new(hook, &networks)));
                 let chosen = choose_predecessors(&new, &list_segments(&earlier), &declared);

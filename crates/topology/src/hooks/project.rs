@@ -156,10 +156,7 @@ fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
 
     // `IfName` is used only to format the hash, as `p` and 8 hex digits. The hash follows the first
     // 32 characters of the project name.
-    Ok(format!(
-        "compose.{name:.32}.{}",
-        IfName::with_hash_suffix("p", NAME_HASH_BYTES, name)?
-    ))
+    Ok(format!("compose.{name:.32}.{}", IfName::with_hash_suffix("p", NAME_HASH_BYTES, name)?))
 }
 
 /// Returns the topology name for a project's hooks on one host. The hash suffix distinguishes the
@@ -200,10 +197,7 @@ mod tests {
             let topology = derive_topology_name("h1", &project).unwrap();
 
             assert!(is_topology_of_project(&project, &topology), "{topology}");
-            assert!(
-                !is_topology_of_project(&other_project, &topology),
-                "{topology}"
-            );
+            assert!(!is_topology_of_project(&other_project, &topology), "{topology}");
         }
     }
 }

@@ -21,24 +21,17 @@ pub(super) fn current_or_next_sidecar_run(
         is_same_start || (sidecar.is_one_off && run.service == sidecar.service)
     };
 
-    runs()
-        .filter(is_current)
-        .max_by_key(|run| run.number)
-        .cloned()
-        .unwrap_or_else(|| SidecarRun {
-            number: runs().map(|run| run.number).max().unwrap_or(0) + 1,
-            service: sidecar.service.clone(),
-            container: sidecar.id.clone(),
-            started: sidecar.started,
-            config_hash: sidecar.config_hash.clone(),
-        })
+    runs().filter(is_current).max_by_key(|run| run.number).cloned().unwrap_or_else(|| SidecarRun {
+        number: runs().map(|run| run.number).max().unwrap_or(0) + 1,
+        service: sidecar.service.clone(),
+        container: sidecar.id.clone(),
+        started: sidecar.started,
+        config_hash: sidecar.config_hash.clone(),
+    })
 }
 
 pub(super) fn find_latest_run(hooks: &[RecordedHook]) -> Option<&SidecarRun> {
-    hooks
-        .iter()
-        .map(|hook| &hook.run)
-        .max_by_key(|run| run.number)
+    hooks.iter().map(|hook| &hook.run).max_by_key(|run| run.number)
 }
 
 /// Returns whether the hooks of the sidecar run `run` override conflicting hooks of the run
@@ -50,9 +43,7 @@ pub(super) fn does_run_supersede(
     containers: &[ProjectContainer],
 ) -> bool {
     let is_other_sidecar = earlier.service != run.service
-        && containers
-            .iter()
-            .any(|container| container.service == earlier.service);
+        && containers.iter().any(|container| container.service == earlier.service);
     earlier.number < run.number && !is_other_sidecar
 }
 
@@ -74,37 +65,22 @@ pub(super) fn upsert_hook_in_list(
 ) -> UpsertedHook {
     let is_equal = |hook: &RecordedHook| hook.run.service == run.service && hook.request == request;
     let Some(old_position) = hooks.iter().position(is_equal) else {
-        hooks.push(RecordedHook {
-            run: run.clone(),
-            request,
-            links: Vec::new(),
-            expired: false,
-        });
-        return UpsertedHook {
-            position: hooks.len() - 1,
-            is_repeat: false,
-        };
+        hooks.push(RecordedHook { run: run.clone(), request, links: Vec::new(), expired: false });
+        return UpsertedHook { position: hooks.len() - 1, is_repeat: false };
     };
 
     let last_of_run = hooks.iter().rposition(|hook| hook.run == *run).unwrap_or(0);
     let mut hook = hooks.remove(old_position);
     // If the run's last hook came after this hook, the removal has lowered its index by one.
     // Inserting this hook at `last_of_run` then puts it right behind that last hook.
-    let position = if hook.run == *run {
-        old_position
-    } else {
-        old_position.max(last_of_run)
-    };
+    let position = if hook.run == *run { old_position } else { old_position.max(last_of_run) };
 
     hook.run = run.clone();
     // An expired hook is not a repeat, because another hook may have overwritten its effects.
     let is_repeat = !hook.expired;
     hook.expired = false;
     hooks.insert(position, hook);
-    UpsertedHook {
-        position,
-        is_repeat,
-    }
+    UpsertedHook { position, is_repeat }
 }
 
 /// Returns the service names that the sidecar had before it was renamed.
@@ -199,9 +175,7 @@ mod tests {
                 run,
                 HookCommand::Host {
                     args: vec![letter.into()],
-                    objects: vec![HookHostObjectId::Bridge(
-                        letter.to_string().parse().unwrap(),
-                    )],
+                    objects: vec![HookHostObjectId::Bridge(letter.to_string().parse().unwrap())],
                 },
             );
         }

@@ -120,19 +120,13 @@ impl OwnComposeSidecarContext {
         if !ctx.records.store_exists() {
             return Ok(Vec::new());
         }
-        Ok(ctx
-            .registry()?
-            .find_hooks(&self.sidecar.project)?
-            .map_or_default(|record| record.hooks))
+        Ok(ctx.registry()?.find_hooks(&self.sidecar.project)?.map_or_default(|record| record.hooks))
     }
 
     /// Returns whether the project has this hook recorded, from any run, and it has not expired.
     /// Only a recorded hook can run while a shared store is unreachable.
     pub fn is_hook_recorded(&self, ctx: &Context, request: &HookCommand) -> Result<bool> {
-        Ok(self
-            .read_hooks(ctx)?
-            .iter()
-            .any(|hook| hook.request == *request && !hook.expired))
+        Ok(self.read_hooks(ctx)?.iter().any(|hook| hook.request == *request && !hook.expired))
     }
 
     /// Rejects a target name that is shorter than a short container ID and is no container's name.
@@ -144,10 +138,7 @@ impl OwnComposeSidecarContext {
         };
 
         if name.len() < SHORT_ID_LEN
-            && !ctx
-                .connect_engine()?
-                .list_container_names(&ctx.interrupt)
-                .contains(name)
+            && !ctx.connect_engine()?.list_container_names(&ctx.interrupt).contains(name)
         {
             let project = &self.sidecar.project;
             return Err(Error::not_found(format!(
@@ -178,31 +169,16 @@ impl OwnComposeSidecarContext {
         let mut project = self.lock_project(ctx)?;
         let record_before = project.record.clone();
         let run = current_or_next_sidecar_run(&record_before.hooks, &self.sidecar);
-        if record_before
-            .hooks
-            .iter()
-            .filter(|hook| hook.run == run)
-            .count()
-            >= MAX_HOOKS
-        {
-            return Err(
-                Error::usage(format!("a sidecar can have at most {MAX_HOOKS} hooks"))
-                    .with_hint("use a topology file: netpipe apply"),
-            );
+        if record_before.hooks.iter().filter(|hook| hook.run == run).count() >= MAX_HOOKS {
+            return Err(Error::usage(format!("a sidecar can have at most {MAX_HOOKS} hooks"))
+                .with_hint("use a topology file: netpipe apply"));
         }
 
         // Do not prune yet: the rest of this run may still repeat a hook that has expired.
         project.record.prunes = false;
-        let UpsertedHook {
-            position,
-            is_repeat,
-        } = upsert_hook_in_list(&mut project.record.hooks, &run, request);
-        Ok(HookInProgress {
-            project,
-            before: record_before,
-            position,
-            is_repeat,
-        })
+        let UpsertedHook { position, is_repeat } =
+            upsert_hook_in_list(&mut project.record.hooks, &run, request);
+        Ok(HookInProgress { project, before: record_before, position, is_repeat })
     }
 
     /// Applies an `attach` or `shape` hook to all of its running containers, or to none, and
@@ -213,12 +189,8 @@ impl OwnComposeSidecarContext {
         request: HookCommand,
         parse_declared: impl FnOnce() -> Vec<AttachHook>,
     ) -> Result<Vec<AttachOrShapeOutcome>> {
-        let HookInProgress {
-            mut project,
-            before,
-            position,
-            is_repeat,
-        } = self.lock_project_and_add_hook(ctx, request)?;
+        let HookInProgress { mut project, before, position, is_repeat } =
+            self.lock_project_and_add_hook(ctx, request)?;
         if !is_repeat {
             project.expire_predecessors(position, &parse_declared())?;
         }
@@ -226,12 +198,10 @@ impl OwnComposeSidecarContext {
         // removed now, and restored if this hook fails.
         let displaced = project.remove_conflicting_bridge_port(position)?;
 
-        project
-            .apply_hook_to_all_targets(position)
-            .map_err(|error| {
-                let error = project.roll_back_after_error(before, position, error);
-                restore_host_object_after_hook_error(&project.ctx, displaced, error)
-            })
+        project.apply_hook_to_all_targets(position).map_err(|error| {
+            let error = project.roll_back_after_error(before, position, error);
+            restore_host_object_after_hook_error(&project.ctx, displaced, error)
+        })
     }
 
     /// Records a hook that adds objects to the host, such as `network add`, and runs its `command`.
@@ -245,12 +215,8 @@ impl OwnComposeSidecarContext {
         request: &HostObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
-        let HookInProgress {
-            mut project,
-            before,
-            position,
-            is_repeat,
-        } = self.lock_project_and_add_hook(ctx, hook)?;
+        let HookInProgress { mut project, before, position, is_repeat } =
+            self.lock_project_and_add_hook(ctx, hook)?;
         let _lock = acquire_hook_objects_file_lock(ctx)?;
 
         project.save_ownership_without_new_hook(request, &before)?;
@@ -343,13 +309,8 @@ impl OwnComposeSidecarContext {
             HookCoverage::Partial { declared } => Err(Error::usage(format!(
                 "Compose has run only {} of the {declared} hooks in {}",
                 commands.len(),
-                Vec::from_iter(
-                    self.sidecar
-                        .files
-                        .iter()
-                        .map(|file| escape_and_truncate(file))
-                )
-                .join(", ")
+                Vec::from_iter(self.sidecar.files.iter().map(|file| escape_and_truncate(file)))
+                    .join(", ")
             ))
             .with_hint("run `docker compose up` again")
             .with_hint(
@@ -362,9 +323,7 @@ impl OwnComposeSidecarContext {
     /// this one.
     fn is_config_hash_recorded(&self, ctx: &Context) -> Result<bool> {
         let hooks = self.read_hooks(ctx)?;
-        Ok(hooks
-            .iter()
-            .any(|hook| hook.run.config_hash == self.sidecar.config_hash))
+        Ok(hooks.iter().any(|hook| hook.run.config_hash == self.sidecar.config_hash))
     }
 
     fn explain_unknown_count(&self) -> &'static str {
@@ -408,12 +367,7 @@ impl OwnComposeSidecarContext {
             }
             RunEnding::Recreated => project.follow_recreated_sidecar(&self.sidecar),
         }
-        if project
-            .record
-            .hooks
-            .iter()
-            .any(RecordedHook::may_be_left_over)
-        {
+        if project.record.hooks.iter().any(RecordedHook::may_be_left_over) {
             let cause = self.explain_unknown_count();
             ctx.warn(format!(
                 "hooks that have not run again stay in effect, because {cause}; see `netpipe status`"
@@ -465,8 +419,7 @@ impl LockedProjectHooks {
         // The replicas that could not get the hook, such as a second one for a static address,
         // cause only warnings.
         for error in targets.rejections {
-            self.ctx
-                .warn(format!("{error}; {}", error.hints().join("; ")));
+            self.ctx.warn(format!("{error}; {}", error.hints().join("; ")));
         }
         Ok(outcomes)
     }
@@ -493,9 +446,7 @@ impl LockedProjectHooks {
                      sidecar's `depends_on`",
             ));
         }
-        self.ctx.warn(format!(
-            "`{target}` is not running; the agent attaches it when it starts"
-        ));
+        self.ctx.warn(format!("`{target}` is not running; the agent attaches it when it starts"));
         Ok(())
     }
 
@@ -529,8 +480,7 @@ impl LockedProjectHooks {
         if matches!(failed_hook.request, HookCommand::Shape(_)) {
             for link in &failed_hook.links {
                 self.remove_traffic_shaping(link, &self.record.hooks)?;
-                self.touched
-                    .push(self.ctx.attachment_id(&link.target, &link.ifname));
+                self.touched.push(self.ctx.attachment_id(&link.target, &link.ifname));
             }
         }
         // `touched` has the attachments that the hook has created, changed or detached. Without

@@ -50,11 +50,7 @@ pub fn apply_hooks_of_all_compose_projects(ctx: &Context, report: &mut SyncRepor
 /// containers, as after `docker compose down`.
 pub fn clean_up_removed_projects(ctx: &Context, report: &mut SyncReport) -> Result<()> {
     for_each_locked_project(ctx, report, |project, report| {
-        if project.containers.is_empty() {
-            project.sync(report)
-        } else {
-            Ok(())
-        }
+        if project.containers.is_empty() { project.sync(report) } else { Ok(()) }
     })
 }
 
@@ -88,10 +84,8 @@ fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<Loc
     if !project.is_stored() {
         return Ok(None);
     }
-    project.ctx.engine = Some(format!(
-        "unix://{}",
-        ctx.resolve_engine_socket(&project.record.engine)
-    ));
+    project.ctx.engine =
+        Some(format!("unix://{}", ctx.resolve_engine_socket(&project.record.engine)));
     project.refresh_containers()?;
     Ok(Some(project))
 }
@@ -204,12 +198,8 @@ impl LockedProjectHooks {
 
         // The bridges and links that stay may still have settings from an expired hook, such as an
         // address or traffic shaping. Remove those settings.
-        let (expired_hooks, remaining_hooks): (Vec<_>, Vec<_>) = self
-            .record
-            .hooks
-            .iter()
-            .cloned()
-            .partition(|hook| hook.expired);
+        let (expired_hooks, remaining_hooks): (Vec<_>, Vec<_>) =
+            self.record.hooks.iter().cloned().partition(|hook| hook.expired);
         for hook in &expired_hooks {
             self.remove_settings_of_hook(hook, &remaining_hooks)?;
         }
@@ -220,20 +210,15 @@ impl LockedProjectHooks {
     /// does, because only its words tell which settings are to go.
     fn forget_expired_hooks(&mut self) {
         let hooks = &mut self.record.hooks;
-        let claims = hooks
-            .iter()
-            .filter(|hook| !hook.expired && hook.as_attach().is_some());
-        let stale_links = claims
-            .flat_map(|hook| &hook.links)
-            .filter(|link| link.stale);
+        let claims = hooks.iter().filter(|hook| !hook.expired && hook.as_attach().is_some());
+        let stale_links = claims.flat_map(|hook| &hook.links).filter(|link| link.stale);
         let stale = Vec::from_iter(
             stale_links.map(|link| self.ctx.attachment_id(&link.target, &link.ifname)),
         );
 
         hooks.retain_mut(|hook| {
             if hook.expired {
-                hook.links
-                    .retain(|link| stale.iter().any(|owner| link.matches_attachment(owner)));
+                hook.links.retain(|link| stale.iter().any(|owner| link.matches_attachment(owner)));
             }
             !hook.expired || (hook.as_attach().is_some() && !hook.links.is_empty())
         });
@@ -263,9 +248,8 @@ impl LockedProjectHooks {
         // A hook's first object is the one that it defines. If that is a bridge, and no remaining
         // hook defines the bridge, reset its settings.
         let subject = expired_hook.objects().first();
-        let is_still_defined = remaining_hooks
-            .iter()
-            .any(|other| other.objects().first() == subject);
+        let is_still_defined =
+            remaining_hooks.iter().any(|other| other.objects().first() == subject);
         if !is_still_defined && let Some(HookHostObjectId::Bridge(name)) = subject {
             self.reset_bridge_settings(name)?;
         }
@@ -290,18 +274,14 @@ impl LockedProjectHooks {
     /// Gives up the objects that the project's hooks have created but no longer name, such as the
     /// bridge of a deleted hook.
     fn release_unreferenced_objects(&mut self, report: &mut SyncReport) -> Result<()> {
-        let mut unreferenced = subtract_objects(
-            &self.record.objects,
-            &list_objects_of_hooks(&self.record.hooks),
-        );
+        let mut unreferenced =
+            subtract_objects(&self.record.objects, &list_objects_of_hooks(&self.record.hooks));
         unreferenced.sort_by_key(removal_order_rank);
 
         for object in unreferenced {
             let _lock = acquire_hook_objects_file_lock(&self.ctx)?;
-            let may_be_in_use = matches!(
-                object,
-                HookHostObjectId::Network(_) | HookHostObjectId::Bridge(_)
-            );
+            let may_be_in_use =
+                matches!(object, HookHostObjectId::Network(_) | HookHostObjectId::Bridge(_));
             match self.release_object(&object) {
                 // Keep an object that is still in use in the record, so that the next run or the
                 // project's removal tries again.
@@ -424,9 +404,7 @@ impl LockedProjectHooks {
 
         // Make the hooks forget their links to the successors, which then count as new containers.
         let successors = Vec::from_iter(
-            self.containers
-                .iter()
-                .map(|container| Target::Container(container.name.clone())),
+            self.containers.iter().map(|container| Target::Container(container.name.clone())),
         );
         for hook in &mut self.record.hooks {
             hook.links.retain(|link| !successors.contains(&link.target));
@@ -447,11 +425,7 @@ impl LockedProjectHooks {
     /// with these hooks.
     fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         // Do nothing if the engine looks empty: it may have started before its disk was mounted.
-        if self
-            .ctx
-            .connect_engine()?
-            .query_info(&self.ctx.interrupt)?
-            .has_no_images_or_containers()
+        if self.ctx.connect_engine()?.query_info(&self.ctx.interrupt)?.has_no_images_or_containers()
         {
             return Ok(());
         }

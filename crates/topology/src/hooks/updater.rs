@@ -54,9 +54,7 @@ impl RemovedProject {
     /// Returns what a removed sidecar with the same definition as this one has left.
     pub(super) fn find_for_sidecar(ctx: &Context, sidecar: &OwnSidecarContainer) -> Option<Self> {
         let mut removed = Self::read(ctx, &sidecar.project)?;
-        removed
-            .hooks
-            .retain(|hook| hook.run.service == sidecar.service);
+        removed.hooks.retain(|hook| hook.run.service == sidecar.service);
         let run = find_latest_run(&removed.hooks)?;
         (run.config_hash == sidecar.config_hash).then_some(removed)
     }
@@ -123,9 +121,7 @@ impl LockedProjectHooks {
 
         // If an address has been taken meanwhile, nothing is written, and the hook adds a new link.
         let ips = Vec::from_iter(attachment.addresses.iter().map(|address| address.ip()));
-        registry
-            .reserve_attachment(attachment, None, &ips)
-            .map(drop)
+        registry.reserve_attachment(attachment, None, &ips).map(drop)
     }
 
     /// Makes a sidecar that has run no hooks the successor of the one with the same definition, so

@@ -71,9 +71,7 @@ impl ServiceEdit<'_> {
                     .with_hint(CHANGE_FOR_ALL_USERS_HINT)
                     .with_hint("or remove its other users first"));
             }
-            self.ctx.warn(format!(
-                "{object} was not changed, because it also belongs to {users}"
-            ));
+            self.ctx.warn(format!("{object} was not changed, because it also belongs to {users}"));
         }
         Ok(())
     }
@@ -84,9 +82,8 @@ impl ServiceEdit<'_> {
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<()> {
         let ctx = self.ctx;
-        let siblings = ObjectUsageReader::new(ctx)
-            .read_usage(object)?
-            .users_besides(&record.into());
+        let siblings =
+            ObjectUsageReader::new(ctx).read_usage(object)?.users_besides(&record.into());
         if !siblings.is_empty() {
             let siblings = join_with_commas(&siblings);
             ctx.warn(format!(
@@ -201,11 +198,7 @@ impl ServiceEdit<'_> {
         for user in usage.users_besides(&record.into()) {
             let agrees = match &user {
                 // Each host of a project gets the edit with its own `up`.
-                ObjectUser::Provider {
-                    host,
-                    project,
-                    service,
-                } if *project == record.project => {
+                ObjectUser::Provider { host, project, service } if *project == record.project => {
                     *host != record.host
                         || self.sibling_agrees(
                             find_service_record(self.ctx, project, service)?,
@@ -309,9 +302,7 @@ fn has_attachments(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<
         Bridge(name) => ctx.is_link_used(name),
         Network(name) => {
             let addresses = ctx.registry()?.used_addresses(Some(name))?;
-            Ok(addresses
-                .iter()
-                .any(|(.., address)| address.owner.is_some()))
+            Ok(addresses.iter().any(|(.., address)| address.owner.is_some()))
         }
         Tunnel(_) => Ok(false),
     }

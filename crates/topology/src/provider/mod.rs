@@ -125,11 +125,7 @@ fn apply_or_roll_back(
         previous = Some(read_recorded_options(ctx, before)?);
     }
 
-    let edit = ServiceEdit {
-        ctx,
-        from: previous.as_ref().unwrap_or(declared),
-        to: declared,
-    };
+    let edit = ServiceEdit { ctx, from: previous.as_ref().unwrap_or(declared), to: declared };
     if previous.is_some() {
         edit.validate(before)?;
     }
@@ -188,14 +184,7 @@ fn roll_back(failed: &ServiceEdit<'_>, before: &ComposeServiceRecord, mut error:
     let undo = || -> Result<Vec<String>> {
         let mut hints = Vec::new();
         if let Some(record) = find_record()?.filter(|record| record.edit.is_some()) {
-            apply_options(
-                &ServiceEdit {
-                    ctx,
-                    from: failed.to,
-                    to: failed.from,
-                },
-                record,
-            )?;
+            apply_options(&ServiceEdit { ctx, from: failed.to, to: failed.from }, record)?;
             hints.push("the service keeps its previous options".to_owned());
         }
 

@@ -87,19 +87,12 @@ fn build_topology(
         NetworkBridgeOrTunnelName::Bridge(_) => {
             if let (Some(bridge), Some(claim)) = (&declared.bridge, &record.bridge) {
                 let item = bridge.options.clone().into_bridge_item(&bridge.link)?;
-                topology.bridges.push(BridgeItem {
-                    ovs: claim.ovs,
-                    ..item
-                });
+                topology.bridges.push(BridgeItem { ovs: claim.ovs, ..item });
             }
         }
         NetworkBridgeOrTunnelName::Network(_) => {
             if let Some((name, spec)) = declared.network.clone() {
-                topology.networks.push(NetworkItem {
-                    position,
-                    name,
-                    request: spec.into(),
-                });
+                topology.networks.push(NetworkItem { position, name, request: spec.into() });
             }
         }
         NetworkBridgeOrTunnelName::Tunnel(_) => {
@@ -119,14 +112,8 @@ pub(super) fn resolve_bridge_altname(
 ) -> Result<DeclaredNetworkResources> {
     let names = [
         declared.bridge.as_mut().map(|bridge| &mut bridge.link.name),
-        declared
-            .network
-            .as_mut()
-            .and_then(|(_, spec)| spec.bridge.as_mut()),
-        declared
-            .tunnel
-            .as_mut()
-            .and_then(|spec| spec.bridge.as_mut()),
+        declared.network.as_mut().and_then(|(_, spec)| spec.bridge.as_mut()),
+        declared.tunnel.as_mut().and_then(|spec| spec.bridge.as_mut()),
     ];
     for name in names.into_iter().flatten() {
         *name = ctx.canonical_link_name(name)?;
@@ -182,22 +169,12 @@ fn require_bridge_has_ips_and_ports(existing: &ObservedBridge, item: &BridgeItem
             .with_hint(format!("add it with `{remedy}`, or specify another bridge")))
     };
 
-    if let Some(ip) = item
-        .addresses
-        .iter()
-        .find(|ip| !existing.addresses.contains(ip))
-    {
-        return reject(
-            format!("address {ip}"),
-            command!("ip address add", ip, "dev", name),
-        );
+    if let Some(ip) = item.addresses.iter().find(|ip| !existing.addresses.contains(ip)) {
+        return reject(format!("address {ip}"), command!("ip address add", ip, "dev", name));
     }
     let mut ports = item.ports.iter().map(|port| &port.name);
     if let Some(port) = ports.find(|port| !existing.ports.contains(&port.to_string())) {
-        return reject(
-            format!("port `{port}`"),
-            command!("netpipe bridge port add", name, port),
-        );
+        return reject(format!("port `{port}`"), command!("netpipe bridge port add", name, port));
     }
     Ok(())
 }

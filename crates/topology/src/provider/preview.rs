@@ -36,9 +36,7 @@ pub fn preview_service(
     if let Some(record) = &find_service_record(ctx, project, service)? {
         let to = &objects::complete_network(ctx, declared.clone())?;
         preview.dropped_options.clone_from(&record.raw_options);
-        preview
-            .dropped_options
-            .retain(|option| !declared.raw_options.contains(option));
+        preview.dropped_options.retain(|option| !declared.raw_options.contains(option));
 
         requests = preview.add_address_releases(ctx, record, to)?;
         if edit::has_changed_options(record, to) {
@@ -51,9 +49,7 @@ pub fn preview_service(
     commands.extend(additions.iter().map(|(_, command)| command.to_string()));
     if let Some((name, _)) = &declared.network {
         for request in requests {
-            let ip = request
-                .ip
-                .map_or_else(|| "auto".into(), |ip| ip.to_string());
+            let ip = request.ip.map_or_else(|| "auto".into(), |ip| ip.to_string());
             commands.push(command!("netpipe ip reserve", name, ip).to_string());
         }
     }
@@ -73,14 +69,9 @@ impl ServicePreview {
         if let Some((name, spec)) = &to.network {
             let resolved = addresses::resolve_auto_addresses(ctx, record, to)?;
             for (request, resolved) in to.addresses.iter().zip(resolved) {
-                let ip = resolved
-                    .ip
-                    .filter(|ip| addresses::allows_reservation(spec, *ip));
+                let ip = resolved.ip.filter(|ip| addresses::allows_reservation(spec, *ip));
                 let address = ip.map(|ip| NetworkAndIp::new(name, ip));
-                match released
-                    .iter()
-                    .position(|old| Some(old) == address.as_ref())
-                {
+                match released.iter().position(|old| Some(old) == address.as_ref()) {
                     Some(position) => drop(released.remove(position)),
                     None => missing.push(request.clone()),
                 }
@@ -88,8 +79,7 @@ impl ServicePreview {
         }
 
         for NetworkAndIp { network, ip } in released {
-            self.commands
-                .push(command!("netpipe ip release", network, ip).to_string());
+            self.commands.push(command!("netpipe ip release", network, ip).to_string());
         }
         Ok(missing)
     }

@@ -208,10 +208,7 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
 
     // Push nodes to the right until every edge leads to a higher rank. The loop ends because the
     // edges have no cycle.
-    while let Some(edge) = edges
-        .iter()
-        .find(|edge| ranks[edge.right] <= ranks[edge.left])
-    {
+    while let Some(edge) = edges.iter().find(|edge| ranks[edge.right] <= ranks[edge.left]) {
         ranks[edge.right] = ranks[edge.left] + 1;
     }
 
@@ -222,18 +219,13 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
 /// Moves each node that has more outgoing than incoming edges to the rank just before its nearest
 /// successor. This shortens its arrows. Nodes with `is_first` are not moved.
 fn pull_nodes_towards_successors(ranks: &mut [usize], nodes: &[LayoutNode], edges: &[EdgeEnds]) {
-    let mut movable: Vec<usize> = (0..nodes.len())
-        .filter(|node| !nodes[*node].is_first)
-        .collect();
+    let mut movable: Vec<usize> = (0..nodes.len()).filter(|node| !nodes[*node].is_first).collect();
     // Go from right to left, so that a node's successors have moved before the node follows them.
     movable.sort_by_key(|node| std::cmp::Reverse(ranks[*node]));
 
     for node in movable {
-        let successor_ranks: Vec<usize> = edges
-            .iter()
-            .filter(|edge| edge.left == node)
-            .map(|edge| ranks[edge.right])
-            .collect();
+        let successor_ranks: Vec<usize> =
+            edges.iter().filter(|edge| edge.left == node).map(|edge| ranks[edge.right]).collect();
         let incoming_count = edges.iter().filter(|edge| edge.right == node).count();
         if successor_ranks.len() > incoming_count
             && let Some(&nearest_rank) = successor_ranks.iter().min()
@@ -253,10 +245,7 @@ fn average_conflicting_shifts(preferred_shifts: &[i32]) -> Vec<i32> {
     for &shift in preferred_shifts {
         // Start a group with this slot. While the group above prefers a larger downward shift, the
         // two groups would overlap, so merge them.
-        let mut group = SlotGroup {
-            shift_sum: shift,
-            slot_count: 1,
-        };
+        let mut group = SlotGroup { shift_sum: shift, slot_count: 1 };
         while let Some(above) = groups.pop_if(|above| above.mean_shift() > group.mean_shift()) {
             group.shift_sum += above.shift_sum;
             group.slot_count += above.slot_count;
@@ -296,10 +285,7 @@ impl YRange {
     }
 
     fn intersect(self, other: Self) -> Self {
-        Self {
-            min: self.min.max(other.min),
-            max: self.max.min(other.max),
-        }
+        Self { min: self.min.max(other.min), max: self.max.min(other.max) }
     }
 
     /// Returns the value in the range that is nearest to `y`, or `max` if the range is empty.
@@ -322,10 +308,7 @@ impl ColumnGrid {
             margin: BOX_MARGIN_PX,
             ..ColumnSlot::default()
         });
-        Self {
-            slots: slots.collect(),
-            columns: Vec::new(),
-        }
+        Self { slots: slots.collect(), columns: Vec::new() }
     }
 
     /// Adds a slot for an arrow in each column between its nodes, and returns the chain of slot
@@ -366,9 +349,7 @@ impl ColumnGrid {
         for (slot_id, slot) in self.slots.iter_mut().enumerate() {
             let arrow_end_count = slot.left_neighbours.len().max(slot.right_neighbours.len());
             if arrow_end_count > 1 {
-                slot.h = slot
-                    .h
-                    .max(ARROW_END_SPACING_PX * (count_to_i32(arrow_end_count) + 1));
+                slot.h = slot.h.max(ARROW_END_SPACING_PX * (count_to_i32(arrow_end_count) + 1));
             }
             self.columns[slot.column].push(slot_id);
         }
@@ -381,11 +362,7 @@ impl ColumnGrid {
         let mut best_order = Vec::new();
 
         for pass in 0..REFINEMENT_PASSES {
-            let start_side = if pass % 2 == 0 {
-                Side::Left
-            } else {
-                Side::Right
-            };
+            let start_side = if pass % 2 == 0 { Side::Left } else { Side::Right };
             // In half of the passes, reverse the slots that sort as equal, to escape a local
             // minimum.
             let reverse_ties = pass % 4 >= 2;
@@ -486,19 +463,13 @@ impl ColumnGrid {
     fn mean_neighbour_y(&self, slot_id: SlotId, sides: &[Side]) -> i32 {
         let slot = &self.slots[slot_id];
         let neighbours = || sides.iter().flat_map(|side| slot.neighbours(*side));
-        let sum: i32 = neighbours()
-            .map(|neighbour| self.slots[*neighbour].center_y)
-            .sum();
-        sum.checked_div(count_to_i32(neighbours().count()))
-            .unwrap_or(slot.center_y)
+        let sum: i32 = neighbours().map(|neighbour| self.slots[*neighbour].center_y).sum();
+        sum.checked_div(count_to_i32(neighbours().count())).unwrap_or(slot.center_y)
     }
 
     /// Counts the crossings in the current order. The provisional y positions must be up to date.
     fn count_crossings(&self) -> usize {
-        self.columns
-            .iter()
-            .map(|column_slots| self.count_crossings_right_of(column_slots))
-            .sum()
+        self.columns.iter().map(|column_slots| self.count_crossings_right_of(column_slots)).sum()
     }
 
     /// Counts the crossings between a column and the next. Two arrows cross if the one that starts
@@ -514,10 +485,7 @@ impl ColumnGrid {
                 .map(|neighbour| self.slots[*neighbour].center_y)
                 .collect();
             for end_y in &end_ys {
-                crossings += earlier_end_ys
-                    .iter()
-                    .filter(|earlier_y| *earlier_y > end_y)
-                    .count();
+                crossings += earlier_end_ys.iter().filter(|earlier_y| *earlier_y > end_y).count();
             }
             earlier_end_ys.extend(end_ys);
         }
@@ -580,10 +548,7 @@ impl ColumnGrid {
     /// Returns the centre y values that a slot can have without overlapping another slot of its column.
     fn free_y_range(&self, slot_id: SlotId) -> YRange {
         let slot = &self.slots[slot_id];
-        let mut range = YRange {
-            min: i32::MIN,
-            max: i32::MAX,
-        };
+        let mut range = YRange { min: i32::MIN, max: i32::MAX };
 
         for &other_id in &self.columns[slot.column] {
             let other = &self.slots[other_id];
@@ -635,10 +600,7 @@ impl ColumnGrid {
         let mut spans = Vec::new();
         let mut left = 0;
         for column_slots in &self.columns {
-            let width = column_slots
-                .iter()
-                .map(|slot_id| self.slots[*slot_id].w)
-                .max();
+            let width = column_slots.iter().map(|slot_id| self.slots[*slot_id].w).max();
             let right = left + width.unwrap_or(0);
             spans.push(ColumnSpan { left, right });
 
@@ -668,10 +630,8 @@ impl ColumnGrid {
         let slot = &self.slots[node];
         let next_y = self.slots[next_slot].center_y;
         let neighbours = slot.neighbours(side);
-        let count_above = neighbours
-            .iter()
-            .filter(|neighbour| self.slots[**neighbour].center_y < next_y)
-            .count();
+        let count_above =
+            neighbours.iter().filter(|neighbour| self.slots[**neighbour].center_y < next_y).count();
 
         // The ends are one step apart and centred on the box. Count in half steps, because with an
         // even number of ends none is at the centre.

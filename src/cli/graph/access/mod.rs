@@ -77,11 +77,8 @@ fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
     ];
     let lists: Vec<String> = lists.into_iter().flatten().collect();
 
-    let mut lines: Vec<String> = node
-        .services
-        .iter()
-        .map(|name| format!("service {name}"))
-        .collect();
+    let mut lines: Vec<String> =
+        node.services.iter().map(|name| format!("service {name}")).collect();
     lines.push(location);
     if !lists.is_empty() {
         lines.push(lists.join(", "));
@@ -117,10 +114,7 @@ pub fn render_dot(graphs: &[AccessGraph]) -> String {
 
     for (tenant_index, graph) in graphs.iter().enumerate() {
         let title = dot::quote_string(&format!("tenant {}", graph.tenant));
-        let _ = writeln!(
-            out,
-            "  subgraph cluster_{tenant_index} {{\n    label={title};"
-        );
+        let _ = writeln!(out, "  subgraph cluster_{tenant_index} {{\n    label={title};");
         for (index, node) in graph.nodes.iter().enumerate() {
             let shape = match node.kind {
                 AccessNodeKind::Service => "shape=box, style=rounded",
@@ -176,10 +170,8 @@ pub fn render_mermaid(graphs: &[AccessGraph]) -> String {
             let from = edge.from;
             let to = edge.to;
             let text = mermaid::quote_string(&format_edge_label(edge));
-            let _ = writeln!(
-                out,
-                "    t{tenant_index}n{from} {arrow}|{text}| t{tenant_index}n{to}"
-            );
+            let _ =
+                writeln!(out, "    t{tenant_index}n{from} {arrow}|{text}| t{tenant_index}n{to}");
         }
         out.push_str("  end\n");
     }
@@ -187,11 +179,7 @@ pub fn render_mermaid(graphs: &[AccessGraph]) -> String {
     // Mermaid styles a link by its position among all links, so the colours follow in the order in
     // which the edges were written.
     for (index, edge) in graphs.iter().flat_map(|graph| &graph.edges).enumerate() {
-        let _ = writeln!(
-            out,
-            "  linkStyle {index} stroke:{}",
-            edge_colour_for_verdict(edge.state)
-        );
+        let _ = writeln!(out, "  linkStyle {index} stroke:{}", edge_colour_for_verdict(edge.state));
     }
     out
 }

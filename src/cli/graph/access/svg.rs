@@ -101,21 +101,12 @@ fn draw_legend_entry(out: &mut String, left: i32, verdict: AccessVerdict, meanin
     const TEXT_GAP_PX: i32 = 8;
     const ENTRY_GAP_PX: i32 = 16;
 
-    draw_line(
-        out,
-        &format!("M{left} {MIDDLE_PX}h{LINE_LENGTH_PX}"),
-        verdict,
-    );
+    draw_line(out, &format!("M{left} {MIDDLE_PX}h{LINE_LENGTH_PX}"), verdict);
     let tip_x = left + LINE_LENGTH_PX + ARROWHEAD_LENGTH_PX;
     draw_arrowhead(out, (tip_x, MIDDLE_PX), ARROWHEAD_LENGTH_PX, verdict);
 
     let text_x = tip_x + TEXT_GAP_PX;
-    draw_text(
-        out,
-        (text_x, MIDDLE_PX + BASELINE_DROP_PX),
-        PLAIN_CLASS,
-        meaning,
-    );
+    draw_text(out, (text_x, MIDDLE_PX + BASELINE_DROP_PX), PLAIN_CLASS, meaning);
     text_x + FontStyle::Plain.text_width(meaning) + ENTRY_GAP_PX
 }
 
@@ -130,26 +121,13 @@ fn draw_tenant_frame(out: &mut String, graph: &AccessGraph, top: i32) -> Rect {
     let frame_width = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
     let frame_height = layout.height + 2 * MARGIN_PX + TITLE_HEIGHT_PX;
     let frame = Rect::new(MARGIN_PX, top, frame_width, frame_height);
-    draw_rect(
-        out,
-        frame,
-        CORNER_RADIUS_PX,
-        "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"",
-    );
+    draw_rect(out, frame, CORNER_RADIUS_PX, "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"");
 
     let content_left = frame.x + MARGIN_PX;
     let content_top = top + MARGIN_PX + TITLE_HEIGHT_PX;
-    draw_text(
-        out,
-        (content_left, top + TITLE_BASELINE_PX),
-        NAME_CLASS,
-        &title,
-    );
+    draw_text(out, (content_left, top + TITLE_BASELINE_PX), NAME_CLASS, &title);
     // The layout's coordinates start at zero, so shift the whole graph into the frame.
-    let _ = writeln!(
-        out,
-        "<g transform=\"translate({content_left} {content_top})\">"
-    );
+    let _ = writeln!(out, "<g transform=\"translate({content_left} {content_top})\">");
     draw_tenant_graph(out, graph, &layout);
     out.push_str("</g>\n");
     frame
@@ -193,10 +171,8 @@ fn measure_node(graph: &AccessGraph, node_index: usize) -> LayoutNode {
     let node = &graph.nodes[node_index];
     let lines = format_detail_lines(graph, node_index);
     let name_width = FontStyle::Name.text_width(&truncated_node_name(node));
-    let text_width = lines
-        .iter()
-        .map(|line| FontStyle::Small.text_width(line))
-        .fold(name_width, i32::max);
+    let text_width =
+        lines.iter().map(|line| FontStyle::Small.text_width(line)).fold(name_width, i32::max);
 
     LayoutNode {
         w: text_width + 2 * BOX_PADDING_PX,
@@ -206,9 +182,7 @@ fn measure_node(graph: &AccessGraph, node_index: usize) -> LayoutNode {
 }
 
 pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout {
-    let nodes: Vec<_> = (0..graph.nodes.len())
-        .map(|index| measure_node(graph, index))
-        .collect();
+    let nodes: Vec<_> = (0..graph.nodes.len()).map(|index| measure_node(graph, index)).collect();
     let edges: Vec<_> = sorted_edges_without_self_loops(graph)
         .into_iter()
         .map(|edge| LayoutEdge {
@@ -293,16 +267,9 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeom
     let mut points = geometry.points.clone();
     // The points run from left to right. A backwards arrow has its tip at the first point, and its
     // head points left.
-    let tip_index = if geometry.is_backwards {
-        0
-    } else {
-        points.len() - 1
-    };
-    let head_length = if geometry.is_backwards {
-        -ARROWHEAD_LENGTH_PX
-    } else {
-        ARROWHEAD_LENGTH_PX
-    };
+    let tip_index = if geometry.is_backwards { 0 } else { points.len() - 1 };
+    let head_length =
+        if geometry.is_backwards { -ARROWHEAD_LENGTH_PX } else { ARROWHEAD_LENGTH_PX };
 
     // End the line at the base of the arrowhead.
     let (tip_x, tip_y) = points[tip_index];
@@ -337,10 +304,7 @@ fn draw_arrow_label(out: &mut String, edge: &AllowedOrDeniedEdge, area: Rect) {
     let radius = layered_layout::LABEL_HEIGHT_PX / 2;
     draw_rect(out, area, radius, &attributes);
 
-    let text_start = (
-        area.x + LABEL_PADDING_PX,
-        area.center_y() + BASELINE_DROP_PX,
-    );
+    let text_start = (area.x + LABEL_PADDING_PX, area.center_y() + BASELINE_DROP_PX);
     draw_text(out, text_start, CODE_CLASS, &format_edge_label(edge));
 }
 
@@ -373,8 +337,5 @@ fn draw_rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, attribute
 /// constants.
 fn draw_text(out: &mut String, (x, y): (i32, i32), class: &str, text: &str) {
     let text = escape_xml(text);
-    let _ = write!(
-        out,
-        "<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{text}</text>"
-    );
+    let _ = write!(out, "<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{text}</text>");
 }

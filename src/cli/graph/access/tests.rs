@@ -14,10 +14,7 @@ fn intern_name<'a>(names: &mut Vec<&'a str>, name: &'a str) -> usize {
     if !names.contains(&name) {
         names.push(name);
     }
-    names
-        .iter()
-        .position(|known_name| *known_name == name)
-        .unwrap()
+    names.iter().position(|known_name| *known_name == name).unwrap()
 }
 
 /// Builds a graph from lines of the form `FROM TO PORTS STATE`. A client's name starts with `<`,
@@ -31,18 +28,11 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
         };
         let from = intern_name(&mut names, from);
         let to = intern_name(&mut names, to);
-        let verdicts = [
-            AccessVerdict::Allowed,
-            AccessVerdict::Watched,
-            AccessVerdict::Denied,
-        ];
+        let verdicts = [AccessVerdict::Allowed, AccessVerdict::Watched, AccessVerdict::Denied];
         edges.push(AllowedOrDeniedEdge {
             from,
             to,
-            state: verdicts
-                .into_iter()
-                .find(|verdict| verdict.as_str() == state)
-                .unwrap(),
+            state: verdicts.into_iter().find(|verdict| verdict.as_str() == state).unwrap(),
             ports: ports.split(',').map(Into::into).collect(),
             packets: None,
         });
@@ -61,11 +51,7 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
         inbound: Some("80 from any".into()),
         outbound: None,
     };
-    AccessGraph {
-        tenant: "shop".into(),
-        nodes: names.into_iter().map(to_node).collect(),
-        edges,
-    }
+    AccessGraph { tenant: "shop".into(), nodes: names.into_iter().map(to_node).collect(), edges }
 }
 
 /// A sample of ten services, with a cycle, two arrows between the same nodes, and traffic between
@@ -108,11 +94,7 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
     let labels = layout.arrows.iter().map(|arrow| &arrow.label);
     let areas = Vec::from_iter(layout.boxes.iter().chain(labels));
     for (index, area) in areas.iter().enumerate() {
-        assert!(
-            areas[..index]
-                .iter()
-                .all(|other| !rects_overlap(area, other))
-        );
+        assert!(areas[..index].iter().all(|other| !rects_overlap(area, other)));
         assert!(area.y >= 0 && area.bottom() <= layout.height + 1 && area.right() <= layout.width);
     }
 
@@ -124,11 +106,7 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
         assert!(layout.arrows.iter().any(|arrow| {
             let left = arrow.points[0];
             let right = *arrow.points.last().unwrap();
-            let (tail, head) = if arrow.is_backwards {
-                (right, left)
-            } else {
-                (left, right)
-            };
+            let (tail, head) = if arrow.is_backwards { (right, left) } else { (left, right) };
             touches(tail, &layout.boxes[edge.from]) && touches(head, &layout.boxes[edge.to])
         }));
     }
@@ -146,11 +124,7 @@ fn every_format_tells_the_states_apart_and_quotes_names() {
         parse_access_graph(""),
     ];
 
-    for drawing in [
-        render_svg(&graphs),
-        render_dot(&graphs),
-        render_mermaid(&graphs),
-    ] {
+    for drawing in [render_svg(&graphs), render_dot(&graphs), render_mermaid(&graphs)] {
         for text in ["80, 443", "15672 watched", "22, 23, 80 +2 denied", "16379"] {
             assert!(drawing.contains(text), "{text} in {drawing}");
         }

@@ -66,41 +66,24 @@ fn files_that_are_no_text_or_too_much_of_it() {
         text
     };
     let long = format!("version: 1\nname: {}\n", "x".repeat(10 << 20));
-    let wide = format!(
-        "version: 1\nbridges: {{br0: {{port: [{}]}}}}\n",
-        "a,".repeat(1 << 20)
-    );
+    let wide = format!("version: 1\nbridges: {{br0: {{port: [{}]}}}}\n", "a,".repeat(1 << 20));
     let deep = format!("version: 1\nbridges: {}\n", "[".repeat(100_000));
     // What takes time by the square of it or worse would not end.
-    let chain: String = (0..30_000)
-        .map(|n| format!("  b{n}: {{port: b{}}}\n", n + 1))
-        .collect();
+    let chain: String = (0..30_000).map(|n| format!("  b{n}: {{port: b{}}}\n", n + 1)).collect();
     let chain = format!("version: 1\nnames: x\nbridges:\n{chain}");
-    let ring = format!(
-        "{}  b30000: {{port: b0}}\n",
-        chain.replace("names: x\n", "")
-    );
-    let networks: String = (0..60_000)
-        .map(|n| format!("  n{n}: {{bridge: br0, subnet: 10.0.0.0/24}}\n"))
-        .collect();
+    let ring = format!("{}  b30000: {{port: b0}}\n", chain.replace("names: x\n", ""));
+    let networks: String =
+        (0..60_000).map(|n| format!("  n{n}: {{bridge: br0, subnet: 10.0.0.0/24}}\n")).collect();
     let networks = format!("version: 1\nnetworks:\n{networks}");
     let keys: String = (0..200_000).map(|n| format!("k{n}: 1\n")).collect();
     let key = format!("? {}\n: 1\n", "k".repeat(8_000_000));
     let deep_block: String = (0..200).map(|n| format!("{}a:\n", " ".repeat(n))).collect();
     let rows: &[(&[u8], &str, &str)] = &[
-        (
-            b"version: 1\nname: \xff\xfe\n",
-            "t.yaml:2: this is not UTF-8 text",
-            "UTF-8",
-        ),
+        (b"version: 1\nname: \xff\xfe\n", "t.yaml:2: this is not UTF-8 text", "UTF-8"),
         (b"\xff\xfev\0e\0r\0", "t.yaml:1: this is not UTF-8 text", ""),
         (b"version: 1\nname: \0\n", "", ""),
         (long.as_bytes(), "is longer than 8 MiB", "several"),
-        (
-            wide.as_bytes(),
-            "the file has more than 524288 values",
-            "split",
-        ),
+        (wide.as_bytes(), "the file has more than 524288 values", "split"),
         (bomb.as_bytes(), "values", "aliases count"),
         (deep.as_bytes(), "", ""),
         (deep_block.as_bytes(), "levels deep", ""),
@@ -154,19 +137,11 @@ fn all_mistakes_are_told_at_once() {
 fn what_cannot_be_told_from_the_file_alone() {
     let host = host();
     let before = host.snapshot();
-    host.netpipe("apply -f none.yaml")
-        .status(4)
-        .stderr_has("cannot read `none.yaml`");
-    host.netpipe("apply -f /")
-        .status(1)
-        .stderr_has("cannot read `/`");
+    host.netpipe("apply -f none.yaml").status(4).stderr_has("cannot read `none.yaml`");
+    host.netpipe("apply -f /").status(1).stderr_has("cannot read `/`");
     host.netpipe("apply").status(2).stderr_has("--file");
-    host.netpipe("apply -f x --prune=some")
-        .status(2)
-        .stderr_has("own, all");
-    host.netpipe("export --name a/b")
-        .status(2)
-        .stderr_has("not the name of a topology");
+    host.netpipe("apply -f x --prune=some").status(2).stderr_has("own, all");
+    host.netpipe("export --name a/b").status(2).stderr_has("not the name of a topology");
     host.netpipe("export --name none")
         .status(4)
         .stderr_has("no object belongs to the topology `none`");
@@ -180,23 +155,15 @@ fn what_cannot_be_told_from_the_file_alone() {
     // Those that the target or the link is there for.
     for (one, says) in [
         ("{link: net:none, address: auto}", "no such network: none"),
-        (
-            "{link: lan, address: none}",
-            "no such link on this host: lan",
-        ),
+        ("{link: lan, address: none}", "no such link on this host: lan"),
         ("{link: br0, address: auto}", "network `br0` has no subnet"),
     ] {
-        plan(&host, format!("{ATTACHMENT_YAML_PREFIX}{one}\n"))
-            .status(1)
-            .stderr_has(says);
+        plan(&host, format!("{ATTACHMENT_YAML_PREFIX}{one}\n")).status(1).stderr_has(says);
         before.assert_same_kernel(&host.snapshot());
     }
-    plan(
-        &host,
-        "version: 1\nattachments: {netns:none: {link: br0, address: none}}\n",
-    )
-    .status(1)
-    .stderr_has("netns:none")
-    .stderr_has("1 of 1 changes were not applied");
+    plan(&host, "version: 1\nattachments: {netns:none: {link: br0, address: none}}\n")
+        .status(1)
+        .stderr_has("netns:none")
+        .stderr_has("1 of 1 changes were not applied");
     before.assert_same_kernel(&host.snapshot());
 }

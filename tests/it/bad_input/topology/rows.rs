@@ -9,76 +9,28 @@ pub const CASES: &[BadTopologyCase] = &[
     ("", ":1:1: the file is empty", "version: 1"),
     ("# only a comment\n", "the file is empty", "version: 1"),
     ("---\n~\n", ":2:1: the file is empty", "version: 1"),
-    (
-        "- a\n- b\n",
-        ":1:1: expected a mapping, found a list",
-        "version: …",
-    ),
+    ("- a\n- b\n", ":1:1: expected a mapping, found a list", "version: …"),
     ("just words\n", "expected a mapping, found a text", ""),
     ("name: shop\n", "`version` is missing", "version: 1"),
-    (
-        "version: 2\n",
-        ":1:10: version: unknown version `2`",
-        "version 1",
-    ),
-    (
-        "version: [1]\n",
-        "version: expected a single value, found a list",
-        "quote",
-    ),
-    (
-        "version: 1\nname: a b\n",
-        ":2:7: name: `a b` is not the name of a topology",
-        "63",
-    ),
-    (
-        "version: 1\nbridgse: {}\n",
-        ":2:1: unknown key `bridgse`",
-        "did you mean `bridges`?",
-    ),
-    (
-        "version: 1\nxyzzy: {}\n",
-        "unknown key `xyzzy`",
-        "the keys are: version, name",
-    ),
-    (
-        "version: 1\nversion: 1\n",
-        ":2:1: `version` is given twice",
-        "use only one",
-    ),
-    (
-        "version: 1\n---\nversion: 1\n",
-        "a second document begins here",
-        "a file of its own",
-    ),
+    ("version: 2\n", ":1:10: version: unknown version `2`", "version 1"),
+    ("version: [1]\n", "version: expected a single value, found a list", "quote"),
+    ("version: 1\nname: a b\n", ":2:7: name: `a b` is not the name of a topology", "63"),
+    ("version: 1\nbridgse: {}\n", ":2:1: unknown key `bridgse`", "did you mean `bridges`?"),
+    ("version: 1\nxyzzy: {}\n", "unknown key `xyzzy`", "the keys are: version, name"),
+    ("version: 1\nversion: 1\n", ":2:1: `version` is given twice", "use only one"),
+    ("version: 1\n---\nversion: 1\n", "a second document begins here", "a file of its own"),
     ("version: !!binary 1\n", "the tag", "omit it"),
-    (
-        "version: !mine 1\n",
-        ":1:10: the tag `!mine` is not supported",
-        "starts with `!`",
-    ),
-    (
-        "version: 1\nbridges: {br0: [}\n",
-        "invalid YAML",
-        "examples/topology.yaml",
-    ),
+    ("version: !mine 1\n", ":1:10: the tag `!mine` is not supported", "starts with `!`"),
+    ("version: 1\nbridges: {br0: [}\n", "invalid YAML", "examples/topology.yaml"),
     ("version: 1\n\tbridges: {}\n", "invalid YAML", ""),
     ("version: *one\n", "invalid YAML", ""),
-    (
-        "version: \"1\x7f\"\n",
-        "invalid YAML: found unprintable",
-        "",
-    ),
+    ("version: \"1\x7f\"\n", "invalid YAML: found unprintable", ""),
     (
         "version: 1\nbridges: &b {br0: *b}\n",
         "this alias is inside its own anchor",
         "write the value",
     ),
-    (
-        "version: 1\nbridges: {[a]: {}}\n",
-        "a list or mapping cannot be a key",
-        "quote",
-    ),
+    ("version: 1\nbridges: {[a]: {}}\n", "a list or mapping cannot be a key", "quote"),
     (
         "version: 1\nbridges:\n  br0: {<<: 1}\n",
         "`<<` merges a mapping, and this is a text",
@@ -129,11 +81,7 @@ pub const CASES: &[BadTopologyCase] = &[
         "`datapath` applies only to an Open vSwitch bridge",
         "ovs:NAME",
     ),
-    (
-        "version: 1\nbridges: {macvlan:br0: {}}\n",
-        "`macvlan` is not a kind of bridge",
-        "ovs:NAME",
-    ),
+    ("version: 1\nbridges: {macvlan:br0: {}}\n", "`macvlan` is not a kind of bridge", "ovs:NAME"),
     (
         "version: 1\nbridges: {br0: {port: br1}, br1: {port: br0}}\n",
         "bridges.br0: `br0` would be on top of itself, by way of br1",
@@ -154,11 +102,7 @@ pub const CASES: &[BadTopologyCase] = &[
         "`confirm` needs `take-address`",
         "take-address: true",
     ),
-    (
-        "version: 1\nnetworks: {lab: {}}\n",
-        "networks.lab: `subnet` is missing",
-        "10.1.0.0/24",
-    ),
+    ("version: 1\nnetworks: {lab: {}}\n", "networks.lab: `subnet` is missing", "10.1.0.0/24"),
     (
         "version: 1\nnetworks: {lab: {subnet: 10.0.0.1/24}}\n",
         "networks.lab: subnet `10.0.0.1/24` has host bits set",
@@ -194,21 +138,13 @@ pub const CASES: &[BadTopologyCase] = &[
         ":2:26: networks.lab.tenant: `a/b` is not a tenant's name",
         "letters",
     ),
-    (
-        "version: 1\nnetworks: {lab: {tenant: a, bridge: br0}}\n",
-        "requires a VLAN",
-        "auto",
-    ),
+    ("version: 1\nnetworks: {lab: {tenant: a, bridge: br0}}\n", "requires a VLAN", "auto"),
     (
         "version: 1\nattachments: {netns:blue: {link: 'net:a', publish: 80}}\n",
         "attachments.netns:blue.publish: `80` is not a published port",
         "8080:80",
     ),
-    (
-        "version: 1\ntunnels: {t1: {remote: 192.0.2.2}}\n",
-        "tunnels.t1: `kind` is missing",
-        "vxlan",
-    ),
+    ("version: 1\ntunnels: {t1: {remote: 192.0.2.2}}\n", "tunnels.t1: `kind` is missing", "vxlan"),
     (
         "version: 1\ntunnels: {t1: {kind: gretap, remote: 192.0.2.2, vni: 7}}\n",
         "tunnels.t1: a gretap tunnel has no VNI",
@@ -249,11 +185,7 @@ pub const CASES: &[BadTopologyCase] = &[
         "attachments.web: expected a list, found a text",
         "- link",
     ),
-    (
-        "version: 1\nattachments: {-web: []}\n",
-        "`-web` is not a container name",
-        "TARGET",
-    ),
+    ("version: 1\nattachments: {-web: []}\n", "`-web` is not a container name", "TARGET"),
     (
         "version: 1\nattachments:\n  - {link: br0, address: none}\n",
         "attachments[0]: `target` is missing",
@@ -269,11 +201,7 @@ pub const CASES: &[BadTopologyCase] = &[
         "attachments.netns:blue: `link` is missing",
         "link: br0",
     ),
-    (
-        "version: 1\nattachments: {netns:blue: {link: br0}}\n",
-        "`address` is missing",
-        "`none`",
-    ),
+    ("version: 1\nattachments: {netns:blue: {link: br0}}\n", "`address` is missing", "`none`"),
     (
         "version: 1\nattachments: {netns:blue: {link: br0, address: }}\n",
         "the value is missing",
@@ -298,41 +226,21 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
         "attachments.netns:blue[0]: address `10.0.0.5` is given twice",
         "",
     ),
-    (
-        "{link: br0, adress: none, address: none}",
-        "unknown key `adress`",
-        "did you mean `address`?",
-    ),
-    (
-        "{link: br0, address: none, metric: many}",
-        "`many` is not a number",
-        "digits",
-    ),
+    ("{link: br0, adress: none, address: none}", "unknown key `adress`", "did you mean `address`?"),
+    ("{link: br0, address: none, metric: many}", "`many` is not a number", "digits"),
     (
         "{link: br0, address: none, ifname: [a, b]}",
         "ifname: expected a single value, found a list",
         "",
     ),
-    (
-        "{link: br0, address: {a: b}}",
-        "address: expected a single value, found a mapping",
-        "",
-    ),
+    ("{link: br0, address: {a: b}}", "address: expected a single value, found a mapping", ""),
     (
         "{link: br0, address: none, vlan: 10, trunk: 20}",
         "`vlan` and `trunk` cannot be used together",
         "native",
     ),
-    (
-        "{link: br0, address: none, vlan: 4095}",
-        "vlan: `4095` is not a VLAN",
-        "",
-    ),
-    (
-        "{link: br0, address: none, wait: soon}",
-        "wait: `soon` is not a time to wait",
-        "86400",
-    ),
+    ("{link: br0, address: none, vlan: 4095}", "vlan: `4095` is not a VLAN", ""),
+    ("{link: br0, address: none, wait: soon}", "wait: `soon` is not a time to wait", "86400"),
     (
         "{link: br0, address: none, peer-address: 10.0.0.1/24}",
         "`peer-address` needs the link",
@@ -348,21 +256,13 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
         "expected a single value, found a list",
         "",
     ),
-    (
-        "{link: br0, address: none, sysctl: kernel.panic=1}",
-        "sysctl",
-        "net",
-    ),
+    ("{link: br0, address: none, sysctl: kernel.panic=1}", "sysctl", "net"),
     (
         "{link: br0, address: none, shape: {}}",
         "shape: traffic shaping requires at least one option",
         "rate",
     ),
-    (
-        "{link: br0, address: none, shape: {rate: fast}}",
-        "shape.rate: ",
-        "",
-    ),
+    ("{link: br0, address: none, shape: {rate: fast}}", "shape.rate: ", ""),
     (
         "{link: br0, address: none, shape: {jiter: 1ms, delay: 2ms}}",
         "unknown key `jiter`",
@@ -373,11 +273,7 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
         "shape: --burst needs --rate",
         "pass --rate as well",
     ),
-    (
-        "{link: br0, address: none, replace: 1}",
-        "`1` is neither true nor false",
-        "",
-    ),
+    ("{link: br0, address: none, replace: 1}", "`1` is neither true nor false", ""),
     (
         "{link: br0, address: none, ifname: eth1}\n    - {link: br1, address: none, ifname: eth1}",
         ":5:7: attachments.netns:blue[1]: `eth1` of `netns:blue` is already the interface of attachments.netns:blue[0]",
@@ -403,9 +299,5 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
         "`h0` is already the host's end of",
         "or none",
     ),
-    (
-        "{link: br0, address: none}\n  netns:blue: []",
-        ":5:3: `netns:blue` is given twice",
-        "",
-    ),
+    ("{link: br0, address: none}\n  netns:blue: []", ":5:3: `netns:blue` is given twice", ""),
 ];

@@ -12,14 +12,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "the kinds are: gre, gretap, ip6gretap, vxlan, geneve"
     ),
     add!(
-        [
-            "vxlan",
-            "tunnel-too-long0",
-            "--remote",
-            "192.0.2.2",
-            "--vni",
-            "1"
-        ],
+        ["vxlan", "tunnel-too-long0", "--remote", "192.0.2.2", "--vni", "1"],
         2,
         "is not an interface name: 16 bytes, at most 15",
         ""
@@ -36,18 +29,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "a vxlan tunnel needs --vni",
         "1 to 16777215"
     ),
-    add!(
-        ["geneve", "t0", "--remote", "192.0.2.2"],
-        2,
-        "a geneve tunnel needs --vni",
-        ""
-    ),
-    add!(
-        ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "0"],
-        2,
-        "`0` is not a VNI",
-        NUMBER
-    ),
+    add!(["geneve", "t0", "--remote", "192.0.2.2"], 2, "a geneve tunnel needs --vni", ""),
+    add!(["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "0"], 2, "`0` is not a VNI", NUMBER),
     add!(
         ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "16777216"],
         2,
@@ -66,12 +49,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`4294967296` is not a key",
         NUMBER
     ),
-    add!(
-        ["gre", "t0", "--remote", "192.0.2.2", "--key=-1"],
-        2,
-        "`-1` is not a key",
-        NUMBER
-    ),
+    add!(["gre", "t0", "--remote", "192.0.2.2", "--key=-1"], 2, "`-1` is not a key", NUMBER),
     add!(
         ["gre", "t0", "--remote", "192.0.2.2", "--vni", "10"],
         2,
@@ -79,16 +57,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--key"
     ),
     add!(
-        [
-            "vxlan",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--vni",
-            "10",
-            "--key",
-            "1"
-        ],
+        ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "10", "--key", "1"],
         2,
         "a vxlan tunnel has no key",
         "--vni"
@@ -100,31 +69,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ""
     ),
     add!(
-        [
-            "vxlan",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--vni",
-            "1",
-            "--port",
-            "0"
-        ],
+        ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "1", "--port", "0"],
         2,
         "`0` is not a UDP port",
         NUMBER
     ),
     add!(
-        [
-            "vxlan",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--vni",
-            "1",
-            "--port",
-            "65536"
-        ],
+        ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "1", "--port", "65536"],
         2,
         "`65536` is not a UDP port",
         NUMBER
@@ -135,12 +86,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "`256` is not a TTL",
         "1 to 255"
     ),
-    add!(
-        ["gre", "t0", "--remote", "192.0.2.2", "--ttl", "0"],
-        2,
-        "`0` is not a TTL",
-        "inherit"
-    ),
+    add!(["gre", "t0", "--remote", "192.0.2.2", "--ttl", "0"], 2, "`0` is not a TTL", "inherit"),
     add!(
         ["gre", "t0", "--remote", "192.0.2.2", "--tos", "256"],
         2,
@@ -160,27 +106,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "68 to 65535"
     ),
     add!(
-        [
-            "gre",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--mtu",
-            "1279",
-            "--route",
-            "fd01::/64"
-        ],
+        ["gre", "t0", "--remote", "192.0.2.2", "--mtu", "1279", "--route", "fd01::/64"],
         2,
         "IPv6 needs an MTU of at least 1280",
         ""
     ),
     add!(["gre", "t0"], 2, "a gre tunnel needs --remote", ""),
-    add!(
-        ["vxlan", "t0", "--vni", "1"],
-        2,
-        "the tunnel has no remote endpoint",
-        "peer add"
-    ),
+    add!(["vxlan", "t0", "--vni", "1"], 2, "the tunnel has no remote endpoint", "peer add"),
     add!(
         ["gre", "t0", "--local", "192.0.1.2", "--remote", "192.0.1.2"],
         2,
@@ -200,18 +132,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ""
     ),
     add!(
-        [
-            "vxlan",
-            "t0",
-            "--vni",
-            "1",
-            "--local",
-            "192.0.1.2",
-            "--group",
-            "ff05::1",
-            "--dev",
-            "up0"
-        ],
+        ["vxlan", "t0", "--vni", "1", "--local", "192.0.1.2", "--group", "ff05::1", "--dev", "up0"],
         2,
         "have different address families",
         ""
@@ -222,12 +143,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "an ip6gretap tunnel requires IPv6 endpoints",
         "gretap"
     ),
-    add!(
-        ["gre", "t0", "--remote", "fe80::2"],
-        2,
-        "a link-local end needs --dev",
-        ""
-    ),
+    add!(["gre", "t0", "--remote", "fe80::2"], 2, "a link-local end needs --dev", ""),
     add!(
         ["vxlan", "t0", "--remote", "239.1.1.1", "--vni", "1"],
         2,
@@ -240,24 +156,9 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--remote `0.0.0.0` is the unspecified address",
         ""
     ),
-    add!(
-        ["gre", "t0", "--remote", "::"],
-        2,
-        "--remote `::` is the unspecified address",
-        ""
-    ),
-    add!(
-        ["gre", "t0", "--remote", "127.0.0.1"],
-        2,
-        "is a loopback address",
-        ""
-    ),
-    add!(
-        ["gre", "t0", "--remote", "255.255.255.255"],
-        2,
-        "is reserved",
-        ""
-    ),
+    add!(["gre", "t0", "--remote", "::"], 2, "--remote `::` is the unspecified address", ""),
+    add!(["gre", "t0", "--remote", "127.0.0.1"], 2, "is a loopback address", ""),
+    add!(["gre", "t0", "--remote", "255.255.255.255"], 2, "is reserved", ""),
     add!(
         ["gre", "t0", "--remote", "host.example"],
         2,
@@ -276,12 +177,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "there is no route to 203.0.113.1",
         "see `ip route get 203.0.113.1`"
     ),
-    add!(
-        ["gre", "t0", "--remote", "fd99::1"],
-        1,
-        "there is no route to fd99::1",
-        ""
-    ),
+    add!(["gre", "t0", "--remote", "fd99::1"], 1, "there is no route to fd99::1", ""),
     add!(
         ["gre", "t0", "--remote", "192.0.2.2", "--dev", "none0"],
         4,
@@ -289,31 +185,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "--dev specifies the outgoing link"
     ),
     add!(
-        [
-            "geneve",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--vni",
-            "1",
-            "--dev",
-            "up0"
-        ],
+        ["geneve", "t0", "--remote", "192.0.2.2", "--vni", "1", "--dev", "up0"],
         2,
         "--dev cannot be used with a geneve tunnel",
         ""
     ),
     add!(
-        [
-            "geneve",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--vni",
-            "1",
-            "--local",
-            "192.0.1.3"
-        ],
+        ["geneve", "t0", "--remote", "192.0.2.2", "--vni", "1", "--local", "192.0.1.3"],
         2,
         "is sent from 192.0.1.2, not from 192.0.1.3",
         ""

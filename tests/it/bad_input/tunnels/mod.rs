@@ -17,15 +17,12 @@ mod uses;
 /// of netpipe's and `mine` of somebody else's.
 fn with_underlay() -> Host {
     let host = new_test_host();
-    host.sh(
-        "ip link add up0 type veth peer name up1 && ip link set up1 up && \
+    host.sh("ip link add up0 type veth peer name up1 && ip link set up1 up && \
          ip address add 192.0.1.2/24 dev up0 && ip address add 192.0.1.3/24 dev up0 && \
          ip -6 address add fd00:1::2/64 dev up0 nodad && ip link set up0 up && \
          ip route add 192.0.2.0/24 via 192.0.1.1 && ip -6 route add fd00:2::/64 via fd00:1::1 && \
-         ip link add mine type vxlan id 77 remote 192.0.2.9 dstport 4789",
-    );
-    host.netpipe("tunnel add vxlan vx9 --remote 192.0.2.2 --vni 9")
-        .status(0);
+         ip link add mine type vxlan id 77 remote 192.0.2.9 dstport 4789");
+    host.netpipe("tunnel add vxlan vx9 --remote 192.0.2.2 --vni 9").status(0);
     host
 }
 

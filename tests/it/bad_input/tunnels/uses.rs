@@ -3,29 +3,10 @@
 use crate::bad_input::{BadInputCase, bad};
 
 pub const CASES: &[BadInputCase<'_>] = &[
+    add!(["gre", "t0", "--group", "239.1.1.1"], 2, "a gre tunnel has no multicast group", ""),
+    add!(["vxlan", "t0", "--group", "239.1.1.1", "--vni", "1"], 2, "--group needs --dev", ""),
     add!(
-        ["gre", "t0", "--group", "239.1.1.1"],
-        2,
-        "a gre tunnel has no multicast group",
-        ""
-    ),
-    add!(
-        ["vxlan", "t0", "--group", "239.1.1.1", "--vni", "1"],
-        2,
-        "--group needs --dev",
-        ""
-    ),
-    add!(
-        [
-            "vxlan",
-            "t0",
-            "--group",
-            "192.0.2.2",
-            "--vni",
-            "1",
-            "--dev",
-            "up0"
-        ],
+        ["vxlan", "t0", "--group", "192.0.2.2", "--vni", "1", "--dev", "up0"],
         2,
         "`192.0.2.2` is not a multicast group",
         ""
@@ -59,33 +40,14 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "a gre tunnel carries IP packets",
         "gretap"
     ),
+    add!(["gretap", "t0", "--remote", "192.0.2.2", "--vlan", "10"], 2, "--vlan needs --bridge", ""),
     add!(
-        ["gretap", "t0", "--remote", "192.0.2.2", "--vlan", "10"],
-        2,
-        "--vlan needs --bridge",
-        ""
-    ),
-    add!(
-        [
-            "gretap",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--bridge",
-            "br0",
-            "--vlan",
-            "4095"
-        ],
+        ["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "br0", "--vlan", "4095"],
         2,
         "`4095` is not a VLAN",
         ""
     ),
-    add!(
-        ["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "t0"],
-        2,
-        "have the same name",
-        ""
-    ),
+    add!(["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "t0"], 2, "have the same name", ""),
     add!(
         ["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "none0"],
         4,
@@ -99,70 +61,31 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ""
     ),
     add!(
-        [
-            "gretap",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--bridge",
-            "lan9",
-            "--vlan",
-            "10"
-        ],
+        ["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "lan9", "--vlan", "10"],
         3,
         "`lan9` has VLAN filtering off, and it is not managed by netpipe",
         "vlan_filtering 1"
     ),
     add!(
-        [
-            "gretap",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--bridge",
-            "br0",
-            "--address",
-            "10.0.0.1/24"
-        ],
+        ["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "br0", "--address", "10.0.0.1/24"],
         2,
         "a bridge's port has no addresses of its own",
         "bridge add"
     ),
     add!(
-        [
-            "gretap",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--route",
-            "10.2.0.0/24"
-        ],
+        ["gretap", "t0", "--remote", "192.0.2.2", "--route", "10.2.0.0/24"],
         2,
         "--route requires a gre tunnel",
         ""
     ),
     add!(
-        [
-            "gre",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--route",
-            "10.2.0.1/24"
-        ],
+        ["gre", "t0", "--remote", "192.0.2.2", "--route", "10.2.0.1/24"],
         2,
         "`10.2.0.1/24` has host bits set",
         "did you mean 10.2.0.0/24?"
     ),
     add!(
-        [
-            "gre",
-            "t0",
-            "--remote",
-            "192.0.2.2",
-            "--address",
-            "10.2.0.1/24@10.2.0.2"
-        ],
+        ["gre", "t0", "--remote", "192.0.2.2", "--address", "10.2.0.1/24@10.2.0.2"],
         2,
         "names a gateway",
         "--route"
@@ -185,36 +108,16 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "it is not managed by netpipe, so it was not removed",
         "ip link del mine",
     ),
-    bad(
-        &["tunnel", "show", "none0"],
-        4,
-        "no such tunnel: none0",
-        "netpipe tunnel list",
-    ),
+    bad(&["tunnel", "show", "none0"], 4, "no such tunnel: none0", "netpipe tunnel list"),
     bad(
         &["tunnel", "peer", "add", "none0", "192.0.3.2"],
         4,
         "netpipe has no tunnel `none0`",
         "netpipe tunnel list",
     ),
-    bad(
-        &["tunnel", "peer", "add", "mine", "192.0.3.2"],
-        4,
-        "netpipe has no tunnel `mine`",
-        "",
-    ),
-    bad(
-        &["tunnel", "peer", "list", "none0"],
-        4,
-        "netpipe has no tunnel `none0`",
-        "",
-    ),
-    bad(
-        &["tunnel", "peer", "add", "vx9", "fd00:3::2"],
-        2,
-        "have a different address family",
-        "",
-    ),
+    bad(&["tunnel", "peer", "add", "mine", "192.0.3.2"], 4, "netpipe has no tunnel `mine`", ""),
+    bad(&["tunnel", "peer", "list", "none0"], 4, "netpipe has no tunnel `none0`", ""),
+    bad(&["tunnel", "peer", "add", "vx9", "fd00:3::2"], 2, "have a different address family", ""),
     bad(
         &["tunnel", "peer", "add", "vx9", "239.1.1.1"],
         2,
@@ -227,10 +130,5 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "the remote end 192.0.1.2 is an address of this host",
         "",
     ),
-    bad(
-        &["tunnel", "peer", "del", "vx9", "192.0.2.2"],
-        3,
-        "it is the --remote of the tunnel",
-        "",
-    ),
+    bad(&["tunnel", "peer", "del", "vx9", "192.0.2.2"], 3, "it is the --remote of the tunnel", ""),
 ];

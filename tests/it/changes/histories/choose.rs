@@ -40,26 +40,16 @@ const DECLARED_OBJECTS: usize = OBJECTS.len() - 1;
 
 pub fn draw_history(seed: u64, length: usize, has_hooks: bool) -> History {
     let mut random = Rng::with_seed(seed);
-    let first_hook = if has_hooks {
-        random.usize(..DECLARED_OBJECTS - 1)
-    } else {
-        DECLARED_OBJECTS
-    };
-    let mut drawer = HistoryDrawer {
-        random,
-        file: HostSettings::new(),
-        hooks: HostSettings::new(),
-        first_hook,
-    };
+    let first_hook =
+        if has_hooks { random.usize(..DECLARED_OBJECTS - 1) } else { DECLARED_OBJECTS };
+    let mut drawer =
+        HistoryDrawer { random, file: HostSettings::new(), hooks: HostSettings::new(), first_hook };
 
     for (index, object) in OBJECTS[..DECLARED_OBJECTS].iter().enumerate() {
         let options = drawer.draw_options(object);
         drawer.get_declaration(index).insert(object.name, options);
     }
-    let mut start = vec![Action::Apply {
-        file: drawer.file.clone(),
-        prunes: false,
-    }];
+    let mut start = vec![Action::Apply { file: drawer.file.clone(), prunes: false }];
     start.extend(has_hooks.then(|| Action::Up(drawer.hooks.clone())));
 
     let steps = Vec::from_iter((0..length).map(|_| drawer.draw_step()));
@@ -76,11 +66,7 @@ impl HistoryDrawer {
             _ => {
                 let first = self.draw_action();
                 // Compose needs a second or more to reach its hooks.
-                let longest = if matches!(first, Action::Up(_)) {
-                    3000
-                } else {
-                    40
-                };
+                let longest = if matches!(first, Action::Up(_)) { 3000 } else { 40 };
                 let delay = Duration::from_millis(self.random.u64(..longest));
                 HistoryStep::Race(first, self.draw_command(), delay)
             }
@@ -105,10 +91,7 @@ impl HistoryDrawer {
         }
 
         // The model covers only the guards of a hook's network.
-        let hook = self
-            .hooks
-            .get(object.name)
-            .filter(|_| object.noun == "network");
+        let hook = self.hooks.get(object.name).filter(|_| object.noun == "network");
         if let Some(hook) = hook {
             for option in object.options {
                 match option.kind {
@@ -119,21 +102,13 @@ impl HistoryDrawer {
             }
         }
         let is_exact = self.random.bool() && hook.is_none();
-        Action::Command {
-            name: object.name,
-            options,
-            is_exact,
-        }
+        Action::Command { name: object.name, options, is_exact }
     }
 
     /// Rewrites about half of the objects of the file, or of the hooks. Attachments also come and go.
     fn edit_declaration(&mut self) -> Action {
         let is_file = self.random.usize(..DECLARED_OBJECTS) < self.first_hook;
-        let indexes = if is_file {
-            0..self.first_hook
-        } else {
-            self.first_hook..DECLARED_OBJECTS
-        };
+        let indexes = if is_file { 0..self.first_hook } else { self.first_hook..DECLARED_OBJECTS };
 
         for index in indexes {
             let object = &OBJECTS[index];
@@ -155,11 +130,7 @@ impl HistoryDrawer {
     }
 
     fn get_declaration(&mut self, index: usize) -> &mut HostSettings {
-        if index < self.first_hook {
-            &mut self.file
-        } else {
-            &mut self.hooks
-        }
+        if index < self.first_hook { &mut self.file } else { &mut self.hooks }
     }
 
     fn draw_options(&mut self, object: &ModelObject) -> Options {

@@ -35,9 +35,8 @@ impl SidecarProject {
             "--pid --fork --kill-child --mount-proc --propagation unchanged bash -ec".split(' '),
         );
         words.push(START_ENGINE);
-        let programs = std::env::var("NETPIPE_ENGINE_PATH")
-            .into_iter()
-            .chain(std::env::var("PATH"));
+        let programs =
+            std::env::var("NETPIPE_ENGINE_PATH").into_iter().chain(std::env::var("PATH"));
         let engine = TestCommand::new(host.namespaces(), "unshare", words.as_slice())
             .env("PATH", Vec::from_iter(programs).join(":"))
             .env("COMPOSE", require_env_var(COMPOSE_5_ENV_VAR))
@@ -45,11 +44,8 @@ impl SidecarProject {
         let engine = ChildGuard(engine.spawn());
 
         // Unlike a release, a debug build needs its libraries in the sidecar's image.
-        let (directory, root, program) = (
-            host.directory().display(),
-            repo_root().display(),
-            checkout::netpipe_binary(),
-        );
+        let (directory, root, program) =
+            (host.directory().display(), repo_root().display(), checkout::netpipe_binary());
         host.sh(&format!(
             "set -e; cd {directory}; mkdir root; ldd {program} | grep -o '/[^ ]*' | xargs -r cp -L --parents -t root
             {root}/scripts/engine image . >image.tar"
@@ -75,11 +71,7 @@ impl SidecarProject {
         let sidecar = repo_root().join("examples/compose/provider/netpipe.yaml");
         let service =
             json!({"extends": {"file": sidecar, "service": "netpipe"}, "post_start": hooks});
-        fs::write(
-            &self.file,
-            format!("{:#}", json!({"services": {"netpipe": service}})),
-        )
-        .unwrap();
+        fs::write(&self.file, format!("{:#}", json!({"services": {"netpipe": service}}))).unwrap();
 
         let line = format!(
             "--pid=/proc/{0}/ns/pid_for_children --mount=/proc/{0}/ns/mnt {1} --progress quiet -p hooks -f {2} up -d -t 0 --force-recreate",
@@ -97,11 +89,7 @@ impl SidecarProject {
         if run.code() == Some(0) {
             until("the sidecar does not finish", || {
                 let log = read_log();
-                if log.contains("done: ") {
-                    Ok(())
-                } else {
-                    Err(log)
-                }
+                if log.contains("done: ") { Ok(()) } else { Err(log) }
             });
         }
         run.err += &read_log().replace(|letter: char| letter.is_control() && letter != '\n', "");

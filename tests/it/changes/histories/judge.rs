@@ -27,14 +27,7 @@ const FOLLOWS_RULES: &str = "the settings follow the rules";
 const PREDICTS: &str = "--dry-run predicts what happens";
 
 fn require(holds: bool, rule: &'static str, detail: impl FnOnce() -> String) -> Verdict {
-    if holds {
-        Ok(())
-    } else {
-        Err(BrokenRule {
-            rule,
-            detail: detail(),
-        })
-    }
+    if holds { Ok(()) } else { Err(BrokenRule { rule, detail: detail() }) }
 }
 
 pub struct HistoryJudge {
@@ -77,10 +70,7 @@ impl HistoryJudge {
 
         let fresh = HistorySite::with_settings(&self.hosts[0].settings);
         let compared = compare_states(&self.site.read_state(), &fresh.read_state(), "at the end");
-        compared.map_err(|detail| BrokenRule {
-            rule: "the host equals a fresh one",
-            detail,
-        })
+        compared.map_err(|detail| BrokenRule { rule: "the host equals a fresh one", detail })
     }
 
     fn play_step(&mut self, step: &HistoryStep) -> Verdict {
@@ -168,11 +158,7 @@ impl HistoryJudge {
     fn race(&mut self, first: &Action, second: &Action, delay: Duration) -> Verdict {
         let start = self.hosts.clone();
         let after_first = self.predict(&start, first);
-        if !start
-            .iter()
-            .chain(&after_first)
-            .all(|host| host.covers(second))
-        {
+        if !start.iter().chain(&after_first).all(|host| host.covers(second)) {
             return Ok(());
         }
 
@@ -185,19 +171,14 @@ impl HistoryJudge {
             (self.site.run(first, None), second_run.join().unwrap())
         });
         self.tell(&describe_action(first), &first_run);
-        self.tell(
-            &format!("(at once, after {delay:?}) {}", describe_action(second)),
-            &second_run,
-        );
+        self.tell(&format!("(at once, after {delay:?}) {}", describe_action(second)), &second_run);
 
         // A file that has lost the race has still made its other changes, so it runs again.
         let is_repeated =
             first_run.code() != Some(0) && matches!(first, Action::Apply { .. } | Action::Up(_));
         let mut order = Vec::new();
         for (action, run) in [(first, &first_run), (second, &second_run)] {
-            require(matches!(run.code(), Some(0..=4)), SUCCEEDS, || {
-                "it has crashed".into()
-            })?;
+            require(matches!(run.code(), Some(0..=4)), SUCCEEDS, || "it has crashed".into())?;
             order.extend((run.code() == Some(0)).then_some(action));
         }
         if is_repeated {
@@ -206,9 +187,8 @@ impl HistoryJudge {
 
         self.hosts.clear();
         for _ in 0..2 {
-            let hosts = order
-                .iter()
-                .fold(start.clone(), |hosts, action| self.predict(&hosts, action));
+            let hosts =
+                order.iter().fold(start.clone(), |hosts, action| self.predict(&hosts, action));
             self.hosts.extend(hosts);
             order.reverse();
         }
@@ -227,9 +207,7 @@ impl HistoryJudge {
     fn follow_outcome(&mut self, action: &Action, run: &RunOutput) -> Verdict {
         let mut refusing = self.hosts.clone();
         refusing.retain(|host| !host.list_unnamed_guards(action).is_empty());
-        let unnamed = refusing
-            .first()
-            .map(|host| host.list_unnamed_guards(action));
+        let unnamed = refusing.first().map(|host| host.list_unnamed_guards(action));
         if run.code() == Some(0) {
             self.hosts = self.predict(&self.hosts.clone(), action);
             return require(!self.hosts.is_empty(), KEEPS_GUARDS, || {
@@ -243,11 +221,9 @@ impl HistoryJudge {
         self.hosts = refusing;
         let shows_both =
             |key| run.err.contains(&format!("--{key}")) && run.err.contains(&format!("--no-{key}"));
-        require(
-            unnamed.iter().all(shows_both),
-            "a refusal shows both spellings",
-            || format!("{unnamed:?}"),
-        )
+        require(unnamed.iter().all(shows_both), "a refusal shows both spellings", || {
+            format!("{unnamed:?}")
+        })
     }
 
     fn predict(&mut self, hosts: &[HostModel], action: &Action) -> Vec<HostModel> {
@@ -258,13 +234,12 @@ impl HistoryJudge {
 
     /// Keeps the models that have the host's settings.
     fn compare_settings(&mut self) -> Verdict {
-        let found = self.site.read_settings().map_err(|detail| BrokenRule {
-            rule: FOLLOWS_RULES,
-            detail,
-        })?;
+        let found = self
+            .site
+            .read_settings()
+            .map_err(|detail| BrokenRule { rule: FOLLOWS_RULES, detail })?;
         let models = std::mem::take(&mut self.hosts);
-        self.hosts
-            .extend(models.iter().filter(|host| host.settings == found).cloned());
+        self.hosts.extend(models.iter().filter(|host| host.settings == found).cloned());
         if !self.hosts.is_empty() {
             return Ok(());
         }
@@ -282,10 +257,7 @@ impl HistoryJudge {
         for name in BTreeSet::from_iter(found.keys().chain(models[0].settings.keys())) {
             let allowed = BTreeSet::from_iter(models.iter().map(|host| host.settings.get(name)));
             if allowed.len() > 1 || !allowed.contains(&found.get(name)) {
-                detail += &format!(
-                    "{name} has {:?}, and may have {allowed:?}\n",
-                    found.get(name)
-                );
+                detail += &format!("{name} has {:?}, and may have {allowed:?}\n", found.get(name));
             }
         }
         Err(BrokenRule { rule, detail })
@@ -294,10 +266,7 @@ impl HistoryJudge {
     fn run(&mut self, action: &Action, kill_point: Option<u32>) -> RunOutput {
         let run = self.site.run(action, kill_point);
         let fault = kill_point.map(|point| format!("NETPIPE_FAULT=kill:{point} "));
-        self.tell(
-            &(fault.unwrap_or_default() + &describe_action(action)),
-            &run,
-        );
+        self.tell(&(fault.unwrap_or_default() + &describe_action(action)), &run);
         run
     }
 
@@ -306,16 +275,13 @@ impl HistoryJudge {
         if line != "check" {
             self.tell(line, &run);
         }
-        run.into_result()
-            .map_err(|detail| BrokenRule { rule, detail })
+        run.into_result().map_err(|detail| BrokenRule { rule, detail })
     }
 
     fn tell(&mut self, command: &str, run: &RunOutput) {
         let out =
             list_file_changes(run).map_or_else(|| run.out.clone(), |changes| changes.concat());
-        let end = run
-            .code()
-            .map_or_else(|| "killed".into(), |code| format!("exit {code}"));
+        let end = run.code().map_or_else(|| "killed".into(), |code| format!("exit {code}"));
         self.story += &format!("$ {command}\n{out}{}[{end}]\n", run.err);
     }
 }
@@ -324,12 +290,8 @@ impl HistoryJudge {
 /// have left it.
 fn list_file_changes(run: &RunOutput) -> Option<Vec<String>> {
     let report: Value = serde_json::from_str(&run.out).ok()?;
-    let describe = |change: &Value| {
-        format!(
-            "{} {} {}\n",
-            change["action"], change["kind"], change["name"]
-        )
-    };
+    let describe =
+        |change: &Value| format!("{} {} {}\n", change["action"], change["kind"], change["name"]);
     Some(report["changes"].as_array()?.iter().map(describe).collect())
 }
 
@@ -359,10 +321,7 @@ fn compare_dry_run(
     }
 
     for item in list_removed_items(before, after) {
-        if [dry_run, run]
-            .iter()
-            .any(|run| !run.out.contains(item) && !run.err.contains(item))
-        {
+        if [dry_run, run].iter().any(|run| !run.out.contains(item) && !run.err.contains(item)) {
             return Err(format!("it or the command does not print that {item} goes"));
         }
     }
@@ -375,10 +334,8 @@ fn list_removed_items(before: &HostSettings, after: &HostSettings) -> Vec<&'stat
     for (name, options) in after {
         for option in get_object(name).options {
             let is_list = option.values.iter().any(|value| value.contains('+'));
-            let Some(former) = before
-                .get(name)
-                .and_then(|options| options.get(option.key))
-                .filter(|_| is_list)
+            let Some(former) =
+                before.get(name).and_then(|options| options.get(option.key)).filter(|_| is_list)
             else {
                 continue;
             };

@@ -57,10 +57,7 @@ fn play_seeds(
     length: usize,
     has_hooks: bool,
 ) -> Option<BTreeSet<&'static str>> {
-    if !["vxlan", "nftables", "nftables_netdev"]
-        .into_iter()
-        .all(needs)
-    {
+    if !["vxlan", "nftables", "nftables_netdev"].into_iter().all(needs) {
         return None;
     }
     let first = env_number("NETPIPE_TEST_SEED").unwrap_or(first);
@@ -77,11 +74,7 @@ fn play_seeds(
 
         if let Err(broken) = verdict {
             history.steps.truncate(judge.steps_played);
-            let time = if failures.is_empty() {
-                shrinking
-            } else {
-                Duration::ZERO
-            };
+            let time = if failures.is_empty() { shrinking } else { Duration::ZERO };
             let report = shrink_failure(history, has_hooks, time, (judge.story, broken));
             failures.push(format!("NETPIPE_TEST_SEED={seed}\n{report}"));
         } else {

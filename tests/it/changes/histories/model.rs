@@ -43,11 +43,7 @@ impl HostModel {
     /// before its file does, and a hook's bridge, tunnel or network becomes shared once a command asks for more than guards.
     pub fn covers(&self, action: &Action) -> bool {
         match action {
-            Action::Command {
-                name,
-                options,
-                is_exact,
-            } => {
+            Action::Command { name, options, is_exact } => {
                 let Some(creator) = self.creators.get(name) else {
                     return *name == ADMINISTRATORS_ATTACHMENT;
                 };
@@ -63,12 +59,7 @@ impl HostModel {
 
     /// The guards for which netpipe must refuse the action.
     pub fn list_unnamed_guards(&self, action: &Action) -> Vec<&'static str> {
-        let Action::Command {
-            name,
-            options,
-            is_exact: true,
-        } = action
-        else {
+        let Action::Command { name, options, is_exact: true } = action else {
             return Vec::new();
         };
         let mut omitted = self.list_omitted(name, options);
@@ -89,11 +80,7 @@ impl HostModel {
 
         let mut next = self.clone();
         match action {
-            Action::Command {
-                name,
-                options,
-                is_exact,
-            } => {
+            Action::Command { name, options, is_exact } => {
                 next.set_options(name, options, Author::Command);
                 if *is_exact {
                     for key in self.list_omitted(name, options) {
@@ -102,10 +89,7 @@ impl HostModel {
                 }
             }
             Action::Detach(name) => next.remove_object(name),
-            Action::Apply {
-                file,
-                prunes: false,
-            } => next.set_objects(file, Author::File),
+            Action::Apply { file, prunes: false } => next.set_objects(file, Author::File),
             Action::Apply { file, prunes: true } => return next.declare(file, Author::File),
             Action::Up(hooks) => return next.declare(hooks, Author::Hook),
         }
@@ -145,9 +129,7 @@ impl HostModel {
 
     fn list_omitted(&self, name: &str, named: &Options) -> Vec<&'static str> {
         let keys = self.settings.get(name).into_iter().flat_map(Options::keys);
-        keys.copied()
-            .filter(|key| !named.contains_key(key))
-            .collect()
+        keys.copied().filter(|key| !named.contains_key(key)).collect()
     }
 
     fn set_objects(&mut self, objects: &HostSettings, author: Author) {
@@ -170,8 +152,7 @@ impl HostModel {
 
             let former = self.settings.entry(name).or_default().insert(key, value);
             let is_shared = former == Some(value) && self.authors[&(name, key)] != author;
-            self.authors
-                .insert((name, key), if is_shared { Author::Both } else { author });
+            self.authors.insert((name, key), if is_shared { Author::Both } else { author });
         }
     }
 

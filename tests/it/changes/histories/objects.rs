@@ -52,11 +52,8 @@ const INBOUND: ModelOption = option(Guard, "in", &["none", "backup"]);
 const OUTBOUND: ModelOption = option(Guard, "out", &["none", "203.0.113.0/24"]);
 const PORT_SECURITY: ModelOption = option(Guard, "port-security", &[ON]);
 const ATTACHMENT_MTU: ModelOption = option(Plain, "mtu", &["1300", "1310"]);
-const ROUTE: ModelOption = option(
-    Plain,
-    "route",
-    &["10.7.0.0/24", "10.8.0.0/24", "10.7.0.0/24+10.9.0.0/24"],
-);
+const ROUTE: ModelOption =
+    option(Plain, "route", &["10.7.0.0/24", "10.8.0.0/24", "10.7.0.0/24+10.9.0.0/24"]);
 
 /// The last of the objects, which no file or hook names.
 pub const ADMINISTRATORS_ATTACHMENT: &str = "db";
@@ -68,11 +65,7 @@ pub const OBJECTS: &[ModelObject] = &[
         name: "br0",
         fixed: "",
         options: &[
-            option(
-                Plain,
-                "address",
-                &["10.2.0.1/24", "10.3.0.1/24", "10.2.0.1/24+10.4.0.1/24"],
-            ),
+            option(Plain, "address", &["10.2.0.1/24", "10.3.0.1/24", "10.2.0.1/24+10.4.0.1/24"]),
             option(Plain, "mac", &["02:00:00:00:00:01", "02:00:00:00:00:02"]),
             option(Plain, "mtu", &["1400", "1410"]),
         ],
@@ -81,10 +74,7 @@ pub const OBJECTS: &[ModelObject] = &[
         noun: "network",
         name: "lan",
         fixed: "bridge=br0 subnet=10.1.0.0/24 default-route",
-        options: &[
-            option(Required, "gateway", &["10.1.0.1", "10.1.0.254"]),
-            PORT_SECURITY,
-        ],
+        options: &[option(Required, "gateway", &["10.1.0.1", "10.1.0.254"]), PORT_SECURITY],
     },
     ModelObject {
         noun: "network",
@@ -94,11 +84,7 @@ pub const OBJECTS: &[ModelObject] = &[
             INBOUND,
             OUTBOUND,
             option(Guard, "exit", &["192.0.2.1", "192.0.2.9"]),
-            option(
-                Plain,
-                "exclude",
-                &["10.0.0.50", "10.0.0.60", "10.0.0.50+10.0.0.70"],
-            ),
+            option(Plain, "exclude", &["10.0.0.50", "10.0.0.60", "10.0.0.50+10.0.0.70"]),
         ],
     },
     ModelObject {
@@ -106,11 +92,7 @@ pub const OBJECTS: &[ModelObject] = &[
         name: "wan",
         fixed: "kind=vxlan bridge=br0",
         options: &[
-            option(
-                Required,
-                "remote",
-                &["192.0.2.2", "192.0.2.3", "192.0.2.2+192.0.2.4"],
-            ),
+            option(Required, "remote", &["192.0.2.2", "192.0.2.3", "192.0.2.2+192.0.2.4"]),
             option(Required, "vni", &["7", "8"]),
             option(Plain, "ttl", &["9", "10"]),
         ],
@@ -122,11 +104,7 @@ pub const OBJECTS: &[ModelObject] = &[
         options: &[
             INBOUND,
             OUTBOUND,
-            option(
-                Plain,
-                "publish",
-                &["8080:80/tcp", "8081:81/tcp", "8080:80/tcp+8082:82/tcp"],
-            ),
+            option(Plain, "publish", &["8080:80/tcp", "8081:81/tcp", "8080:80/tcp+8082:82/tcp"]),
             option(Plain, "alias", &["www", "cart", "till+www"]),
             ATTACHMENT_MTU,
         ],
@@ -158,9 +136,7 @@ pub fn get_object(name: &str) -> &'static ModelObject {
 pub fn list_in_order(
     settings: &HostSettings,
 ) -> impl Iterator<Item = (&'static ModelObject, &Options)> {
-    OBJECTS
-        .iter()
-        .filter_map(|object| Some((object, settings.get(object.name)?)))
+    OBJECTS.iter().filter_map(|object| Some((object, settings.get(object.name)?)))
 }
 
 pub fn format_file(settings: &HostSettings) -> String {

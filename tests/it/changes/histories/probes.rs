@@ -55,32 +55,20 @@ static PROBES: [GuardProbe; PROBE_COUNT] = [
 impl GuardProbe {
     /// Whether one and the same guard stops the probe on all these hosts.
     pub fn is_stopped_by_all(&self, hosts: &[HostModel]) -> bool {
-        let attached = Vec::from_iter(
-            hosts
-                .iter()
-                .filter(|host| host.settings.contains_key(self.attachment)),
-        );
+        let attached =
+            Vec::from_iter(hosts.iter().filter(|host| host.settings.contains_key(self.attachment)));
         let is_exempt =
             |host: &HostModel| host.settings[self.attachment].get(self.guard) == Some(&OFF);
 
-        attached
-            .iter()
-            .all(|host| host.has_guard(self.attachment, self.guard))
-            || hosts
-                .iter()
-                .all(|host| host.has_guard(self.network, self.guard))
+        attached.iter().all(|host| host.has_guard(self.attachment, self.guard))
+            || hosts.iter().all(|host| host.has_guard(self.network, self.guard))
                 && !attached.iter().any(|host| is_exempt(host))
     }
 
     /// Each datagram has its own socket, so that it is a new connection. Sending fails while a link is missing.
     fn send(&self, port: u16, text: &str) {
-        let socket = socket(
-            AddressFamily::Inet,
-            SockType::Datagram,
-            SockFlag::SOCK_CLOEXEC,
-            None,
-        )
-        .unwrap();
+        let socket =
+            socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None).unwrap();
         setsockopt(&socket, sockopt::IpTransparent, &true).unwrap();
         let source = SockaddrIn::from(SocketAddrV4::new(self.from.1.into(), 0));
         bind(socket.as_raw_fd(), &source).unwrap();

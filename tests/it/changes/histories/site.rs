@@ -75,9 +75,7 @@ impl HistorySite {
         if let Action::Apply { file, .. } = action {
             fs::write(self.host.directory().join("site.json"), format_file(file)).unwrap();
         }
-        let command = self
-            .host
-            .command(format!("{} {flags}", format_command(action)));
+        let command = self.host.command(format!("{} {flags}", format_command(action)));
         command.current_dir(self.host.directory())
     }
 
@@ -85,11 +83,7 @@ impl HistorySite {
         let export = self.host.netpipe("export --json").status(0).json();
         let mut settings = HostSettings::new();
         for object in OBJECTS {
-            settings.extend(
-                object
-                    .parse_export(&export)?
-                    .map(|options| (object.name, options)),
-            );
+            settings.extend(object.parse_export(&export)?.map(|options| (object.name, options)));
         }
         Ok(settings)
     }
@@ -108,11 +102,7 @@ impl HistorySite {
 
 fn format_command(action: &Action) -> String {
     match action {
-        Action::Command {
-            name,
-            options,
-            is_exact,
-        } => {
+        Action::Command { name, options, is_exact } => {
             let object = get_object(name);
             if *is_exact {
                 object.format_command(options) + " --exact"

@@ -3,12 +3,8 @@
 use super::scene::ConvergeFixture;
 
 /// These are done to each link inside a container.
-const TO_A_LINK: &[&str] = &[
-    "link del DEV",
-    "link set DEV down",
-    "link set DEV mtu 1300",
-    "-4 address flush dev DEV",
-];
+const TO_A_LINK: &[&str] =
+    &["link del DEV", "link set DEV down", "link set DEV mtu 1300", "-4 address flush dev DEV"];
 
 const INSIDE: &[(&str, &str)] = &[
     ("blue", "eth1"),

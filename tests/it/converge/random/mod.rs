@@ -86,9 +86,7 @@ fn play_rounds(
             suffered += chosen.len();
         }
         until_same(&what, &whole, || scene.snapshot());
-        until(&format!("check after `{what}`"), || {
-            scene.netpipe("check").into_result()
-        });
+        until(&format!("check after `{what}`"), || scene.netpipe("check").into_result());
         scene.wait_for_connectivity(&what);
         agent.wait_for_no_problems();
         whole.assert_same(&scene.snapshot());

@@ -108,8 +108,7 @@ impl<'a> ConvergeFixture<'a> {
         let container = self.engine.create_named(name, &options);
         container.run_cli("start");
         let place = container.namespaces();
-        self.host
-            .sh(&format!("ln -s {} /run/netns/{name}", place.netns_path()));
+        self.host.sh(&format!("ln -s {} /run/netns/{name}", place.netns_path()));
         self.containers.push((container, place));
     }
 
@@ -122,10 +121,8 @@ impl<'a> ConvergeFixture<'a> {
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
         // Its MAC depends on the attachment whose repair makes it, and two may be repaired at once.
-        let kernel = self
-            .host
-            .kernel_snapshot()
-            .without_lines_containing("ifname=\"br-auto\" ifalias");
+        let kernel =
+            self.host.kernel_snapshot().without_lines_containing("ifname=\"br-auto\" ifalias");
         let mut snapshot = routers::add_to_snapshot(kernel, &self.host);
         for (container, place) in &self.containers {
             snapshot.add_namespace(&container.name, place);
@@ -163,9 +160,7 @@ impl<'a> ConvergeFixture<'a> {
 /// Makes all that is not netpipe's: the LAN, the far ends of port, tunnel and route, and a firewall that drops.
 fn surround(host: &Host) {
     fixtures::create_lan(host);
-    for name in [
-        "blue", "red", "green", "leased", "printer", "front", "back", "hidden",
-    ] {
+    for name in ["blue", "red", "green", "leased", "printer", "front", "back", "hidden"] {
         host.add_container(name);
     }
     // Docker leaves the policy alone on a machine whose new namespaces forward already.

@@ -36,11 +36,7 @@ impl<'a> Lan<'a> {
         fs::write(path("leases"), "").unwrap();
         let words = ["udhcpd", "-f", &path("udhcpd.conf")];
         let server = TestCommand::new(outside.namespaces(), "busybox", words).spawn();
-        Self {
-            inside,
-            outside,
-            server,
-        }
+        Self { inside, outside, server }
     }
 }
 
@@ -62,10 +58,7 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
     let project =
         Project::from_example(&engine, &host, "macvlan-dhcp", &[]).with_env("CARD", "lan-card");
     let address = |service: &str| {
-        let shown = project
-            .exec(service, "ip -o -4 address show eth1")
-            .status(0)
-            .out;
+        let shown = project.exec(service, "ip -o -4 address show eth1").status(0).out;
         let address = shown.split_whitespace().nth(3).unwrap_or_default();
         assert!(address.starts_with("10.80.0.10"), "{shown}");
         address.to_owned()

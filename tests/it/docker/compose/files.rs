@@ -12,21 +12,12 @@ use crate::support::{Host, TestCommand};
 #[test]
 fn the_image_is_built_of_what_is_here() {
     let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
-    let stages: Vec<_> = text
-        .lines()
-        .filter(|line| line.starts_with("FROM "))
-        .collect();
+    let stages: Vec<_> = text.lines().filter(|line| line.starts_with("FROM ")).collect();
     assert_eq!(stages.len(), 2, "{stages:?}");
     let manifest = fs::read_to_string(repo_root().join("Cargo.toml")).unwrap();
-    let needs = manifest
-        .lines()
-        .find_map(|line| line.strip_prefix("rust-version = "));
+    let needs = manifest.lines().find_map(|line| line.strip_prefix("rust-version = "));
     let needs = needs.unwrap().trim_matches('"');
-    assert!(
-        stages[0].contains(&format!("rust:{needs}-")),
-        "{}",
-        stages[0]
-    );
+    assert!(stages[0].contains(&format!("rust:{needs}-")), "{}", stages[0]);
 
     let copy = TempDir::new().unwrap();
     let host = Host::new();
@@ -118,10 +109,7 @@ fn the_projects_of_the_page_are_ones_that_compose_takes() {
         let compose = require_env_var("NETPIPE_TEST_COMPOSE");
         let call = TestCommand::new(host.namespaces(), compose, "-p shop -f - config");
         let call = call.current_dir(repo_root().join("examples/compose/provider"));
-        let run = call
-            .env("HOME", host.directory())
-            .stdin_text(&project)
-            .run();
+        let run = call.env("HOME", host.directory()).stdin_text(&project).run();
         run.status(0).stderr("");
     }
 }

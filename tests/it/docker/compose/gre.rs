@@ -16,9 +16,7 @@ impl<'a> Underlay<'a> {
             two.namespaces().netns_path()
         ));
         for (nth, host) in [(1, one), (2, two)] {
-            host.sh(&format!(
-                "ip address add 192.0.2.{nth}/24 dev wan0 && ip link set wan0 up"
-            ));
+            host.sh(&format!("ip address add 192.0.2.{nth}/24 dev wan0 && ip link set wan0 up"));
         }
         Self(one)
     }
@@ -27,9 +25,7 @@ impl<'a> Underlay<'a> {
 impl Drop for Underlay<'_> {
     fn drop(&mut self) {
         // The daemon's own links outlive it.
-        let _ = self
-            .0
-            .try_sh("ip link del wan0; ip link del phy; ip link del sw-wan");
+        let _ = self.0.try_sh("ip link del wan0; ip link del phy; ip link del sw-wan");
     }
 }
 
@@ -54,13 +50,7 @@ fn place(project: &Project<'_>, engine: &Engine) -> Namespaces {
     let id = project.compose_ok("ps -q node").out;
     let line = format!("inspect --format {{{{.State.Pid}}}} {}", id.trim());
     let pid = engine.run_cli(&line).status(0).out;
-    Namespaces::open(
-        &Path::new("/proc")
-            .join(pid.trim())
-            .join("ns/net")
-            .display()
-            .to_string(),
-    )
+    Namespaces::open(&Path::new("/proc").join(pid.trim()).join("ns/net").display().to_string())
 }
 
 #[test]
@@ -74,11 +64,7 @@ fn two_hosts_share_a_subnet() {
         start_switch(host, nth);
     }
     let before = links(&two);
-    let datapath = if ovs::has_kernel_datapath() {
-        ""
-    } else {
-        "netdev"
-    };
+    let datapath = if ovs::has_kernel_datapath() { "" } else { "netdev" };
     let example = |engine, host, nth: u32| {
         Project::from_test_file(engine, host, "gre", &["ovs.yaml"])
             .with_env("BRIDGE", "ovs:sw-wan")
@@ -129,10 +115,8 @@ fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
-    host.sh(
-        "ip link add wan1 type veth peer name wan2 && ip link set wan2 up && \
-             ip address add 198.51.100.1/24 dev wan1 && ip link set wan1 up",
-    );
+    host.sh("ip link add wan1 type veth peer name wan2 && ip link set wan2 up && \
+             ip address add 198.51.100.1/24 dev wan1 && ip link set wan1 up");
     let project = Project::from_test_file(&engine, &host, "gre", &[])
         .with_env("BRIDGE", "br-wan")
         .with_env("LOCAL", "198.51.100.1")
@@ -140,8 +124,7 @@ fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
         .with_env("ADDRESS", "10.70.0.1/24");
     let run = project.compose("up -d");
     assert_ne!(run.code(), Some(0));
-    run.stderr_has("kernel has no gretap support")
-        .stderr_has("modprobe ip_gre");
+    run.stderr_has("kernel has no gretap support").stderr_has("modprobe ip_gre");
     assert_eq!(host.dump_store(), []);
     project.compose_ok("down -t 1");
     project.assert_gone();

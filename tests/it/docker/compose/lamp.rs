@@ -41,10 +41,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
         let links = project.exec(service, "ip -o link show").status(0).out;
         assert_eq!(links.lines().count(), 2, "{links}");
         let inside = project.exec(service, "ip -o -4 address").status(0).out;
-        assert!(
-            inside.contains(&format!("eth1    inet {address}/24")),
-            "{inside}"
-        );
+        assert!(inside.contains(&format!("eth1    inet {address}/24")), "{inside}");
     }
     let seen = project.exec("netpipe", "env").status(0).out;
     for variable in [
@@ -55,10 +52,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
         "NET_ADDRESS_DB=10.50.0.12",
         "NET_ADDRESS_SPARE=10.50.0.100",
     ] {
-        assert!(
-            seen.lines().any(|line| line == variable),
-            "{variable}: {seen}"
-        );
+        assert!(seen.lines().any(|line| line == variable), "{variable}: {seen}");
     }
 
     // What is up already stays as it is.
@@ -78,19 +72,11 @@ fn a_private_network_lives_and_goes_with_its_project() {
     assert_eq!(project.container_ids(), containers);
 
     // The address of a service that is away is nobody else's.
-    project
-        .netpipe("ip list lamp")
-        .status(0)
-        .stdout_has("-db-1/eth1 (reserved)  netpipe:compose");
+    project.netpipe("ip list lamp").status(0).stdout_has("-db-1/eth1 (reserved)  netpipe:compose");
     // Stopped services have no links; what is not a container's stays.
     project.compose_ok("stop -t 1");
-    until("the bridge has ports", || {
-        host.sh("ip -o link show master br-lamp").is_empty()
-    });
-    project
-        .netpipe("compose list")
-        .status(0)
-        .stdout_has("br-lamp");
+    until("the bridge has ports", || host.sh("ip -o link show master br-lamp").is_empty());
+    project.netpipe("compose list").status(0).stdout_has("br-lamp");
     project.compose_ok("up -d");
     answers(&project);
     assert_eq!(project.container_ids(), containers);

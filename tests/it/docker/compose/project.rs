@@ -97,10 +97,7 @@ impl<'a> Project<'a> {
             require_env_var(self.program),
             words.as_slice(),
         )
-        .env(
-            "PATH",
-            format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()),
-        )
+        .env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()))
         .env("DOCKER_HOST", &self.engine.url)
         .env("DOCKER_SOCK", socket)
         .env("HOME", self.host.directory())
@@ -227,11 +224,7 @@ pub fn import_image(engine: &Engine, host: &Host) {
     if engine.run_cli(&line).code() == Some(0) {
         return;
     }
-    let (program, root, url) = (
-        checkout::netpipe_binary(),
-        repo_root().display(),
-        &engine.url,
-    );
+    let (program, root, url) = (checkout::netpipe_binary(), repo_root().display(), &engine.url);
     host.sh(&format!(
         "set -e; mkdir {0}; {root}/scripts/engine image {0} >{0}/tar; cd {0}/root; \
          strip -o bin/netpipe {program}; chmod 755 bin/netpipe; \

@@ -56,20 +56,13 @@ fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
     let store = host.dump_store();
     let containers = project.container_ids();
     project.compose_ok("up -d");
-    assert_eq!(
-        (host.dump_store(), project.container_ids()),
-        (store, containers)
-    );
+    assert_eq!((host.dump_store(), project.container_ids()), (store, containers));
     assert_eq!(environment(&project), first);
 
     // An edit needs no `down`.
-    project.write_yaml(&text(
-        "bridge: br-prov, network: prov, subnet: 10.53.0.0/24",
-    ));
+    project.write_yaml(&text("bridge: br-prov, network: prov, subnet: 10.53.0.0/24"));
     project.compose_ok("up -d -t 1");
-    host.netpipe("network show prov")
-        .stdout_has("10.53.0.0/24")
-        .stdout_lacks("10.52.");
+    host.netpipe("network show prov").stdout_has("10.53.0.0/24").stdout_lacks("10.52.");
     project.compose_ok("down -t 1");
     project.assert_gone();
     project.assert_no_link("br-prov");
@@ -80,23 +73,14 @@ fn what_cannot_be_made_fails_up_with_its_reason() {
     let engine = Engine::docker();
     let host = engine.host();
     for (options, says) in [
-        (
-            "bridge: docker0, bridge-address: 10.54.0.1/24",
-            "already existed",
-        ),
-        (
-            "bridge: br-prov2, subnet: 10.54.0.0/33",
-            "invalid value '10.54.0.0/33'",
-        ),
+        ("bridge: docker0, bridge-address: 10.54.0.1/24", "already existed"),
+        ("bridge: br-prov2, subnet: 10.54.0.0/33", "invalid value '10.54.0.0/33'"),
         ("bridge: br-prov2, vlan: 4095", "VLAN"),
         (
             "bridge: br-prov2, network: p2, subnet: 10.54.0.0/24, address: [a=10.54.0.1, b=10.54.0.1]",
             "is given twice",
         ),
-        (
-            "bridge: br-prov2, bridge-port: nothere",
-            "no such link on this host: nothere",
-        ),
+        ("bridge: br-prov2, bridge-port: nothere", "no such link on this host: nothere"),
         ("bridge: '../../x'", "../../x"),
         ("unknown: 1", "has no options"),
     ] {
@@ -115,11 +99,8 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
     let host = engine.host();
     let options = "bridge: br-both, network: both, subnet: 10.55.0.0/24, address: auto";
     let one = Project::new(&engine, &host, &text(options));
-    let two = Project::new(
-        &engine,
-        &host,
-        &text(&format!("{options}, bridge-address: 10.55.0.254/24")),
-    );
+    let two =
+        Project::new(&engine, &host, &text(&format!("{options}, bridge-address: 10.55.0.254/24")));
     one.compose_ok("up -d");
     two.compose_ok("up -d");
     let addresses = || host.sh("ip -o -4 address show dev br-both");
@@ -144,11 +125,8 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
 fn what_is_in_use_goes_with_its_last_use() {
     let engine = Engine::docker();
     let host = engine.host();
-    let project = Project::new(
-        &engine,
-        &host,
-        &text("bridge: br-used, network: used, subnet: 10.56.0.0/24"),
-    );
+    let project =
+        Project::new(&engine, &host, &text("bridge: br-used, network: used, subnet: 10.56.0.0/24"));
     for ends in ["detach", "gc", "up"] {
         project.compose_ok("up -d");
         let other = engine.run("--network none");
@@ -156,18 +134,12 @@ fn what_is_in_use_goes_with_its_last_use() {
         project.netpipe(&attach).status(0);
         project.compose_ok("down -t 1").stderr_has("goes later");
         host.sh("ip link show br-used");
-        project
-            .netpipe("compose list")
-            .status(0)
-            .stdout_has("leaving");
+        project.netpipe("compose list").status(0).stdout_has("leaving");
         match ends {
             "detach" => drop(project.netpipe(format!("detach {}", other.name)).status(0)),
             "gc" => {
                 drop(other);
-                project
-                    .netpipe("gc")
-                    .status(0)
-                    .stdout_has("removed, it is down");
+                project.netpipe("gc").status(0).stdout_has("removed, it is down");
             }
             _ => {
                 project.compose_ok("up -d");
@@ -187,22 +159,16 @@ fn a_dry_run_of_compose_changes_nothing() {
     let options = "bridge: br-dry, network: dry, subnet: 10.57.0.0/24, address: auto";
     for version in [COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR] {
         let project = Project::new(&engine, &host, &text(options)).with_compose_version(version);
-        project
-            .compose_ok("--dry-run up -d")
-            .stderr_has("would run netpipe bridge add br-dry");
+        project.compose_ok("--dry-run up -d").stderr_has("would run netpipe bridge add br-dry");
         assert_eq!(host.dump_store(), []);
         project.assert_no_link("br-dry");
 
         // This flag belongs to the container's command. Compose 2.40 fails after it has called the provider.
-        project
-            .compose("run --rm -T web true --dry-run")
-            .stderr_has("made bridge br-dry");
+        project.compose("run --rm -T web true --dry-run").stderr_has("made bridge br-dry");
         host.sh("ip link show br-dry");
 
         let store = host.dump_store();
-        project
-            .compose_ok("down --dry-run")
-            .stderr_has("would run netpipe bridge del br-dry");
+        project.compose_ok("down --dry-run").stderr_has("would run netpipe bridge del br-dry");
         assert_eq!(host.dump_store(), store);
         host.sh("ip link show br-dry");
 

@@ -29,11 +29,7 @@ fn hooks_alone_wire_a_service_and_unwire_it() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
-    let project = Project::new(
-        &engine,
-        &host,
-        &text("br-side", "10.51.0.5/24, 'fd51::5/64'"),
-    );
+    let project = Project::new(&engine, &host, &text("br-side", "10.51.0.5/24, 'fd51::5/64'"));
     project.compose_ok("up -d");
     project.assert_wired(1);
     // The link-local address is tentative for a second after each start.
@@ -42,10 +38,7 @@ fn hooks_alone_wire_a_service_and_unwire_it() {
         shown.replace("tentative ", "")
     };
     let first = inside(&project);
-    assert!(
-        first.contains("10.51.0.5/24") && first.contains("fd51::5/64"),
-        "{first}"
-    );
+    assert!(first.contains("10.51.0.5/24") && first.contains("fd51::5/64"), "{first}");
     // An engine that kills a container runs no hook; the next `up` starts it with them.
     project.compose_ok("kill web");
     project.compose_ok("up -d");
@@ -74,11 +67,7 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
             project.compose_ok("ps -q netpipe").out.trim().is_empty()
         });
         let log = project.compose_ok("logs netpipe").out;
-        assert_eq!(
-            log.matches("no such network: side").count(),
-            attempt,
-            "{log}"
-        );
+        assert_eq!(log.matches("no such network: side").count(), attempt, "{log}");
     }
     let add = "network add side --subnet 10.51.0.0/24 --bridge br-side2";
     project.netpipe(add).status(0);
@@ -95,10 +84,7 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
     let exec = |line| engine.run_cli(&format!("exec {} {line}", sidecar.trim()));
     exec("netpipe --json network show other").stderr_has("no such network: other");
     project
-        .exec(
-            "netpipe",
-            "echo 'netpipe attach x net:other || true' >/run/sidecar/hook",
-        )
+        .exec("netpipe", "echo 'netpipe attach x net:other || true' >/run/sidecar/hook")
         .status(0);
     exec("sh /run/sidecar/hook").status(0).stderr_has("error: ");
     project.compose_ok("down -t 1");

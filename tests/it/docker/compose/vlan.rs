@@ -7,11 +7,7 @@ use crate::support::ovs;
 
 #[test]
 fn tenants_on_an_open_vswitch_never_meet() {
-    let datapath = if ovs::has_kernel_datapath() {
-        ""
-    } else {
-        "netdev"
-    };
+    let datapath = if ovs::has_kernel_datapath() { "" } else { "netdev" };
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
@@ -38,10 +34,8 @@ fn tenants_on_an_open_vswitch_never_meet() {
     }
     let made = project.netpipe("compose list --json").json();
     let states: Vec<_> = made.as_array().unwrap().iter().collect();
-    let bridges: usize = states
-        .iter()
-        .filter(|one| one["made"].to_string().contains("bridge"))
-        .count();
+    let bridges: usize =
+        states.iter().filter(|one| one["made"].to_string().contains("bridge")).count();
     assert_eq!((states.len(), bridges), (2, 1), "{made}");
     project.compose_ok("down -t 1");
     project.assert_gone();

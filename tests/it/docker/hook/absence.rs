@@ -25,16 +25,8 @@ pub(super) fn kill_agent_and_dns(site: &PrivateHookFixture, agent: &mut LoggingP
 
 #[track_caller]
 fn assert_resolves(site: &PrivateHookFixture, client: &str, names: &str, addresses: &str) {
-    let told = run_docker(
-        site,
-        &format!("exec {client}"),
-        Some(&build_lookup_script(names)),
-    );
-    assert_eq!(
-        told,
-        format_expected_lookups("127.0.0.11", addresses),
-        "{client}: {names}"
-    );
+    let told = run_docker(site, &format!("exec {client}"), Some(&build_lookup_script(names)));
+    assert_eq!(told, format_expected_lookups("127.0.0.11", addresses), "{client}: {names}");
 }
 
 fn place(site: &PrivateHookFixture, name: &str) -> Namespaces {
@@ -45,10 +37,7 @@ fn place(site: &PrivateHookFixture, name: &str) -> Namespaces {
 /// Runs the host's programs in a container's network namespace.
 #[track_caller]
 fn run_inside(site: &PrivateHookFixture, name: &str, script: &str) -> String {
-    TestCommand::new(&place(site, name), "sh", ["-ec", script])
-        .run()
-        .status(0)
-        .out
+    TestCommand::new(&place(site, name), "sh", ["-ec", script]).run().status(0).out
 }
 
 /// Docker's rules for DNS, without their random ports.
@@ -58,9 +47,7 @@ fn dockers_rules(site: &PrivateHookFixture, name: &str) -> String {
 
 fn count_servers(site: &PrivateHookFixture, name: &str) -> usize {
     let text = run_docker(site, &format!("exec {name} cat /etc/resolv.conf"), None);
-    text.lines()
-        .filter(|it| it.starts_with("nameserver"))
-        .count()
+    text.lines().filter(|it| it.starts_with("nameserver")).count()
 }
 
 fn a_containers_own_firewall_changes_nothing(site: &PrivateHookFixture) {
@@ -72,9 +59,7 @@ fn a_containers_own_firewall_changes_nothing(site: &PrivateHookFixture) {
 
 /// A sidecar adds such a rule, after netpipe has removed Docker's.
 fn a_redirect_gets_the_external_names(site: &PrivateHookFixture) {
-    until("Docker's rules are removed", || {
-        !dockers_rules(site, "one").contains("NAT")
-    });
+    until("Docker's rules are removed", || !dockers_rules(site, "one").contains("NAT"));
     let _own = start_dnsmasq_in(&place(site, "one"), "--port=15353 --address=/#/192.0.2.99");
     run_inside(
         site,
@@ -89,12 +74,7 @@ fn removed_names_stay_private(
     mut running: LoggingProcess,
 ) -> LoggingProcess {
     let names = "tasks.app tasks.app.shop one app api.example.com";
-    assert_resolves(
-        site,
-        "proxy",
-        names,
-        "10.1.0.9 10.1.0.9 10.1.0.9 10.1.0.254 10.1.0.9",
-    );
+    assert_resolves(site, "proxy", names, "10.1.0.9 10.1.0.9 10.1.0.9 10.1.0.254 10.1.0.9");
     run_docker(site, "rm -f one", None);
     until("the service's removal", || {
         site.netpipe("gc");
@@ -110,12 +90,7 @@ fn removed_names_stay_private(
     }
     let running = start_agent(site);
     until("the DNS server's return", || {
-        run_docker(
-            site,
-            "exec proxy",
-            Some(&build_lookup_script("example.app")),
-        )
-        .contains(PUBLIC)
+        run_docker(site, "exec proxy", Some(&build_lookup_script("example.app"))).contains(PUBLIC)
     });
     assert_resolves(site, "proxy", names, "none none none none 192.0.2.7");
     let unknown =
@@ -136,30 +111,18 @@ fn names_stay_private_until_the_containers_are_given_back() {
         return;
     }
     let site = start_fixture();
-    site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
-        .status(0);
+    site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
     let mut running = start_agent(&site);
-    let _upstream = start_dnsmasq(
-        &site.host,
-        &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"),
-    );
-    until("Docker has the network", || {
-        site.docker(&["network", "inspect", "shop"]).into_result()
-    });
+    let _upstream =
+        start_dnsmasq(&site.host, &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"));
+    until("Docker has the network", || site.docker(&["network", "inspect", "shop"]).into_result());
     for (name, options) in [
-        (
-            "one",
-            "shop --ip 10.1.0.9 -l netpipe.service=app --network-alias api.example.com",
-        ),
+        ("one", "shop --ip 10.1.0.9 -l netpipe.service=app --network-alias api.example.com"),
         ("proxy", "shop --ip 10.1.0.8"),
         ("admin", "shop --cap-add NET_ADMIN"),
         ("kind", "shop --cap-add NET_ADMIN"),
     ] {
-        run_docker(
-            &site,
-            &format!("run -d --name {name} --network {options} local/busybox"),
-            None,
-        );
+        run_docker(&site, &format!("run -d --name {name} --network {options} local/busybox"), None);
         running.wait_for_line(&format!("attached: {name} "));
     }
     run_docker(
@@ -167,12 +130,8 @@ fn names_stay_private_until_the_containers_are_given_back() {
         "run -d --name device --network none --device netpipe/net=shop local/busybox",
         None,
     );
-    until("the other servers are hidden", || {
-        count_servers(&site, "device") == 1
-    });
-    until("Docker's rules are removed", || {
-        !dockers_rules(&site, "proxy").contains("NAT")
-    });
+    until("the other servers are hidden", || count_servers(&site, "device") == 1);
+    until("Docker's rules are removed", || !dockers_rules(&site, "proxy").contains("NAT"));
     let original = dockers_rules(&site, "kind");
     assert_eq!(original.matches("NAT").count(), 4, "{original}");
     until("the backend", || {
@@ -185,23 +144,14 @@ fn names_stay_private_until_the_containers_are_given_back() {
     let server = dns_pid(&site.host);
     running.send_signal(Signal::SIGTERM);
     running.assert_exits_with(0);
-    assert_resolves(
-        &site,
-        "proxy",
-        "tasks.app example.app",
-        "10.1.0.9 192.0.2.7",
-    );
+    assert_resolves(&site, "proxy", "tasks.app example.app", "10.1.0.9 192.0.2.7");
     running = start_agent(&site);
     assert_eq!(dns_pid(&site.host), server);
     removed_names_stay_private(&site, running).kill();
 
     let socket = site.private.directory().join("plugins/netpipe.sock");
-    let call = site.host.command([
-        "agent",
-        "--no-dns",
-        "--docker-plugin",
-        socket.to_str().unwrap(),
-    ]);
+    let call =
+        site.host.command(["agent", "--no-dns", "--docker-plugin", socket.to_str().unwrap()]);
     let _running = LoggingProcess::start(call.env("NETPIPE_ENGINE", &site.engine.url));
     until("netpipe's tables go", || {
         dns_pid(&site.host).is_none()
@@ -219,16 +169,11 @@ fn before_docker_28_a_containers_first_query_is_netpipes_too() {
         return;
     }
     let site = start_fixture_with_docker(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
-    site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
-        .status(0);
+    site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
     let _running = start_agent(&site);
-    let _upstream = start_dnsmasq(
-        &site.host,
-        &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"),
-    );
-    until("Docker has the network", || {
-        site.docker(&["network", "inspect", "shop"]).into_result()
-    });
+    let _upstream =
+        start_dnsmasq(&site.host, &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"));
+    until("Docker has the network", || site.docker(&["network", "inspect", "shop"]).into_result());
     let is_public = |options: &str| {
         let run = format!("run --rm --network shop {options} local/busybox");
         run_docker(&site, &run, Some(&build_lookup_script("tasks.app"))).contains(PUBLIC)

@@ -27,11 +27,7 @@ impl<'a> Agent<'a> {
             .envs(ready.kv.iter().map(|url| ("NETPIPE_KV", url)));
         let mut process = call.spawn_piped();
         let lines = BufReader::new(process.stdout.take().unwrap());
-        let mut agent = Self {
-            ready,
-            process,
-            lines,
-        };
+        let mut agent = Self { ready, process, lines };
         agent.wait_for_event("connected", "");
         agent
     }
@@ -62,9 +58,7 @@ impl Drop for Agent<'_> {
 fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
     let ready = HookFixture::new();
     let name = ready.container_name("web");
-    ready
-        .docker(&["run", "-d", "--name", &name, "local/busybox"])
-        .status(0);
+    ready.docker(&["run", "-d", "--name", &name, "local/busybox"]).status(0);
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
     let mut agent = Agent::start(&ready);
     ready.netpipe("agent status").stdout_has("pid");
@@ -83,23 +77,14 @@ fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
     let removed = Instant::now();
     ready.docker(&["rm", "-f", &name]).status(0);
     agent.wait_for_event("released", &name);
-    assert!(
-        removed.elapsed() >= Duration::from_secs(9),
-        "a successor gets its addresses"
-    );
+    assert!(removed.elapsed() >= Duration::from_secs(9), "a successor gets its addresses");
     assert_eq!(ready.netpipe("list --json").json(), serde_json::json!([]));
 }
 
 #[test]
 fn there_is_one_on_a_host() {
     let ready = HookFixture::new();
-    ready
-        .try_netpipe("agent status")
-        .status(1)
-        .stderr_has("no agent is running");
+    ready.try_netpipe("agent status").status(1).stderr_has("no agent is running");
     let _agent = Agent::start(&ready);
-    ready
-        .try_netpipe("agent")
-        .status(3)
-        .stderr_has("another agent is already running");
+    ready.try_netpipe("agent").status(3).stderr_has("another agent is already running");
 }

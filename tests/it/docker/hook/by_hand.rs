@@ -7,22 +7,15 @@ fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
     let ready = HookFixture::new();
     ready.run_container("web", "label", &[]).status(0);
     let (name, network) = (ready.container_name("web"), ready.container_name("net"));
-    ready
-        .netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class))
-        .stdout_has("np0");
+    ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class)).stdout_has("np0");
     ready.docker(&["network", "create", &network]).status(0);
     ready.docker(&["stop", "-t", "2", &name]).status(0);
-    ready
-        .docker(&["network", "connect", &network, &name])
-        .status(0);
+    ready.docker(&["network", "connect", &network, &name]).status(0);
     ready.docker(&["start", &name]).status(0);
     let words = ready.first_words("web");
     let own = words.lines().find(|line| line.contains("10.7.0.5/24"));
     assert!(own.is_some_and(|line| line.contains(" np0 ")), "{words}");
-    assert!(
-        words.contains(" eth0 ") && words.contains(" eth1 "),
-        "{words}"
-    );
+    assert!(words.contains(" eth0 ") && words.contains(" eth1 "), "{words}");
     ready.netpipe("check");
     ready.docker(&["rm", "-f", &name]).status(0);
     ready.docker(&["network", "rm", &network]).status(0);
@@ -39,9 +32,9 @@ fn one_that_cannot_be_made_keeps_no_container_from_starting() {
     ready.docker(&["stop", "-t", "2", &name]).status(0);
     // Something else has the name of its bridge by now.
     let bridge = format!("{}x", ready.class);
-    ready.host.sh(&format!(
-        "ip link del {bridge}; ip link add {bridge} type veth peer name {bridge}p"
-    ));
+    ready
+        .host
+        .sh(&format!("ip link del {bridge}; ip link add {bridge} type veth peer name {bridge}p"));
     ready.docker(&["start", &name]).status(0);
     ready.first_words("web");
     ready.try_netpipe("check").status(1);
@@ -55,12 +48,7 @@ fn a_start_takes_no_address_from_a_namespace_that_the_engine_does_not_see() {
     let lab = ready.host.add_container(&name);
     ready.netpipe(&format!("attach netns:{name} net:lan 10.7.0.5/24"));
     ready.host.remove_container(lab.clone());
-    let options = [
-        "--network",
-        "none",
-        "--label",
-        "netpipe.address=10.7.0.5/24",
-    ];
+    let options = ["--network", "none", "--label", "netpipe.address=10.7.0.5/24"];
     let refused = ready.run_container("early", "lan", &options).status(125);
     refused.stderr_has(&format!("netpipe detach netns:{name} eth1"));
     assert!(lab.sh("ip address show dev eth1").contains("10.7.0.5/24"));

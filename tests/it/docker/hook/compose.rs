@@ -18,15 +18,9 @@ fn addresses(ready: &HookFixture, project: &Project<'_>) -> Vec<String> {
     let mut all: Vec<String> = ids
         .split_whitespace()
         .map(|id| {
-            let told = ready
-                .docker(&["exec", id, "ip", "-o", "-4", "address"])
-                .status(0)
-                .out;
+            let told = ready.docker(&["exec", id, "ip", "-o", "-4", "address"]).status(0).out;
             let mut words = told.split_whitespace();
-            words
-                .find(|word| word.starts_with("10.7.0."))
-                .unwrap()
-                .to_owned()
+            words.find(|word| word.starts_with("10.7.0.")).unwrap().to_owned()
         })
         .collect();
     all.sort();
@@ -56,10 +50,7 @@ fn scale_and_update(compose: &'static str) {
     project.write_yaml(&text(&ready, "    environment: {NEW: \"1\"}\n"));
     project.compose_ok("up -d --scale web=3");
     assert_eq!(addresses(&ready, &project), three);
-    project.write_yaml(&text(
-        &ready,
-        "    labels: {netpipe.address: 10.7.0.77/24}\n",
-    ));
+    project.write_yaml(&text(&ready, "    labels: {netpipe.address: 10.7.0.77/24}\n"));
     project.compose_ok("up -d --scale web=1");
     assert_eq!(addresses(&ready, &project), ["10.7.0.77/24"]);
     ready.netpipe("gc");

@@ -70,19 +70,12 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
         // A holder has its lock before it has found the container.
         until("nobody renews it", || {
             let leases = ready.netpipe("dhcp list --json").json();
-            let words = [
-                "exec",
-                &ready.container_name("web"),
-                "cat",
-                "/proc/net/packet",
-            ];
+            let words = ["exec", &ready.container_name("web"), "cat", "/proc/net/packet"];
             let listens = ready.docker(&words).out.lines().count() > 1;
             let is_held = leases[0]["holder"].is_u64() && listens;
             is_held.ok_or(leases)
         });
-        ready
-            .docker(&["restart", "-t", "2", &ready.container_name("web")])
-            .status(0);
+        ready.docker(&["restart", "-t", "2", &ready.container_name("web")]).status(0);
         assert_eq!(ready.address("web"), address);
     }
     let (url, late) = start_lock_checking_proxy(&ready.host, &ready.engine);
@@ -99,9 +92,7 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
     let server = Server::start_with_lease(&ready, 20);
     let _agent = Agent::start(&ready);
     let label = format!("netpipe.attach={} dhcp --dhcp-timeout 10", ready.class);
-    ready
-        .run_container("web", "label", &["--label", &label])
-        .status(0);
+    ready.run_container("web", "label", &["--label", &label]).status(0);
     let has_leases = |count: usize| {
         let end = Instant::now() + Duration::from_secs(90);
         let leases = || ready.netpipe("dhcp list --json").json();
@@ -122,10 +113,7 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
     has_leases(1);
     // The record comes first.
     until("it lacks the address", || {
-        let shown = ready
-            .docker(&["exec", &name, "ip", "address"])
-            .status(0)
-            .out;
+        let shown = ready.docker(&["exec", &name, "ip", "address"]).status(0).out;
         shown.contains("10.7.0.10").ok_or(shown)
     });
 }

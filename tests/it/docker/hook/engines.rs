@@ -40,23 +40,17 @@ fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
         if is_same {
             // Two engines of one kind are recorded at one socket.
             let socket = "/run/podman/podman.sock";
-            ready
-                .host
-                .rewrite_store_values(|value| value.replace(socket, docker));
+            ready.host.rewrite_store_values(|value| value.replace(socket, docker));
         }
         let state = ready.host.state_dir().display().to_string();
         let program = checkout::netpipe_binary();
         let start = [program, "--state-dir", &state, "--host-name", "h1"];
         let end = ["--engine", &ready.engine.url, "check", name, "--repair"];
-        podman
-            .run_in_mount_ns(&[&start[..], &end].concat())
-            .status(0);
+        podman.run_in_mount_ns(&[&start[..], &end].concat()).status(0);
         // Nobody gets what it has, under another name or its own.
         let other = ready.run_container("other", "lan", &["--label", &label]);
         other.status(125).stderr_has("belongs to");
-        ready
-            .docker(&["rm", &ready.container_name("other")])
-            .status(0);
+        ready.docker(&["rm", &ready.container_name("other")]).status(0);
         let other = run_docker(&ready, name);
         ready.docker(&["rm", name]).status(0);
         other.status(125).stderr_has("has a container");
@@ -81,7 +75,5 @@ fn a_container_of_the_other_one_may_be_the_successor_of_one_that_is_gone() {
 #[test]
 fn podman_has_annotations_for_labels() {
     let (ready, podman) = (HookFixture::new(), Podman::new());
-    run(&ready, &podman, "label")
-        .status(126)
-        .stderr_has("`--annotation netpipe.attach=");
+    run(&ready, &podman, "label").status(126).stderr_has("`--annotation netpipe.attach=");
 }

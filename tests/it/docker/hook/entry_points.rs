@@ -107,42 +107,26 @@ echo [] >list
 pub(super) fn run_script(site: &PrivateHookFixture, script: &str) {
     let file = site.host.directory().join("script");
     std::fs::write(&file, script).unwrap();
-    let call = TestCommand::new(
-        site.host.namespaces(),
-        "bash",
-        ["-eu", file.to_str().unwrap()],
-    );
+    let call = TestCommand::new(site.host.namespaces(), "bash", ["-eu", file.to_str().unwrap()]);
     let call = call.envs(["DOCKER_HOST", "NETPIPE_ENGINE"].map(|name| (name, &site.engine.url)));
-    let call = call
-        .env("NETPIPE_STATE_DIR", site.host.state_dir())
-        .env("NETPIPE_HOST", "h1");
-    let call = call
-        .env("HOME", site.host.directory())
-        .env("netpipe", checkout::netpipe_binary());
+    let call = call.env("NETPIPE_STATE_DIR", site.host.state_dir()).env("NETPIPE_HOST", "h1");
+    let call = call.env("HOME", site.host.directory()).env("netpipe", checkout::netpipe_binary());
     RunOutput::wait(call.spawn_piped(), "script", Duration::from_mins(5)).status(0);
 }
 
 #[test]
 fn every_label_works_or_is_warned_of() {
     skip_unless_docker_28();
-    let checks = format!(
-        "reference={}/docs/reference.md{CHECKS}",
-        checkout::REPO_ROOT
-    );
+    let checks = format!("reference={}/docs/reference.md{CHECKS}", checkout::REPO_ROOT);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let host = HOST_SETUP_SCRIPT.replace("/run/none.sock", "/run/podman/podman.sock");
             let script = [PODMAN_SETUP_SCRIPT, &host, &checks, PLUGINS].concat();
-            run_engine_script(
-                &Host::new(),
-                &script,
-                &require_env_var("NETPIPE_TEST_PODMAN5"),
-            );
+            run_engine_script(&Host::new(), &script, &require_env_var("NETPIPE_TEST_PODMAN5"));
         });
         let site = start_fixture();
         let _agent = start_agent(&site);
-        site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
-            .status(0);
+        site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24").status(0);
         run_script(&site, &[&checks, DOCKER].concat());
     });
 }

@@ -33,9 +33,7 @@ fn build(ready: &HookFixture, image: &str) {
     let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
     let stages = text.lines().filter_map(|line| line.strip_prefix("FROM "));
     let names: Vec<&str> = stages.filter_map(|line| line.split(' ').next()).collect();
-    ready
-        .docker(&["import", &base(&ready.host), names[0]])
-        .status(0);
+    ready.docker(&["import", &base(&ready.host), names[0]]).status(0);
     ready.docker(&["tag", names[0], names[1]]).status(0);
     // Without the plugin that other builds need.
     let (url, root) = (&ready.engine.url, repo_root().display());
@@ -47,9 +45,7 @@ fn build(ready: &HookFixture, image: &str) {
 /// The options of the page's command, with the places of this test.
 fn options(ready: &HookFixture) -> Vec<String> {
     let page = fs::read_to_string(repo_root().join("docs/agent.md")).unwrap();
-    let (_, block) = page
-        .split_once("docker run -d --name netpipe-agent ")
-        .unwrap();
+    let (_, block) = page.split_once("docker run -d --name netpipe-agent ").unwrap();
     let (options, _) = block.split_once("  netpipe netpipe agent\n").unwrap();
     let state = ready.host.state_dir().display().to_string();
     let etc = ready.host.directory().join("etc").display().to_string();
@@ -73,33 +69,15 @@ fn the_agent_restores_links_from_a_container() {
     let image = format!("local/{}", ready.class);
     build(&ready, &image);
     for (program, says) in [("netpipe", "netpipe "), ("netpipe-member", "member\n")] {
-        let run = [
-            "run",
-            "--rm",
-            "--network",
-            "none",
-            &image,
-            program,
-            "--version",
-        ];
+        let run = ["run", "--rm", "--network", "none", &image, program, "--version"];
         ready.docker(&run).status(0).stdout_has(says);
     }
     // The runtime is there; it lacks runc.
-    let run = [
-        "run",
-        "--rm",
-        "--network",
-        "none",
-        &image,
-        "netpipe-runc",
-        "--version",
-    ];
+    let run = ["run", "--rm", "--network", "none", &image, "netpipe-runc", "--version"];
     ready.docker(&run).status(1).stderr_has("cannot run `runc`");
 
     let (web, agent) = (ready.container_name("web"), ready.container_name("agent"));
-    ready
-        .docker(&["run", "-d", "--name", &web, "local/busybox"])
-        .status(0);
+    ready.docker(&["run", "-d", "--name", &web, "local/busybox"]).status(0);
     ready.netpipe(&format!("attach {web} {} 10.7.0.5/24", ready.class));
     let options = options(&ready);
     let mut words = vec!["run", "-d", "--name", &agent];
@@ -115,9 +93,7 @@ fn the_agent_restores_links_from_a_container() {
     let mut events = ready.host.command("events --json").spawn_piped();
     let mut lines = BufReader::new(events.stdout.take().unwrap()).lines();
     let connected = format!("ss -xpH state established | grep -q pid={},", events.id());
-    until("`events` does not connect", || {
-        ready.host.try_sh(&connected).into_result()
-    });
+    until("`events` does not connect", || ready.host.try_sh(&connected).into_result());
     // The agent repeats no event. It takes its clients in turn, so after this one the first follows.
     ready.netpipe("agent status");
     let shown = ready.netpipe(&format!("show {web} --json")).json();

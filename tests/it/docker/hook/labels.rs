@@ -9,47 +9,19 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
     let long = format!("netpipe.attach={}", "x".repeat(70_000));
     let many = format!("netpipe.attach={}", "br0 none\n".repeat(65));
     for (nth, (device, label, why)) in [
-        (
-            "label",
-            "netpipe.attach=br0",
-            "label netpipe.attach, line 1: ",
-        ),
+        ("label", "netpipe.attach=br0", "label netpipe.attach, line 1: "),
         (
             "label",
             "netpipe.attach=--mtu 1400",
             "line 1: the following required arguments were not provided: <LINK>",
         ),
-        (
-            "label",
-            "netpipe.attach=\nbr0 10.7.0.300/24",
-            "netpipe.attach, line 2: ",
-        ),
+        ("label", "netpipe.attach=\nbr0 10.7.0.300/24", "netpipe.attach, line 2: "),
         ("label", "netpipe.attach=br0 'none", "a quote is not closed"),
-        (
-            "label",
-            "netpipe.attach=br0 none; touch /x",
-            "netpipe.attach, line 1",
-        ),
-        (
-            "label",
-            "netpipe.attach=br0 none --state-dir /x",
-            "--state-dir",
-        ),
-        (
-            "label",
-            "netpipe.attach=br0 none --dry-run",
-            "cannot be used for a starting container",
-        ),
-        (
-            "label",
-            "netpipe.atach=br0 none",
-            "did you mean `netpipe.attach`?",
-        ),
-        (
-            "label",
-            "netpipe.optional=maybe",
-            "`maybe` is not true or false",
-        ),
+        ("label", "netpipe.attach=br0 none; touch /x", "netpipe.attach, line 1"),
+        ("label", "netpipe.attach=br0 none --state-dir /x", "--state-dir"),
+        ("label", "netpipe.attach=br0 none --dry-run", "cannot be used for a starting container"),
+        ("label", "netpipe.atach=br0 none", "did you mean `netpipe.attach`?"),
+        ("label", "netpipe.optional=maybe", "`maybe` is not true or false"),
         (
             "label",
             "netpipe.address=10.7.0.9/24",
@@ -68,13 +40,8 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
     .enumerate()
     {
         let short = format!("bad{nth}");
-        ready
-            .run_container(&short, device, &["--label", label])
-            .status(125)
-            .stderr_has(why);
-        ready
-            .docker(&["rm", &ready.container_name(&short)])
-            .status(0);
+        ready.run_container(&short, device, &["--label", label]).status(125).stderr_has(why);
+        ready.docker(&["rm", &ready.container_name(&short)]).status(0);
     }
     assert_eq!(ready.host.dump_store(), before);
 }
@@ -82,12 +49,7 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
 #[test]
 fn an_optional_link_keeps_no_container_from_starting() {
     let ready = HookFixture::new();
-    let labels = [
-        "--label",
-        "netpipe.optional=true",
-        "--label",
-        "netpipe.attach=nowhere9 none",
-    ];
+    let labels = ["--label", "netpipe.optional=true", "--label", "netpipe.attach=nowhere9 none"];
     ready.run_container("web", "label", &labels).status(0);
     assert!(!ready.first_words("web").contains("np0"));
 }
@@ -116,19 +78,11 @@ fn those_of_an_image_have_no_effect() {
     let archive = ready.host.directory().join("image.tar");
     let archive = archive.to_str().unwrap();
     let container = ready.container_name("from");
-    ready
-        .docker(&["create", "--name", &container, "local/busybox"])
-        .status(0);
-    ready
-        .docker(&["export", "-o", archive, &container])
-        .status(0);
-    ready
-        .docker(&["import", "--change", &label, archive, &image])
-        .status(0);
+    ready.docker(&["create", "--name", &container, "local/busybox"]).status(0);
+    ready.docker(&["export", "-o", archive, &container]).status(0);
+    ready.docker(&["import", "--change", &label, archive, &image]).status(0);
     let device = format!("netpipe/{}=label", ready.class);
-    let words = [
-        "run", "--rm", "--device", &device, &image, "ip", "-o", "-4", "address",
-    ];
+    let words = ["run", "--rm", "--device", &device, &image, "ip", "-o", "-4", "address"];
     let told = ready.docker(&words).status(0).out;
     assert!(!told.contains("10.7.0.5"), "{told}");
     ready.docker(&["rmi", &image]).status(0);
@@ -159,14 +113,8 @@ fn a_container_that_asks_for_nothing_starts_without_a_store() {
 #[test]
 fn they_count_as_before_when_the_image_is_gone() {
     let ready = HookFixture::new();
-    let (image, model) = (
-        format!("local/{}", ready.class),
-        ready.container_name("model"),
-    );
-    let (web, device) = (
-        ready.container_name("web"),
-        format!("netpipe/{}=label", ready.class),
-    );
+    let (image, model) = (format!("local/{}", ready.class), ready.container_name("model"));
+    let (web, device) = (ready.container_name("web"), format!("netpipe/{}=label", ready.class));
     let of_image = "LABEL netpipe.address=10.7.0.6/24";
     let own = format!("netpipe.attach={} 10.7.0.5/24", ready.class);
     let docker = |words: &[&str]| ready.docker(words).status(0);

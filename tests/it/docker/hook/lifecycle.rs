@@ -7,20 +7,14 @@ use crate::docker::engine::skip_unless_docker_28;
 fn an_address_is_there_before_the_first_instruction_and_stays() {
     skip_unless_docker_28();
     let ready = HookFixture::new();
-    ready
-        .run_container("web", "lan", &["--network", "none"])
-        .status(0);
+    ready.run_container("web", "lan", &["--network", "none"]).status(0);
     ready.run_container("db", "lan", &[]).status(0);
     let web = ready.address("web");
     assert_ne!(web, ready.address("db"));
     let name = ready.container_name("web");
-    for verb in [
-        &["restart", "-t", "2"][..],
-        &["kill"],
-        &["start"],
-        &["stop", "-t", "2"],
-        &["start"],
-    ] {
+    for verb in
+        [&["restart", "-t", "2"][..], &["kill"], &["start"], &["stop", "-t", "2"], &["start"]]
+    {
         ready.docker(&[verb, &[&name]].concat()).status(0);
         if verb[0] != "kill" && verb[0] != "stop" {
             assert_eq!(ready.address("web"), web, "after {verb:?}");
@@ -33,9 +27,7 @@ fn an_address_is_there_before_the_first_instruction_and_stays() {
     ready.run_container("web", "lan", &[]).status(0);
     assert_eq!(ready.address("web"), web);
     ready.netpipe("check");
-    ready
-        .netpipe(&format!("show {name}"))
-        .stdout_has("net:lan auto");
+    ready.netpipe(&format!("show {name}")).stdout_has("net:lan auto");
 }
 
 #[test]
@@ -46,26 +38,14 @@ fn what_it_no_longer_asks_for_goes() {
     let two = attach(&format!(
         "{bridge} 10.7.0.5/24\n\n# The other one\n{bridge} 10.9.0.5/24 --mtu 1400"
     ));
-    ready
-        .run_container("web", "label", &["--label", &two])
-        .status(0);
+    ready.run_container("web", "label", &["--label", &two]).status(0);
     let words = ready.first_words("web");
-    assert!(
-        words.contains("10.7.0.5/24") && words.contains("10.9.0.5/24"),
-        "{words}"
-    );
-    ready
-        .docker(&["rm", "-f", &ready.container_name("web")])
-        .status(0);
+    assert!(words.contains("10.7.0.5/24") && words.contains("10.9.0.5/24"), "{words}");
+    ready.docker(&["rm", "-f", &ready.container_name("web")]).status(0);
     let other = attach(&format!("{bridge} 10.7.0.6/24"));
-    ready
-        .run_container("web", "label", &["--label", &other])
-        .status(0);
+    ready.run_container("web", "label", &["--label", &other]).status(0);
     let words = ready.first_words("web");
-    assert!(
-        words.contains("10.7.0.6/24") && !words.contains(".0.5/24"),
-        "{words}"
-    );
+    assert!(words.contains("10.7.0.6/24") && !words.contains(".0.5/24"), "{words}");
     let left = ready.netpipe("ip list --json").json();
     assert_eq!(left.as_array().unwrap().len(), 1, "{left}");
 }
@@ -73,20 +53,10 @@ fn what_it_no_longer_asks_for_goes() {
 #[test]
 fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
     let ready = HookFixture::new();
-    ready
-        .run_container("web", "lan", &["--network", "none"])
-        .status(0);
+    ready.run_container("web", "lan", &["--network", "none"]).status(0);
     let name = ready.container_name("web");
     ready.docker(&["rm", "-f", &name]).status(0);
-    let plain = [
-        "run",
-        "-d",
-        "--name",
-        &name,
-        "--network",
-        "none",
-        "local/busybox",
-    ];
+    let plain = ["run", "-d", "--name", &name, "--network", "none", "local/busybox"];
     ready.docker(&plain).status(0);
     let repair = ready.try_netpipe("check --repair").status(1);
     repair.stdout_has("has not requested this link");

@@ -54,20 +54,10 @@ impl HookFixture {
         let host = engine.host();
         // One that is short enough for a bridge, and is made as such.
         let class = Engine::unique_name().replace("it-", "br");
-        let ready = Self {
-            engine,
-            host,
-            class,
-            kv,
-        };
+        let ready = Self { engine, host, class, kv };
         let bridge = &ready.class;
-        ready.netpipe(&format!(
-            "network add lan --bridge {bridge} --subnet 10.7.0.0/24"
-        ));
-        ready.netpipe(&format!(
-            "setup --root {}",
-            ready.host.directory().display()
-        ));
+        ready.netpipe(&format!("network add lan --bridge {bridge} --subnet 10.7.0.0/24"));
+        ready.netpipe(&format!("setup --root {}", ready.host.directory().display()));
         let devices = ready.host.directory().join("etc/cdi/netpipe.json");
         let text = fs::read_to_string(devices).unwrap();
         let text = text.replace("netpipe/net", &format!("netpipe/{}", ready.class));
@@ -105,10 +95,8 @@ impl HookFixture {
 
     /// Starts a new container with the device of that name, and these options.
     pub fn run_container(&self, short: &str, device: &str, options: &[&str]) -> RunOutput {
-        let (name, device) = (
-            self.container_name(short),
-            format!("netpipe/{}={device}", self.class),
-        );
+        let (name, device) =
+            (self.container_name(short), format!("netpipe/{}={device}", self.class));
         let start = ["run", "-d", "--name", &name, "--device", &device];
         let end = ["local/busybox", "sh", "-c", TELL];
         self.docker(&[&start, options, &end].concat())
@@ -121,10 +109,7 @@ impl HookFixture {
         let at = ["inspect", "--format", "{{.State.StartedAt}}", &name];
         let at = self.docker(&at).status(0).out;
         for _ in 0..100 {
-            let told = self
-                .docker(&["logs", "--since", at.trim(), &name])
-                .status(0)
-                .out;
+            let told = self.docker(&["logs", "--since", at.trim(), &name]).status(0).out;
             if told.contains("127.0.0.1") {
                 return told;
             }
@@ -139,9 +124,7 @@ impl HookFixture {
         let words = self.first_words(short);
         let mut words = words.split_whitespace();
         let found = words.find(|word| word.starts_with("10.7.0."));
-        found
-            .unwrap_or_else(|| panic!("{short} has no address"))
-            .to_owned()
+        found.unwrap_or_else(|| panic!("{short} has no address")).to_owned()
     }
 }
 

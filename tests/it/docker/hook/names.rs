@@ -8,8 +8,7 @@ use crate::dhcp::server::LoggingProcess;
 /// Starts a container in the network `lan`.
 fn run(site: &PrivateHookFixture, name: &str, options: &str) {
     let line = format!("run -d --device netpipe/net=lan --name {name} {options} local/busybox");
-    site.docker(&line.split_whitespace().collect::<Vec<_>>())
-        .status(0);
+    site.docker(&line.split_whitespace().collect::<Vec<_>>()).status(0);
 }
 
 #[track_caller]
@@ -20,10 +19,7 @@ fn sh(site: &PrivateHookFixture, name: &str, script: &str) -> String {
 
 /// Only the engine's own file is written, and only if nobody has chosen its servers.
 fn the_files_of_others_stay(site: &PrivateHookFixture) {
-    let (own, link) = (
-        site.host.directory().join("own"),
-        site.host.directory().join("link"),
-    );
+    let (own, link) = (site.host.directory().join("own"), site.host.directory().join("link"));
     fs::write(&own, "").unwrap();
     std::os::unix::fs::symlink(&own, &link).unwrap();
     let three = ["hosts", "hostname", "resolv.conf"];
@@ -44,8 +40,7 @@ fn the_files_of_others_stay(site: &PrivateHookFixture) {
 }
 
 fn dockers_names_are_found_too(site: &PrivateHookFixture) {
-    site.docker(&["network", "create", "--subnet", "10.8.0.0/24", "own"])
-        .status(0);
+    site.docker(&["network", "create", "--subnet", "10.8.0.0/24", "own"]).status(0);
     run(site, "app", "--network own --network-alias service");
     let listed = "until grep -q 10.7.0.1 /etc/resolv.conf; do usleep 9000; done; grep ^names /etc/resolv.conf";
     let servers = sh(site, "app", listed);
@@ -53,15 +48,8 @@ fn dockers_names_are_found_too(site: &PrivateHookFixture) {
     // Docker leaves the file of this one as it is by now.
     site.docker(&["network", "connect", "own", "web"]).status(0);
     for name in ["app", "web"] {
-        let told = sh(
-            site,
-            name,
-            "nslookup -type=a service.; nslookup -type=a db.",
-        );
-        assert!(
-            told.contains("10.8.0.2") && told.contains("10.7.0.2"),
-            "{name}: {told}"
-        );
+        let told = sh(site, name, "nslookup -type=a service.; nslookup -type=a db.");
+        assert!(told.contains("10.8.0.2") && told.contains("10.7.0.2"), "{name}: {told}");
     }
     site.netpipe("detach app").status(0);
     let servers = sh(site, "app", "grep ^names /etc/resolv.conf");
@@ -94,8 +82,7 @@ fn the_agents_line_goes_with_the_last_link_to_it(
     let apply = |attachments: &str| {
         let text = format!("version: 1\nname: more\nattachments: {{{attachments}}}\n");
         fs::write(&file, text).unwrap();
-        site.netpipe(&format!("apply --prune -f {}", file.display()))
-            .status(0);
+        site.netpipe(&format!("apply --prune -f {}", file.display())).status(0);
     };
     apply("web: [{link: br7, ifname: more, address: 10.7.0.99/24, same-subnet: true}]");
     site.netpipe("detach web np0").status(0);
@@ -105,8 +92,7 @@ fn the_agents_line_goes_with_the_last_link_to_it(
 
     run(site, "moved", "--network none");
     assert!(is_listed("moved"));
-    site.netpipe("attach moved br9 -i eth1 10.19.0.5/24 --exact")
-        .status(0);
+    site.netpipe("attach moved br9 -i eth1 10.19.0.5/24 --exact").status(0);
     assert!(!is_listed("moved"));
 
     // A detach is killed once it has begun, and `gc` finishes it. The agent would do that first.
@@ -153,12 +139,8 @@ fn without_netpipes_server_the_file_lists_the_networks_servers() {
 #[test]
 fn a_container_asks_the_agent_first() {
     let site = PrivateHookFixture::new(None);
-    site.netpipe("bridge add br7 --address 10.7.0.1/24")
-        .status(0);
-    let call = site
-        .host
-        .command("agent")
-        .env("NETPIPE_ENGINE", &site.engine.url);
+    site.netpipe("bridge add br7 --address 10.7.0.1/24").status(0);
+    let call = site.host.command("agent").env("NETPIPE_ENGINE", &site.engine.url);
     let agent = LoggingProcess::start(call.env("NETPIPE_LOG", "netpipe=info"));
     agent.wait_for_line("DNS is answered");
     // No name of a network takes the devices of others away.
@@ -166,51 +148,26 @@ fn a_container_asks_the_agent_first() {
         let added = site.netpipe(&format!("network add {name} --subnet 10.{nth}.0.0/24"));
         added.status(0).stderr_has("gets no device");
     }
-    site.netpipe("network add 10g --bridge br8 --subnet 10.9.0.0/24")
-        .status(0);
+    site.netpipe("network add 10g --bridge br8 --subnet 10.9.0.0/24").status(0);
     run(&site, "db", "--network none");
     run(&site, "web", "--dns-search home.test");
     // The container's search list and options stay, behind the agent's own domain.
     let told = sh(&site, "web", "cat /etc/resolv.conf; ping -c 1 db");
-    assert!(
-        told.contains("search netpipe.internal home.test\n"),
-        "{told}"
-    );
-    assert!(
-        told.contains("(10.7.0.2)") && !told.contains("ndots:0"),
-        "{told}"
-    );
-    let told = sh(
-        &site,
-        "web",
-        "nslookup -type=a db; nslookup -type=a no.netpipe.internal; true",
-    );
-    assert!(
-        told.contains("db.netpipe.internal\nAddress: 10.7.0.2"),
-        "{told}"
-    );
+    assert!(told.contains("search netpipe.internal home.test\n"), "{told}");
+    assert!(told.contains("(10.7.0.2)") && !told.contains("ndots:0"), "{told}");
+    let told = sh(&site, "web", "nslookup -type=a db; nslookup -type=a no.netpipe.internal; true");
+    assert!(told.contains("db.netpipe.internal\nAddress: 10.7.0.2"), "{told}");
     assert!(told.contains("no.netpipe.internal: NXDOMAIN"), "{told}");
     let no_dns = |verb: &str| format!("exec web -- ip rule {verb} ipproto udp dport 53 prohibit");
     site.netpipe(&no_dns("add")).status(0);
-    site.netpipe("trace web db")
-        .status(1)
-        .stdout_has("it cannot resolve `db`");
+    site.netpipe("trace web db").status(1).stdout_has("it cannot resolve `db`");
     site.netpipe(&no_dns("del")).status(0);
     site.netpipe("trace web db").status(0);
     services_of_compose_are_found(&site, &agent);
     the_files_of_others_stay(&site);
     dockers_names_are_found_too(&site);
-    let published = [
-        "run",
-        "--rm",
-        "-p",
-        "53:53/udp",
-        "-p",
-        "53:53",
-        "--device",
-        "netpipe/net=10g",
-    ];
-    site.docker(&[&published[..], &["local/busybox", "true"]].concat())
-        .status(0);
+    let published =
+        ["run", "--rm", "-p", "53:53/udp", "-p", "53:53", "--device", "netpipe/net=10g"];
+    site.docker(&[&published[..], &["local/busybox", "true"]].concat()).status(0);
     the_agents_line_goes_with_the_last_link_to_it(&site, agent);
 }

@@ -40,22 +40,10 @@ fn a_container_with_the_label_is_found_while_it_runs() {
     await_services(&ready, &both);
     // By hand, which no engine tells.
     let db = ready.container_name("db");
-    let start = [
-        "run",
-        "-d",
-        "--name",
-        &db,
-        "--label",
-        "netpipe.service=db:5432",
-    ];
-    ready
-        .docker(&[&start[..], &["local/busybox"]].concat())
-        .status(0);
+    let start = ["run", "-d", "--name", &db, "--label", "netpipe.service=db:5432"];
+    ready.docker(&[&start[..], &["local/busybox"]].concat()).status(0);
     ready.netpipe(&format!("attach {db} {} 10.7.0.99/24", ready.class));
-    await_services(
-        &ready,
-        &format!("admin {ip}:81\ndb 10.7.0.99:5432\nshop {ip}:8080\n"),
-    );
+    await_services(&ready, &format!("admin {ip}:81\ndb 10.7.0.99:5432\nshop {ip}:8080\n"));
     ready.netpipe(&format!("detach {db}"));
     await_services(&ready, &both);
     // The agent says goodbye, and does not leave it to its lease.
@@ -79,8 +67,7 @@ fn agents_hear_who_comes_and_who_is_gone() {
     let has_agent = |name: &str| {
         let all = listed();
         let all = all.as_array().unwrap();
-        all.iter()
-            .any(|one| one["host"] == name && one["agent"] == true)
+        all.iter().any(|one| one["host"] == name && one["agent"] == true)
     };
     assert!(has_agent("far"));
     // It cannot say so any more.

@@ -21,10 +21,7 @@ impl Podman {
         let socket = PathBuf::from(engine.url.trim_start_matches("unix://"));
         let host = engine.host();
         let setup = format!("setup --root {}", host.directory().display());
-        host.command(&setup)
-            .env("NETPIPE_ENGINE", &engine.url)
-            .run()
-            .status(0);
+        host.command(&setup).env("NETPIPE_ENGINE", &engine.url).run().status(0);
         Self {
             host,
             engine: socket.parent().unwrap().to_owned(),
@@ -35,10 +32,7 @@ impl Podman {
     pub(super) fn run(&self, words: &[&str]) -> RunOutput {
         let script = repo_root().join("scripts/engine").display().to_string();
         let engine = self.engine.display().to_string();
-        let hooks = self
-            .host
-            .directory()
-            .join("usr/share/containers/oci/hooks.d");
+        let hooks = self.host.directory().join("usr/share/containers/oci/hooks.d");
         let hooks = format!("--hooks-dir={}", hooks.display());
         let start = ["bash", &script, "podman", &engine, &hooks];
         self.run_in_mount_ns(&[&start, words].concat())
@@ -84,24 +78,10 @@ fn an_annotation_alone_is_enough() {
     }
     // Its first instruction found the address each time.
     let told = podman.run(&["logs", name]).status(0).out;
-    assert_eq!(
-        told.matches("10.7.0.5/24").count(),
-        1 + starts.len(),
-        "{told}"
-    );
+    assert_eq!(told.matches("10.7.0.5/24").count(), 1 + starts.len(), "{told}");
     // Another container cannot have it, and Podman says why.
-    let other = [
-        "run",
-        "--rm",
-        "--annotation",
-        &attach,
-        "local/busybox",
-        "true",
-    ];
-    podman
-        .run(&other)
-        .status(126)
-        .stderr_has(&format!("belongs to `np0` on `{name}`"));
+    let other = ["run", "--rm", "--annotation", &attach, "local/busybox", "true"];
+    podman.run(&other).status(126).stderr_has(&format!("belongs to `np0` on `{name}`"));
 }
 
 #[test]

@@ -72,10 +72,7 @@ soon sh -c "$netpipe status | grep '^warning.*live.*test.*service .orders'"
 
 fn projects_keep_their_names(docker: &str) {
     let site = start_fixture_with_docker(Some(require_env_var(docker)));
-    let start = format!(
-        "compose={}{PROJECT}",
-        require_env_var("NETPIPE_TEST_COMPOSE")
-    );
+    let start = format!("compose={}{PROJECT}", require_env_var("NETPIPE_TEST_COMPOSE"));
     let mut first = start_agent(&site);
     run_script(&site, &[&start, STOPS].concat());
     kill_agent_and_dns(&site, &mut first);

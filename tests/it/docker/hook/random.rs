@@ -52,10 +52,7 @@ fn agent(ready: &HookFixture, before: Option<Child>) -> Option<Child> {
         before.kill().unwrap();
         before.wait().unwrap();
     }
-    let call = ready
-        .host
-        .command("agent")
-        .env("NETPIPE_ENGINE", &ready.engine.url);
+    let call = ready.host.command("agent").env("NETPIPE_ENGINE", &ready.engine.url);
     Some(call.spawn())
 }
 
@@ -86,16 +83,11 @@ fn at_the_end_engine_kernel_and_records_agree() {
     running.wait().unwrap();
     ready.netpipe("gc");
     let running = format!("name=^{}-", ready.class);
-    let running = ready
-        .docker(&["ps", "--format", "{{.Names}}", "--filter", &running])
-        .status(0)
-        .out;
+    let running =
+        ready.docker(&["ps", "--format", "{{.Names}}", "--filter", &running]).status(0).out;
     let mut taken = BTreeSet::new();
     for name in running.lines() {
-        let inside = ready
-            .docker(&["exec", name, "ip", "-o", "-4", "address"])
-            .status(0)
-            .out;
+        let inside = ready.docker(&["exec", name, "ip", "-o", "-4", "address"]).status(0).out;
         let mut words = inside.split_whitespace();
         let own = words
             .find(|word| word.starts_with("10.7.0."))
@@ -106,20 +98,13 @@ fn at_the_end_engine_kernel_and_records_agree() {
     assert!(!taken.is_empty(), "nothing runs");
     // Nothing is left of those that are gone.
     let list = format!("name=^{}-", ready.class);
-    let all = ready
-        .docker(&["ps", "-a", "--format", "{{.Names}}", "--filter", &list])
-        .status(0)
-        .out;
+    let all =
+        ready.docker(&["ps", "-a", "--format", "{{.Names}}", "--filter", &list]).status(0).out;
     let records = ready.netpipe("list --json").json();
     for record in records.as_array().unwrap() {
         let target = record["target"].as_str().unwrap();
-        assert!(
-            all.lines().any(|name| name == target),
-            "a record of {target}"
-        );
+        assert!(all.lines().any(|name| name == target), "a record of {target}");
     }
-    let ports = ready
-        .host
-        .sh(&format!("ip -o link show master {} | wc -l", ready.class));
+    let ports = ready.host.sh(&format!("ip -o link show master {} | wc -l", ready.class));
     assert_eq!(ports.trim(), taken.len().to_string());
 }

@@ -34,12 +34,7 @@ fn world(site: &PrivateHookFixture) -> (Container, [TcpListener; 2]) {
     world.sh(
         "ip link set eth0 up && for last in 2 3; do ip address add 192.0.2.$last/24 dev eth0; done",
     );
-    let listen = |port| {
-        world
-            .namespaces()
-            .run(|| TcpListener::bind(("0.0.0.0", port)))
-            .unwrap()
-    };
+    let listen = |port| world.namespaces().run(|| TcpListener::bind(("0.0.0.0", port))).unwrap();
     let listeners = [443, 444].map(listen);
     (world, listeners)
 }
@@ -55,23 +50,16 @@ fn every_way_in_is_guarded(site: &PrivateHookFixture) {
     let device = "--device netpipe/net=sandbox";
     // A network of Docker's own has no list for connections.
     for (way, connect) in [
-        (
-            "--network sandbox --label netpipe.dns=false".to_owned(),
-            CONNECT,
-        ),
+        ("--network sandbox --label netpipe.dns=false".to_owned(), CONNECT),
         (format!("--network none {device}"), CONNECT),
-        (
-            format!("--network own {device} --label netpipe.dns=false"),
-            "echo 192.0.2.2 443",
-        ),
+        (format!("--network own {device} --label netpipe.dns=false"), "echo 192.0.2.2 443"),
     ] {
         let run = format!("run --rm --label netpipe.out=api.test:443 {way} local/busybox");
         let told = run_docker(site, &run, Some(&format!("{script}; {connect}")));
         assert_eq!(told, "Address: 192.0.2.2\nnone\n192.0.2.2 443\n", "{way}");
     }
     run_docker(site, "run -d --name late --network own local/busybox", None);
-    site.netpipe("attach late net:sandbox --out api.test:443")
-        .status(0);
+    site.netpipe("attach late net:sandbox --out api.test:443").status(0);
     let told = run_docker(site, "exec late", Some(&script));
     assert_eq!(told, "Address: 192.0.2.2\nnone\n");
     site.netpipe("detach late").status(0);
@@ -88,13 +76,7 @@ fn own_servers_count_as_the_list_allows(site: &PrivateHookFixture, world: &Conta
     let allowed = "wiki.test:443,192.0.2.2:53/udp";
     for (way, list, server, addresses, reached) in [
         ("sandbox", "wiki.test:443", "127.0.0.11", "none none", ""),
-        (
-            "sandbox",
-            allowed,
-            "127.0.0.11",
-            "192.0.2.3 none",
-            "192.0.2.3 443\n",
-        ),
+        ("sandbox", allowed, "127.0.0.11", "192.0.2.3 none", "192.0.2.3 443\n"),
         (
             "none --device netpipe/net=sandbox",
             allowed,
@@ -107,11 +89,7 @@ fn own_servers_count_as_the_list_allows(site: &PrivateHookFixture, world: &Conta
             "run --rm --dns 192.0.2.2 --label netpipe.out={list} --network {way} local/busybox"
         );
         let told = run_docker(site, &run, Some(&script));
-        assert_eq!(
-            told,
-            format_expected_lookups(server, addresses) + reached,
-            "{way} {list}"
-        );
+        assert_eq!(told, format_expected_lookups(server, addresses) + reached, "{way} {list}");
     }
 }
 
@@ -124,9 +102,7 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
     let (world, _listeners) = world(&site);
     let text =
         fs::read_to_string(repo_root().join("examples/compose/sandbox/compose.yaml")).unwrap();
-    let add = text
-        .lines()
-        .find_map(|line| line.strip_prefix("#   netpipe "));
+    let add = text.lines().find_map(|line| line.strip_prefix("#   netpipe "));
     site.netpipe(add.unwrap()).status(0);
     let mut running = start_agent(&site);
     // Docker's server asks a server on the loopback from the host's namespace.
@@ -134,8 +110,7 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
                    --address=/other.test/secret.test/192.0.2.3 --log-queries";
     let server = start_dnsmasq(&site.host, options);
     until("Docker has the network", || {
-        site.docker(&["network", "inspect", "sandbox"])
-            .into_result()
+        site.docker(&["network", "inspect", "sandbox"]).into_result()
     });
     run_docker(&site, "network create --subnet 10.8.0.0/24 own", None);
     let project = Project::new(&site.engine, &site.host, &text).with_env("API", "api.test:443");
@@ -146,38 +121,23 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
     let sh = |script: &str| run_docker(&site, &inside, Some(script));
     assert_eq!(sh(CONNECT), "");
     let names = build_lookup_script("api.test running.secret.test sandbox");
-    assert_eq!(
-        sh(&names),
-        format_expected_lookups("127.0.0.11", "192.0.2.2 none 10.9.0.2")
-    );
+    assert_eq!(sh(&names), format_expected_lookups("127.0.0.11", "192.0.2.2 none 10.9.0.2"));
     assert_eq!(sh(CONNECT), "192.0.2.2 443\n");
     every_way_in_is_guarded(&site);
     own_servers_count_as_the_list_allows(&site, &world);
 
     kill_agent_and_dns(&site, &mut running);
-    let told = sh(&format!(
-        "timeout 1 nslookup -type=a dead.secret.test.; {PAST_THE_AGENT}"
-    ));
+    let told = sh(&format!("timeout 1 nslookup -type=a dead.secret.test.; {PAST_THE_AGENT}"));
     assert!(!told.contains("192.0.2.3"), "{told}");
     assert_eq!(sh(CONNECT), "192.0.2.2 443\n");
     let mut again = start_agent(&site);
-    until("the agent answers again", || {
-        sh(&build_lookup_script("api.test")).contains("192.0.2.2")
-    });
+    until("the agent answers again", || sh(&build_lookup_script("api.test")).contains("192.0.2.2"));
     // Docker's server is open again once the list allows all names.
-    run_docker(
-        &site,
-        "run -d --name free --network sandbox local/busybox",
-        None,
-    );
+    run_docker(&site, "run -d --name free --network sandbox local/busybox", None);
     again.wait_for_line("attached: free ");
     again.kill();
     site.netpipe("network add sandbox --out internet").status(0);
-    let told = run_docker(
-        &site,
-        "exec free",
-        Some(&build_lookup_script("last.other.test")),
-    );
+    let told = run_docker(&site, "exec free", Some(&build_lookup_script("last.other.test")));
     assert_eq!(told, format_expected_lookups("127.0.0.11", "192.0.2.3"));
     server.assert_no_line_before("secret", "last.other.test");
     // Docker would wait for the agent.

@@ -11,11 +11,7 @@ use crate::docker::engine::Engine;
 
 #[track_caller]
 fn find<'a>(checks: &'a Value, name: &str) -> &'a Value {
-    let found = checks
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|check| check["check"] == name);
+    let found = checks.as_array().unwrap().iter().find(|check| check["check"] == name);
     found.unwrap_or_else(|| panic!("no check `{name}` in {checks:#}"))
 }
 
@@ -23,21 +19,13 @@ fn find<'a>(checks: &'a Value, name: &str) -> &'a Value {
 fn setup_says_what_this_docker_takes() {
     let ready = HookFixture::new();
     let offer = "takes `--device netpipe/net=NETWORK`";
-    let version = ready
-        .docker(&["version", "--format", "{{.Server.Version}}"])
-        .out;
+    let version = ready.docker(&["version", "--format", "{{.Server.Version}}"]).out;
     let root = ready.host.directory().join("root");
     let line = format!("setup --root {}", root.display());
-    ready
-        .netpipe(&line)
-        .stdout_has(&format!("Docker {} {offer}\n", version.trim()));
+    ready.netpipe(&line).stdout_has(&format!("Docker {} {offer}\n", version.trim()));
     let podman = Engine::podman();
     let call = podman.host();
-    let call = call
-        .command(&line)
-        .env("NETPIPE_ENGINE", &podman.url)
-        .run()
-        .status(0);
+    let call = call.command(&line).env("NETPIPE_ENGINE", &podman.url).run().status(0);
     call.stdout_has("Podman ").stdout_has(offer);
 }
 
@@ -46,19 +34,12 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
     let ready = HookFixture::new();
     let root = ready.host.directory().join("root");
     fs::create_dir_all(root.join("etc")).unwrap();
-    let doctor = || {
-        ready
-            .netpipe(&format!("doctor --json --root {}", root.display()))
-            .json()
-    };
+    let doctor = || ready.netpipe(&format!("doctor --json --root {}", root.display())).json();
     // Docker reads no devices there.
     ready.netpipe(&format!("setup --root {}", root.display()));
     let devices = find(&doctor(), "engine devices").clone();
     assert_eq!(devices["status"], "warn");
-    assert!(
-        devices["fix"].as_str().unwrap().contains("`cdi-spec-dirs`"),
-        "{devices}"
-    );
+    assert!(devices["fix"].as_str().unwrap().contains("`cdi-spec-dirs`"), "{devices}");
     fs::remove_dir_all(root.join("etc/cdi")).unwrap();
     symlink(require_env_var("NETPIPE_TEST_CDI"), root.join("etc/cdi")).unwrap();
     let all = doctor();
@@ -66,10 +47,5 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
     // It is in the settings of the tests' engine, and the program is not there.
     let runtime = find(&all, "Docker runtime");
     assert_eq!(runtime["status"], "warn");
-    assert!(
-        runtime["detail"]
-            .as_str()
-            .unwrap()
-            .contains(&require_env_var("NETPIPE_TEST_RUNTIME"))
-    );
+    assert!(runtime["detail"].as_str().unwrap().contains(&require_env_var("NETPIPE_TEST_RUNTIME")));
 }

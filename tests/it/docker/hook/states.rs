@@ -25,14 +25,8 @@ fn it_ends_at_once_with_a_clear_word() {
         ("[]".into(), "invalid container state"),
         (state("web", pid, bundle), "has no process"),
         (state(&id, 0, bundle), "has no process"),
-        (
-            state(&id, pid, "/nowhere"),
-            "cannot read `/nowhere/config.json`",
-        ),
-        (
-            state(&id, pid, bundle),
-            "no engine has a configuration for container",
-        ),
+        (state(&id, pid, "/nowhere"), "cannot read `/nowhere/config.json`"),
+        (state(&id, pid, bundle), "no engine has a configuration for container"),
     ] {
         let run = host.command("hook").stdin_text(&state).run();
         assert_ne!(run.code(), Some(0), "{why}");
@@ -55,29 +49,19 @@ fn why_an_optional_link_is_not_there_is_in_the_systems_log() {
          echo '{{\"mounts\":[{{\"source\":\"{directory}/hostname\"}}]}}' > config.json && \
          mkdir dev && cp -a /dev/null /dev/urandom dev && mount --bind dev /dev"
     ));
-    let log = host
-        .namespaces()
-        .run(|| UnixDatagram::bind("/dev/log"))
-        .unwrap();
+    let log = host.namespaces().run(|| UnixDatagram::bind("/dev/log")).unwrap();
     let state = format!(
         r#"{{"id":"{id}","pid":{},"bundle":"{directory}","annotations":
             {{"netpipe.optional":"true","netpipe.attach":"macvlan:nowhere9 none"}}}}"#,
         std::process::id()
     );
-    host.command("hook")
-        .stdin_text(&state)
-        .run()
-        .status(0)
-        .stderr_has("nowhere9");
+    host.command("hook").stdin_text(&state).run().status(0).stderr_has("nowhere9");
     log.set_nonblocking(true).unwrap();
     let mut line = [0; 1024];
     let length = log.recv(&mut line).unwrap();
     let line = String::from_utf8_lossy(&line[..length]);
     assert!(line.starts_with("<28>netpipe["), "{line}");
-    assert!(
-        line.contains("]: container web: ") && line.contains("nowhere9"),
-        "{line}"
-    );
+    assert!(line.contains("]: container web: ") && line.contains("nowhere9"), "{line}");
 }
 
 /// With `--transient-store`, Podman's lists and bundles are in /run, and its images are not.
@@ -97,8 +81,7 @@ fn podmans_images_are_found_beside_the_root_file_system() {
             {{"netpipe.image":"x","netpipe.own":"x"}}}}"#
     );
     let run = host.command("hook").stdin_text(&state).run();
-    run.status(2)
-        .stderr_has("unknown netpipe label `netpipe.own`");
+    run.status(2).stderr_has("unknown netpipe label `netpipe.own`");
 }
 
 /// As Docker's default runtime, netpipe also gets its plugins and the steps of builds.
@@ -125,35 +108,19 @@ fn what_asks_for_nothing_starts_whatever_is_wrong() {
     ] {
         let config = host.directory().join("config.json");
         std::fs::write(format!("{described}/config.v2.json"), description).unwrap();
-        std::fs::write(
-            &config,
-            format!(r#"{{"root":{{"path":"{top}/vfs/dir/c"}}}}"#),
-        )
-        .unwrap();
+        std::fs::write(&config, format!(r#"{{"root":{{"path":"{top}/vfs/dir/c"}}}}"#)).unwrap();
         let line = format!("--netpipe-hook={option} create --bundle {top} {id}");
-        let create = host
-            .command_as(&runtime, line)
-            .env("NETPIPE_RUNTIME", "true");
+        let create = host.command_as(&runtime, line).env("NETPIPE_RUNTIME", "true");
         create.run().status(0);
         let config: Value = serde_json::from_slice(&std::fs::read(config).unwrap()).unwrap();
         let words = |key: &str| {
             let all = config["hooks"]["createRuntime"][0][key].as_array().unwrap();
-            all.iter()
-                .map(|word| word.as_str().unwrap())
-                .collect::<Vec<_>>()
+            all.iter().map(|word| word.as_str().unwrap()).collect::<Vec<_>>()
         };
         let variables = words("env").into_iter().map(|one| &*one.to_owned().leak());
         let variables = variables.map(|one| one.split_once('=').unwrap());
         let state = format!(r#"{{"id":"{id}","pid":4194304,"bundle":"{top}"}}"#);
-        let run = host
-            .command(&words("args")[1..])
-            .envs(variables)
-            .stdin_text(&state)
-            .run();
-        assert_eq!(
-            run.code() == Some(0),
-            starts,
-            "{description} {option}: {run:?}"
-        );
+        let run = host.command(&words("args")[1..]).envs(variables).stdin_text(&state).run();
+        assert_eq!(run.code() == Some(0), starts, "{description} {option}: {run:?}");
     }
 }

@@ -11,9 +11,7 @@ use crate::support::TestEtcd;
 fn a_container_gets_back_what_it_had_and_nothing_new() {
     let mut store = TestEtcd::start(Engine::docker().namespaces());
     let ready = HookFixture::with_store(Some(store.url.clone()));
-    ready
-        .run_container("web", "lan", &["--network", "none"])
-        .status(0);
+    ready.run_container("web", "lan", &["--network", "none"]).status(0);
     ready.run_container("db", "label", &[]).status(0);
     let (web, db) = (ready.container_name("web"), ready.container_name("db"));
     ready.netpipe(&format!("attach {db} {} 10.7.0.99/24", ready.class));
@@ -33,27 +31,17 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
     assert_eq!(ready.address("db"), "10.7.0.99/24");
     // Another one of the same name, as after an update of its image.
     ready.docker(&["rm", "-f", &web]).status(0);
-    ready
-        .run_container("web", "lan", &["--network", "none"])
-        .status(0);
+    ready.run_container("web", "lan", &["--network", "none"]).status(0);
     assert_eq!(ready.address("web"), address);
     let silence = format!("the shared store at {} does not respond", store.url);
-    ready
-        .run_container("new", "lan", &[])
-        .status(125)
-        .stderr_has(&silence);
+    ready.run_container("new", "lan", &[]).status(125).stderr_has(&silence);
     let other = ["--label", "netpipe.address=10.7.0.98/24"];
     ready.docker(&["rm", "-f", &db]).status(0);
-    ready
-        .run_container("db", "lan", &other)
-        .status(125)
-        .stderr_has(&silence);
+    ready.run_container("db", "lan", &other).status(125).stderr_has(&silence);
 
     store.start_again();
     ready.netpipe(&format!("check {web}")).stderr("");
-    ready
-        .docker(&["rm", "-f", &ready.container_name("new")])
-        .status(0);
+    ready.docker(&["rm", "-f", &ready.container_name("new")]).status(0);
     ready.run_container("new", "lan", &[]).status(0);
     assert_ne!(ready.address("new"), address);
     ready.netpipe(&format!("check {}", ready.container_name("new")));
@@ -64,9 +52,7 @@ fn the_agent_restores_a_link_and_tells_the_store_when_it_answers() {
     let mut store = TestEtcd::start(Engine::docker().namespaces());
     let ready = HookFixture::with_store(Some(store.url.clone()));
     let name = ready.container_name("web");
-    ready
-        .docker(&["run", "-d", "--name", &name, "local/busybox"])
-        .status(0);
+    ready.docker(&["run", "-d", "--name", &name, "local/busybox"]).status(0);
     ready.netpipe(&format!("attach {name} {} 10.7.0.5/24", ready.class));
     let mut agent = Agent::start(&ready);
     let records = |store: &TestEtcd| {

@@ -31,19 +31,13 @@ impl PrivateHookFixture {
         let private = PrivateEngine::start(programs);
         let engine = Engine::in_directory(&private.directory());
         let host = host(&private, &engine);
-        let site = Self {
-            private,
-            engine,
-            host,
-        };
+        let site = Self { private, engine, host };
         let root = site.private.directory().join("root");
         fs::create_dir_all(root.join("etc")).unwrap();
         std::os::unix::fs::symlink(site.private.directory().join("cdi"), root.join("etc/cdi"))
             .unwrap();
-        site.netpipe("network add lan --bridge br7 --subnet 10.7.0.0/24")
-            .status(0);
-        site.netpipe(&format!("setup --root {}", root.display()))
-            .status(0);
+        site.netpipe("network add lan --bridge br7 --subnet 10.7.0.0/24").status(0);
+        site.netpipe(&format!("setup --root {}", root.display())).status(0);
         site.write_runtime();
         site
     }
@@ -52,17 +46,9 @@ impl PrivateHookFixture {
     fn write_runtime(&self) {
         let path = self.private.directory().join("runtime/netpipe-runc");
         let state_dir = self.host.state_dir().display().to_string();
-        let options = [
-            "--state-dir",
-            &state_dir,
-            "--host-name",
-            "h1",
-            "--engine",
-            &self.engine.url,
-        ];
-        let options = options
-            .map(|word| format!("--netpipe-hook={word}"))
-            .join(" ");
+        let options =
+            ["--state-dir", &state_dir, "--host-name", "h1", "--engine", &self.engine.url];
+        let options = options.map(|word| format!("--netpipe-hook={word}")).join(" ");
         let program = checkout::netpipe_binary();
         let text = format!("#!/bin/bash\nexec -a netpipe-runc {program} {options} \"$@\"\n");
         fs::write(&path, text).unwrap();
@@ -84,19 +70,13 @@ impl PrivateHookFixture {
     fn told(&self, name: &str, starts: usize) -> String {
         for _ in 0..400 {
             let all = self.docker(&["logs", name]).status(0).out;
-            let lines: Vec<_> = all
-                .lines()
-                .filter(|line| line.contains("127.0.0.1"))
-                .collect();
+            let lines: Vec<_> = all.lines().filter(|line| line.contains("127.0.0.1")).collect();
             if lines.len() >= starts {
                 return lines[lines.len() - 1].to_owned();
             }
             std::thread::sleep(Duration::from_millis(50));
         }
-        panic!(
-            "{name} has not started {starts} times: {}",
-            self.docker(&["ps", "-a"]).out
-        )
+        panic!("{name} has not started {starts} times: {}", self.docker(&["ps", "-a"]).out)
     }
 
     /// The host starts anew: its links are gone, and the kernel has another boot id.
@@ -118,8 +98,7 @@ fn survives_everything(site: &PrivateHookFixture, ways: &[Way<'_>]) {
         site.docker(&words).status(0);
         site.told(name, 1);
         if *by_hand {
-            site.netpipe(&format!("attach {name} br7 10.7.0.99/24"))
-                .status(0);
+            site.netpipe(&format!("attach {name} br7 10.7.0.99/24")).status(0);
         }
     }
     let names: Vec<&str> = ways.iter().map(|(name, ..)| *name).collect();
@@ -132,8 +111,7 @@ fn survives_everything(site: &PrivateHookFixture, ways: &[Way<'_>]) {
         ("a process that is killed", &|| {
             for name in &names {
                 let pid = ["inspect", "--format", "{{.State.Pid}}", name];
-                site.host
-                    .sh(&format!("kill -9 {}", site.docker(&pid).out.trim()));
+                site.host.sh(&format!("kill -9 {}", site.docker(&pid).out.trim()));
             }
         }),
         ("docker kill and start", &|| {
@@ -170,16 +148,8 @@ fn containers_of_todays_docker_are_connected_at_every_start() {
         &site,
         &[
             ("device", vec!["--device", "netpipe/net=lan"], false),
-            (
-                "none",
-                vec!["--network", "none", "--device", "netpipe/net=lan"],
-                false,
-            ),
-            (
-                "label",
-                vec!["--device", "netpipe/net=label", "--label", label],
-                false,
-            ),
+            ("none", vec!["--network", "none", "--device", "netpipe/net=lan"], false),
+            ("label", vec!["--device", "netpipe/net=label", "--label", label], false),
             ("hand", vec!["--device", "netpipe/net=label"], true),
         ],
     );
@@ -192,11 +162,7 @@ fn containers_of_docker_20_are_connected_by_the_runtime() {
     survives_everything(
         &site,
         &[
-            (
-                "label",
-                vec!["--runtime", "netpipe", "--label", label],
-                false,
-            ),
+            ("label", vec!["--runtime", "netpipe", "--label", label], false),
             ("hand", vec!["--runtime", "netpipe"], true),
         ],
     );
@@ -211,34 +177,15 @@ fn with_the_default_runtime_labels_are_enough() {
     site.private.run_engine_script(&["restart"]);
     let label = ["--label", "netpipe.attach=br7 10.7.0.5/24", "local/busybox"];
     let start = ["run", "-d", "--name", "web"];
-    site.docker(&[&start[..], &label, &["sh", "-c", TELL]].concat())
-        .status(0);
+    site.docker(&[&start[..], &label, &["sh", "-c", TELL]].concat()).status(0);
     let told = site.told("web", 1);
     assert!(told.contains(" 10.7.0.5/24"), "{told}");
 
-    let own = [
-        "--advertise-addr",
-        "127.0.0.1",
-        "--listen-addr",
-        "127.0.0.1",
-    ];
-    site.docker(&[&["swarm", "init"], &own[..]].concat())
-        .status(0);
-    let start = [
-        "service",
-        "create",
-        "--quiet",
-        "--name",
-        "db",
-        "--no-resolve-image",
-    ];
-    let label = [
-        "--container-label",
-        "netpipe.attach=br7 10.7.0.6/24",
-        "local/busybox",
-    ];
-    site.docker(&[&start[..], &label, &["sh", "-c", TELL]].concat())
-        .status(0);
+    let own = ["--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1"];
+    site.docker(&[&["swarm", "init"], &own[..]].concat()).status(0);
+    let start = ["service", "create", "--quiet", "--name", "db", "--no-resolve-image"];
+    let label = ["--container-label", "netpipe.attach=br7 10.7.0.6/24", "local/busybox"];
+    site.docker(&[&start[..], &label, &["sh", "-c", TELL]].concat()).status(0);
     let task = site.docker(&["ps", "--quiet", "--filter", "name=db."]).out;
     let told = site.told(task.trim(), 1);
     assert!(told.contains(" 10.7.0.6/24"), "{told}");

@@ -32,9 +32,7 @@ pub(super) fn start_fixture_with_docker(programs: Option<String>) -> PrivateHook
 
 pub(super) fn start_agent(site: &PrivateHookFixture) -> LoggingProcess {
     let socket = site.private.directory().join("plugins/netpipe.sock");
-    let call = site
-        .host
-        .command(["agent", "--docker-plugin", socket.to_str().unwrap()]);
+    let call = site.host.command(["agent", "--docker-plugin", socket.to_str().unwrap()]);
     let agent = LoggingProcess::start(call.env("NETPIPE_ENGINE", &site.engine.url));
     agent.wait_for_line("connected: ");
     agent
@@ -43,11 +41,7 @@ pub(super) fn start_agent(site: &PrivateHookFixture) -> LoggingProcess {
 #[track_caller]
 pub(super) fn run_docker(site: &PrivateHookFixture, line: &str, script: Option<&str>) -> String {
     let mut words: Vec<_> = line.split_whitespace().collect();
-    words.extend(
-        script
-            .into_iter()
-            .flat_map(|it| ["timeout", "60", "sh", "-c", it]),
-    );
+    words.extend(script.into_iter().flat_map(|it| ["timeout", "60", "sh", "-c", it]));
     site.docker(&words).status(0).out
 }
 
@@ -94,17 +88,13 @@ fn a_running_container_gets_the_gateway(site: &PrivateHookFixture) {
     assert!(ask("db").starts_with("nameserver 10.2.0.1\n"));
     finds_both_by("10.2.0.1");
     site.netpipe("detach late").status(0);
-    assert_eq!(
-        ask("mine"),
-        format_expected_lookups("127.0.0.11", "10.8.0.2")
-    );
+    assert_eq!(ask("mine"), format_expected_lookups("127.0.0.11", "10.8.0.2"));
 }
 
 /// `wiki.test` is known only to the server of `--dns`, and `example.test` only to the host's.
 fn own_servers_get_the_other_names(site: &PrivateHookFixture) {
     let place = site.host.add_container("ns");
-    site.netpipe("attach netns:ns net:shop 10.1.0.53/24")
-        .status(0);
+    site.netpipe("attach netns:ns net:shop 10.1.0.53/24").status(0);
     let options = "--local=/#/ --host-record=wiki.test,192.0.2.9";
     let _server = start_dnsmasq_in(place.namespaces(), options);
     let names = build_lookup_script("ns wiki.test example.test");
@@ -136,9 +126,7 @@ fn names_resolve_while_the_agent_is_stopped(
     running.wait_for_line("attached: Both ");
     run_docker(site, "network connect home Both", None);
     running.wait_for_line("attached: Both ");
-    site.netpipe("dns box --tenant acme")
-        .status(0)
-        .stdout_has("10.1.0.20");
+    site.netpipe("dns box --tenant acme").status(0).stdout_has("10.1.0.20");
     let pointer = run_docker(site, "exec Both", Some("nslookup 10.1.0.20"));
     assert!(pointer.contains("name = Both.shop"), "{pointer}");
     // nginx keeps one socket for all its queries.
@@ -146,9 +134,7 @@ fn names_resolve_while_the_agent_is_stopped(
     let inside = Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()));
     let socket = inside.run(|| UdpSocket::bind("127.0.0.1:0")).unwrap();
     socket.connect("127.0.0.11:53").unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(2)))
-        .unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     let finds = |name: &str, address: [u8; 4]| {
         until(name, || {
             let mut answer = [0; 512];
@@ -160,16 +146,9 @@ fn names_resolve_while_the_agent_is_stopped(
     };
     running.send_signal(Signal::SIGSTOP);
     finds("ns", [10, 1, 0, 53]);
-    let told = run_docker(
-        site,
-        "exec Both",
-        Some(&build_lookup_script("Both.shop example.test")),
-    );
+    let told = run_docker(site, "exec Both", Some(&build_lookup_script("Both.shop example.test")));
     running.send_signal(Signal::SIGCONT);
-    assert_eq!(
-        told,
-        format_expected_lookups("127.0.0.11", "10.1.0.20 192.0.2.7")
-    );
+    assert_eq!(told, format_expected_lookups("127.0.0.11", "10.1.0.20 192.0.2.7"));
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         finds("ns", [10, 1, 0, 53]);
         finds("nas", [10, 4, 0, 9]);
@@ -203,36 +182,23 @@ fn every_way_in_has_names_at_its_first_instruction() {
         site.engine.url
     ));
     let _nas = site.host.add_container("nas");
-    site.netpipe("attach netns:nas net:home 10.4.0.9/24")
-        .status(0);
+    site.netpipe("attach netns:nas net:home 10.4.0.9/24").status(0);
     let run = "run -d --name pg --network back --ip 10.2.0.9 --network-alias db local/busybox";
     run_docker(&site, run, None);
     agent.wait_for_line("attached: pg ");
-    site.netpipe("dns db --tenant acme")
-        .status(0)
-        .stdout_has("10.2.0.9");
+    site.netpipe("dns db --tenant acme").status(0).stdout_has("10.2.0.9");
 
     let names = build_lookup_script("pg db nas example.test");
     let of_tenant = "10.2.0.9 10.2.0.9 none 192.0.2.7";
     for (way, wanted) in [
-        (
-            "--network shop",
-            format_expected_lookups("127.0.0.11", of_tenant),
-        ),
+        ("--network shop", format_expected_lookups("127.0.0.11", of_tenant)),
         (
             "--network none --device netpipe/net=shop",
             format_expected_lookups("10.1.0.1", of_tenant),
         ),
-        (
-            "--network home",
-            format_expected_lookups("127.0.0.11", "none none 10.4.0.9 192.0.2.7"),
-        ),
+        ("--network home", format_expected_lookups("127.0.0.11", "none none 10.4.0.9 192.0.2.7")),
     ] {
-        let told = run_docker(
-            &site,
-            &format!("run --rm {way} local/busybox"),
-            Some(&names),
-        );
+        let told = run_docker(&site, &format!("run --rm {way} local/busybox"), Some(&names));
         assert_eq!(told, wanted, "{way}");
     }
     let refused = "run --rm --network shop --label netpipe.dns=false local/busybox";

@@ -6,12 +6,8 @@ use super::super::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
 use crate::support::{Snapshot, TestCommand, routers};
 
-const LISTS: [&str; 4] = [
-    "--in",
-    "80 443 from db lan, 53/udp from net:shop",
-    "--out",
-    "internet:443",
-];
+const LISTS: [&str; 4] =
+    ["--in", "80 443 from db lan, 53/udp from net:shop", "--out", "internet:443"];
 
 fn revision(scene: &FabricFixture) -> u64 {
     let answer = scene.run_until_ok(1, "kv get /none -w json").json();
@@ -65,12 +61,7 @@ fn a_start_with_lists_writes_no_more_and_gives_other_hosts_only_routes_and_names
     let start = |lists: &[&str]| {
         // The end of a container removes a name, and so writes the rules of a new generation.
         let (objects, _) = firewall(&scene);
-        let attach = [
-            "attach",
-            "netns:web",
-            "net:shop",
-            "10.1.0.77/24,fd00:10:1::77/64",
-        ];
+        let attach = ["attach", "netns:web", "net:shop", "10.1.0.77/24,fd00:10:1::77/64"];
         let first = revision(&scene);
         scene.netpipe(1, &[&attach, lists].concat()[..]).status(0);
         follows(&scene, true);
@@ -90,8 +81,5 @@ fn a_start_with_lists_writes_no_more_and_gives_other_hosts_only_routes_and_names
     // The agents write now and then, so the fewest writes of three starts count.
     let [plain, guarded] =
         [&[][..], &LISTS].map(|lists| (0..3).map(|_| start(lists)).min().unwrap());
-    assert!(
-        plain > 0 && guarded <= plain,
-        "{guarded} writes with lists, {plain} without"
-    );
+    assert!(plain > 0 && guarded <= plain, "{guarded} writes with lists, {plain} without");
 }

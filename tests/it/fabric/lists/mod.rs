@@ -44,20 +44,13 @@ impl MatrixFabric for FabricFixture {
     }
 
     fn container(&self, guest: &MatrixContainer) -> Namespaces {
-        Namespaces::open(
-            &self.wan.hosts[guest.host]
-                .host
-                .get_container(&guest.name)
-                .netns_path(),
-        )
+        Namespaces::open(&self.wan.hosts[guest.host].host.get_container(&guest.name).netns_path())
     }
 
     fn start(&self, guest: &MatrixContainer) {
         self.wan.hosts[guest.host].host.add_container(&guest.name);
         let line = guest.format_attach_command();
-        until_within(FAILOVER_TIMEOUT, &line, || {
-            self.run(guest.host, &line).into_result()
-        });
+        until_within(FAILOVER_TIMEOUT, &line, || self.run(guest.host, &line).into_result());
     }
 
     fn kill_agent(&self, host: usize) {
@@ -81,10 +74,7 @@ impl MatrixFabric for FabricFixture {
 fn on_a_fabric(prove: impl FnOnce(&FabricFixture)) {
     let scene = FabricFixture::new(3);
     let _etcd = start_etcd(&scene);
-    scene.run_until_ok(
-        1,
-        &format!("fabric init --transport vxlan --kv http://{STORE}:2379"),
-    );
+    scene.run_until_ok(1, &format!("fabric init --transport vxlan --kv http://{STORE}:2379"));
     let token = scene.run_until_ok(1, "fabric token --uses 2").out;
     scene.start_agent(1);
     (2..=3).for_each(|number| scene.join_fabric(number, &token));

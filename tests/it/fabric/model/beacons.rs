@@ -76,10 +76,7 @@ impl Air {
         let all = all.flat_map(|(to, own)| own.iter().zip(PORTS).map(move |it| (to, it)));
         for (to, (socket, port)) in all {
             while let Ok((length, sender)) = socket.recv_from(&mut bytes) {
-                let words: Vec<_> = str::from_utf8(&bytes[..length])
-                    .unwrap()
-                    .split(' ')
-                    .collect();
+                let words: Vec<_> = str::from_utf8(&bytes[..length]).unwrap().split(' ').collect();
                 let from = ContainerTag {
                     name: words[0].parse().unwrap(),
                     tenant: words[1].parse().unwrap(),
@@ -102,17 +99,11 @@ impl BackgroundTraffic {
     pub fn start() -> Self {
         // A broadcast shows a leak in one direction, in which no ARP request would be answered.
         let addresses = [IpAddr::from([10, 2, 0, 15])].into();
-        let air = Arc::new(Mutex::new(Air {
-            addresses,
-            ..Air::default()
-        }));
+        let air = Arc::new(Mutex::new(Air { addresses, ..Air::default() }));
         let weak = Arc::downgrade(&air);
         thread::spawn(move || {
             // One port at a time keeps the load low.
-            for port in [OPEN_PORT, GROUP_PORT, PEER_PORT, CLOSED_PORT]
-                .into_iter()
-                .cycle()
-            {
+            for port in [OPEN_PORT, GROUP_PORT, PEER_PORT, CLOSED_PORT].into_iter().cycle() {
                 let Some(air) = weak.upgrade() else {
                     break;
                 };

@@ -12,19 +12,13 @@ fn whole(store: ModelStoreKind, hosts: usize) -> SimulatedFabric {
     let mut world = SimulatedFabric::new(store, hosts, netpipe_binary());
     let token = world.scene.run_until_ok(1, "fabric token --uses 100").out;
     for host in 2..=hosts {
-        world
-            .scene
-            .run_until_ok(host, &format!("fabric join {}", token.trim()));
+        world.scene.run_until_ok(host, &format!("fabric join {}", token.trim()));
     }
-    world
-        .scene
-        .run_until_ok(1, "network add a1 --tenant a --subnet 10.1.0.0/28");
+    world.scene.run_until_ok(1, "network add a1 --tenant a --subnet 10.1.0.0/28");
     for (host, name) in (1..=hosts).zip(1..) {
         let tenant = 'a';
         world.start_container(ContainerTag { name, tenant, host });
-        world
-            .scene
-            .run_until_ok(host, &format!("attach netns:c{name} net:a1"));
+        world.scene.run_until_ok(host, &format!("attach netns:c{name} net:a1"));
     }
     world.scene.run_until_ok(1, "status");
     world
@@ -48,10 +42,7 @@ fn names(world: &SimulatedFabric, on: usize, of: usize, words: &str) {
 fn all_views_say(world: &SimulatedFabric, on: usize, words: &str) {
     for view in ["doctor", "check", "fabric status"] {
         let run = world.scene.netpipe(on, view);
-        assert!(
-            run.out.contains(words) || run.err.contains(words),
-            "{view}: {run:?}"
-        );
+        assert!(run.out.contains(words) || run.err.contains(words), "{view}: {run:?}");
     }
 }
 

@@ -53,20 +53,13 @@ pub fn generate_plan(seed: u64) -> ModelPlan {
     let mut deck = DECK;
     Rng::with_seed(!(seed / 3)).shuffle(&mut deck);
     let (store, cards) = match seed % 3 {
-        0 => (
-            ModelStoreKind::Etcd,
-            Vec::from_iter(deck.into_iter().step_by(2)),
-        ),
+        0 => (ModelStoreKind::Etcd, Vec::from_iter(deck.into_iter().step_by(2))),
         1 => (ModelStoreKind::Members, deck[..DECK.len() / 2].to_vec()),
         _ => (ModelStoreKind::Members, deck[DECK.len() / 2..].to_vec()),
     };
     let mut random = Rng::with_seed(seed);
     // Some hosts must outlive the voters.
-    let least = if cards.contains(&HostAction::Rebuild) {
-        5
-    } else {
-        3
-    };
+    let least = if cards.contains(&HostAction::Rebuild) { 5 } else { 3 };
     let (hosts, etcd_stops) = (random.usize(least..=5), random.usize(..cards.len()));
     let mut draw = Draw {
         random,
@@ -88,11 +81,7 @@ pub fn generate_plan(seed: u64) -> ModelPlan {
     }
     draw.push(ModelAction::Heal, None);
     let steps = draw.steps;
-    ModelPlan {
-        store,
-        hosts,
-        steps,
-    }
+    ModelPlan { store, hosts, steps }
 }
 
 impl Draw {
@@ -106,10 +95,7 @@ impl Draw {
             ModelAction::On(
                 verb @ (HostAction::Recover | HostAction::Restore | HostAction::Rebuild),
                 host,
-            ) => self
-                .state
-                .plan_disaster_and_recovery(verb, host, &self.voters())
-                .concat(),
+            ) => self.state.plan_disaster_and_recovery(verb, host, &self.voters()).concat(),
             _ => vec![action],
         };
         for part in parts {
@@ -238,10 +224,7 @@ impl Draw {
         }
         let time = 20 << self.random.u8(..7) | self.random.u64(..20);
         let is_killed = verb.is_command() && verb != HostAction::Backup && self.one_in(3);
-        self.push(
-            ModelAction::On(verb, host),
-            is_killed.then_some(KillTrigger::After(time)),
-        )
+        self.push(ModelAction::On(verb, host), is_killed.then_some(KillTrigger::After(time)))
     }
 
     /// Brings back the hosts that have left or were removed.
@@ -261,9 +244,7 @@ impl Draw {
     fn drain(&mut self) {
         let all = self.state.expected_reachable();
         let all = all.filter(|(name, it)| services::is_backend(*name, it.network));
-        let chosen = self
-            .drains
-            .choice(Vec::from_iter(all.map(|(_, it)| it.host)));
+        let chosen = self.drains.choice(Vec::from_iter(all.map(|(_, it)| it.host)));
         let mut members = self.state.members().into_iter();
         let action = match members.find(|host| self.state.hosts[host].is_drained) {
             Some(host) => Some(ModelAction::On(HostAction::UndoDrain, host)),
@@ -307,16 +288,10 @@ impl Draw {
         if let Some((name, host, network)) = self.random.choice(all) {
             self.push(ModelAction::Detach(name), None);
             let others = members.into_iter().filter(|it| self.state.has_power(*it));
-            let other = self
-                .random
-                .choice(Vec::from_iter(others))
-                .filter(|_| self.one_in(3));
+            let other = self.random.choice(Vec::from_iter(others)).filter(|_| self.one_in(3));
             // It belongs to the other group.
             self.names += 1 + (self.names + name) % 2;
-            self.push(
-                ModelAction::Attach(other.unwrap_or(host), self.names, network, None),
-                None,
-            );
+            self.push(ModelAction::Attach(other.unwrap_or(host), self.names, network, None), None);
         }
     }
 
@@ -345,15 +320,11 @@ impl Draw {
         let Some(host) = self.random.choice(Vec::from_iter(all)) else {
             return;
         };
-        let kill = self
-            .one_in(4)
-            .then(|| KillTrigger::Point(self.random.u64(1..=6)));
+        let kill = self.one_in(4).then(|| KillTrigger::Point(self.random.u64(1..=6)));
         let guest = self.random.choice(self.state.guests.keys().copied());
         let known = self.random.choice(self.networks.iter().copied());
-        let new = ModelNetwork {
-            tenant: self.random.char('a'..='d'),
-            number: self.random.u8(1..=2),
-        };
+        let new =
+            ModelNetwork { tenant: self.random.char('a'..='d'), number: self.random.u8(1..=2) };
         let has_room = self.state.guests.len() < MOST_GUESTS;
         match (self.random.u8(..10), guest, known) {
             (0..=2, _, Some(network)) if has_room && self.state.is_member(host) => {

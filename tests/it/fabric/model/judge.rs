@@ -62,45 +62,23 @@ pub fn require_no_violations(
     offences: impl IntoIterator<Item = String>,
 ) -> Verdict {
     let detail = Vec::from_iter(offences.into_iter().take(8)).join("\n");
-    if detail.is_empty() {
-        Ok(())
-    } else {
-        Err(RuleViolation { rule, detail })
-    }
+    if detail.is_empty() { Ok(()) } else { Err(RuleViolation { rule, detail }) }
 }
 
-fn told(
-    Arrival {
-        from,
-        to,
-        by,
-        at,
-        port,
-    }: &Arrival,
-) -> String {
+fn told(Arrival { from, to, by, at, port }: &Arrival) -> String {
     let [from, to] = [from, to].map(|it| format!("c{} of {} on h{}", it.name, it.tenant, it.host));
     format!("{from} at {by} reaches {to} at {at}, port {port}")
 }
 
 /// A container's network follows from its address, because the state may not have the container yet.
 fn network(ContainerTag { tenant, .. }: ContainerTag, ip: IpAddr) -> ModelNetwork {
-    let is_routed = ["10.1.", "fd00:10:1:"]
-        .iter()
-        .any(|start| ip.to_string().starts_with(start));
+    let is_routed = ["10.1.", "fd00:10:1:"].iter().any(|start| ip.to_string().starts_with(start));
     let number = if is_routed { 1 } else { 2 };
     ModelNetwork { tenant, number }
 }
 
 /// The lists judge who has sent the packet, whatever its address. Between two peers, it may be an answer.
-fn is_allowed(
-    &Arrival {
-        from,
-        to,
-        by,
-        at,
-        port,
-    }: &Arrival,
-) -> bool {
+fn is_allowed(&Arrival { from, to, by, at, port }: &Arrival) -> bool {
     from.name == to.name
         || lists::is_allowed(from.name, (to.name, network(to, at)), port)
         || port == PEER_PORT && lists::is_allowed(to.name, (from.name, network(from, by)), port)
@@ -114,9 +92,8 @@ pub fn check_invariants(state: &ModelState, arrivals: &Arrivals) -> Verdict {
     let is_proven = |it: &&Arrival| {
         !state.may_have_forgotten && [it.from, it.to].iter().all(|it| state.is_member(it.host))
     };
-    let leaks = arrivals
-        .iter()
-        .filter(|it| (it.port == CLOSED_PORT || is_proven(it)) && !is_allowed(it));
+    let leaks =
+        arrivals.iter().filter(|it| (it.port == CLOSED_PORT || is_proven(it)) && !is_allowed(it));
     require_no_violations(ACCESS_LIST_RULE, leaks.map(told))?;
     let strays = arrivals.iter().filter(is_proven).filter(|it| {
         let is_for_service = it.from.name == services::EXTERNAL_SENDER
@@ -198,18 +175,11 @@ pub fn check_address_owners(state: &ModelState, addresses: &AddressesByContainer
     let twice = all.iter();
     let twice = twice.map(|((tenant, ip), holders)| format!("{ip} of {tenant}: {holders:?}"));
     require_no_violations(UNIQUE_ADDRESS_RULE, twice)?;
-    let lost = containers_keeping_address(state, addresses)
-        .into_iter()
-        .filter_map(|(name, it)| {
-            let (given, has) = (&it.ips, addresses.get(&name));
-            let is_lost = given.is_empty() || has != Some(given);
-            is_lost.then(|| {
-                format!(
-                    "c{name} on h{} was given {given:?}, and has {has:?}",
-                    it.host
-                )
-            })
-        });
+    let lost = containers_keeping_address(state, addresses).into_iter().filter_map(|(name, it)| {
+        let (given, has) = (&it.ips, addresses.get(&name));
+        let is_lost = given.is_empty() || has != Some(given);
+        is_lost.then(|| format!("c{name} on h{} was given {given:?}, and has {has:?}", it.host))
+    });
     require_no_violations(REACHABILITY_RULE, lost)
 }
 
@@ -219,17 +189,13 @@ pub fn check_reachability(
     addresses: &AddressesByContainer,
     arrivals: &Arrivals,
 ) -> Verdict {
-    let passed = arrivals
-        .iter()
-        .map(|it| (it.from.name, it.to.name, it.at, it.port));
+    let passed = arrivals.iter().map(|it| (it.from.name, it.to.name, it.at, it.port));
     let passed = BTreeSet::from_iter(passed);
     let (mut silent, mut leaks) = (Vec::new(), Vec::new());
     for [(from, sender), (to, receiver)] in same_tenant_pairs(state, addresses) {
         let (here, there) = (sender.host, receiver.host);
-        for (ip, port) in receiver
-            .ips
-            .iter()
-            .flat_map(|ip| [(*ip, OPEN_PORT), (*ip, lists::GROUP_PORT)])
+        for (ip, port) in
+            receiver.ips.iter().flat_map(|ip| [(*ip, OPEN_PORT), (*ip, lists::GROUP_PORT)])
         {
             let told =
                 |verb| format!("c{from} on h{here} {verb} c{to} on h{there} at {ip}, port {port}");
@@ -264,9 +230,8 @@ pub fn check_status_names_fault(
     blamed: &BTreeSet<usize>,
     broken: &RuleViolation,
 ) -> Verdict {
-    let is_named = blamed
-        .iter()
-        .any(|it| *it == host || state.is_faulty(*it) || !state.is_member(*it));
+    let is_named =
+        blamed.iter().any(|it| *it == host || state.is_faulty(*it) || !state.is_member(*it));
     require_no_violations(
         STATUS_NAMES_FAULT_RULE,
         (!is_named).then(|| format!("h{host} blames {blamed:?}, but:\n{}", broken.detail)),
@@ -332,26 +297,16 @@ pub mod tests {
     fn one_packet_breaks_the_rules_of_every_moment() {
         let (own, foreign) = (packet((2, 'a'), (1, 'a')), packet((2, 'b'), (1, 'a')));
         let (state, _) = build_state_after("heal");
-        assert_eq!(
-            violated_rule(check_invariants(&state, &[own].into())),
-            "none"
-        );
+        assert_eq!(violated_rule(check_invariants(&state, &[own].into())), "none");
         assert_eq!(
             violated_rule(check_invariants(&state, &[own, foreign].into())),
             TENANT_ISOLATION_RULE
         );
         let (state, _) = build_state_after("remove h2; heal; power-off h1; boot h1");
-        assert_eq!(
-            violated_rule(check_invariants(&state, &[own].into())),
-            REMOVED_HOST_RULE
-        );
+        assert_eq!(violated_rule(check_invariants(&state, &[own].into())), REMOVED_HOST_RULE);
         let attach = ModelPlan::parse("etcd 3: attach h2 c3 a1 auto").steps[0].action;
         assert_eq!(
-            violated_rule(check_removed_host_attach(
-                &state,
-                attach,
-                ModelCommandOutcome::Done
-            )),
+            violated_rule(check_removed_host_attach(&state, attach, ModelCommandOutcome::Done)),
             REMOVED_HOST_RULE
         );
         assert_eq!(
@@ -359,40 +314,22 @@ pub mod tests {
             REMOVED_HOST_RULE
         );
         let (state, _) = build_state_after("remove h2; heal; leave h2; join h2");
-        assert_eq!(
-            violated_rule(check_invariants(&state, &[own].into())),
-            "none"
-        );
+        assert_eq!(violated_rule(check_invariants(&state, &[own].into())), "none");
     }
 
     #[test]
     fn both_directions_and_the_right_name_are_needed() {
         let (state, addresses) = build_state_after("attach h3 c3 b1 auto");
         let both = [packet((1, 'a'), (2, 'a')), packet((2, 'a'), (1, 'a'))];
-        let named = Arrival {
-            port: lists::GROUP_PORT,
-            ..both[1]
-        };
+        let named = Arrival { port: lists::GROUP_PORT, ..both[1] };
         let all = [both[0], both[1], named].into();
-        assert_eq!(
-            violated_rule(check_reachability(&state, &addresses, &all)),
-            "none"
-        );
+        assert_eq!(violated_rule(check_reachability(&state, &addresses, &all)), "none");
         let one = [both[0], named].into();
-        assert_eq!(
-            violated_rule(check_reachability(&state, &addresses, &one)),
-            REACHABILITY_RULE
-        );
+        assert_eq!(violated_rule(check_reachability(&state, &addresses, &one)), REACHABILITY_RULE);
         let to_first = same_tenant_pairs(&state, &addresses)[1];
-        assert_eq!(
-            violated_rule(check_dns_response(to_first, Some(&[IP]))),
-            "none"
-        );
+        assert_eq!(violated_rule(check_dns_response(to_first, Some(&[IP]))), "none");
         for wrong in [None, Some(&[][..]), Some(&[IP, both[0].at])] {
-            assert_eq!(
-                violated_rule(check_dns_response(to_first, wrong)),
-                NAME_RESOLUTION_RULE
-            );
+            assert_eq!(violated_rule(check_dns_response(to_first, wrong)), NAME_RESOLUTION_RULE);
         }
     }
 
@@ -407,10 +344,7 @@ pub mod tests {
         );
         // Both admit the even containers.
         let [denied, allowed] = both.map(|it| at(lists::GROUP_PORT, it));
-        assert_eq!(
-            violated_rule(check_invariants(&state, &[denied].into())),
-            ACCESS_LIST_RULE
-        );
+        assert_eq!(violated_rule(check_invariants(&state, &[denied].into())), ACCESS_LIST_RULE);
         assert_eq!(
             violated_rule(check_invariants(&state, &[at(PEER_PORT, denied)].into())),
             "none"
@@ -419,23 +353,13 @@ pub mod tests {
         assert_eq!(
             violated_rule(check_invariants(
                 &state,
-                &[Arrival {
-                    from: ContainerTag {
-                        name: 7,
-                        ..strangers.to
-                    },
-                    ..strangers
-                }]
-                .into()
+                &[Arrival { from: ContainerTag { name: 7, ..strangers.to }, ..strangers }].into()
             )),
             ACCESS_LIST_RULE
         );
         let stray = Arrival {
             at: services::ADDRESSES[0],
-            to: ContainerTag {
-                name: 4,
-                ..allowed.to
-            },
+            to: ContainerTag { name: 4, ..allowed.to },
             ..both[1]
         };
         assert_eq!(
@@ -459,25 +383,13 @@ pub mod tests {
         let (mut state, mut addresses) = build_state_after("heal");
         addresses.insert(2, [IP].into());
         state.guests.get_mut(&2).unwrap().ips = [IP].into();
-        assert_eq!(
-            violated_rule(check_address_owners(&state, &addresses)),
-            UNIQUE_ADDRESS_RULE
-        );
+        assert_eq!(violated_rule(check_address_owners(&state, &addresses)), UNIQUE_ADDRESS_RULE);
         addresses.insert(1, [].into());
-        assert_eq!(
-            violated_rule(check_address_owners(&state, &addresses)),
-            REACHABILITY_RULE
-        );
+        assert_eq!(violated_rule(check_address_owners(&state, &addresses)), REACHABILITY_RULE);
         state.may_have_forgotten = true;
-        assert_eq!(
-            violated_rule(check_address_owners(&state, &addresses)),
-            "none"
-        );
+        assert_eq!(violated_rule(check_address_owners(&state, &addresses)), "none");
         addresses.insert(2, [].into());
-        assert_eq!(
-            violated_rule(check_address_owners(&state, &addresses)),
-            REACHABILITY_RULE
-        );
+        assert_eq!(violated_rule(check_address_owners(&state, &addresses)), REACHABILITY_RULE);
     }
 
     #[test]
@@ -485,9 +397,6 @@ pub mod tests {
         let mut numbers = BTreeSet::from([(1, "a".into()), (2, "b".into())]);
         assert_eq!(violated_rule(check_unique_tenant_numbers(&numbers)), "none");
         numbers.insert((1, "c".into()));
-        assert_eq!(
-            violated_rule(check_unique_tenant_numbers(&numbers)),
-            UNIQUE_TENANT_NUMBER_RULE
-        );
+        assert_eq!(violated_rule(check_unique_tenant_numbers(&numbers)), UNIQUE_TENANT_NUMBER_RULE);
     }
 }

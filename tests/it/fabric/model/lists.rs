@@ -41,11 +41,7 @@ pub fn format_network_options(network: ModelNetwork) -> String {
 
 /// The options of `attach`.
 pub fn format_attach_options(name: ContainerNumber, network: ModelNetwork) -> String {
-    format!(
-        " --alias {}{}",
-        group(name),
-        option(own_group(name, network))
-    )
+    format!(" --alias {}{}", group(name), option(own_group(name, network)))
 }
 
 /// Whether the lists let a container of the same tenant send to a port of this one.

@@ -87,10 +87,8 @@ impl Askers {
                 if !matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
                     continue;
                 }
-                let (name, told) = (
-                    response.questions[0].qname.to_string(),
-                    extract_a_records(&response),
-                );
+                let (name, told) =
+                    (response.questions[0].qname.to_string(), extract_a_records(&response));
                 let settled = |name: &str| self.settled.get(name).filter(|it| it.0 == *tenant);
                 let right = settled(&format!("c{asker}")).and(settled(&name));
                 if is_wrong(&name, response.id() == KNOWN, right.map(|it| it.1), &told) {
@@ -111,13 +109,8 @@ fn answer_every_name(server: &UdpSocket) {
     let mut bytes = [0; 1024];
     while let Ok((length, client)) = server.recv_from(&mut bytes) {
         let mut response = Packet::parse(&bytes[..length]).unwrap().into_reply();
-        let (name, address) = (
-            response.questions[0].qname.clone(),
-            RData::A(STAND_IN.into()),
-        );
-        response
-            .answers
-            .push(ResourceRecord::new(name, CLASS::IN, 0, address));
+        let (name, address) = (response.questions[0].qname.clone(), RData::A(STAND_IN.into()));
+        response.answers.push(ResourceRecord::new(name, CLASS::IN, 0, address));
         response.set_flags(PacketFlag::RECURSION_AVAILABLE);
         let _ = server.send_to(&response.build_bytes_vec().unwrap(), client);
     }
@@ -171,12 +164,10 @@ impl BackgroundLookups {
 
     /// Has each container with an address ask its gateway.
     pub fn set_nameservers(&self, addresses: &AddressesByContainer) {
-        let gateways = addresses
-            .iter()
-            .filter_map(|(name, ips)| match ips.first()? {
-                IpAddr::V4(ip) => Some((*name, Ipv4Addr::new(10, ip.octets()[1], 0, 1))),
-                IpAddr::V6(_) => None,
-            });
+        let gateways = addresses.iter().filter_map(|(name, ips)| match ips.first()? {
+            IpAddr::V4(ip) => Some((*name, Ipv4Addr::new(10, ip.octets()[1], 0, 1))),
+            IpAddr::V6(_) => None,
+        });
         self.askers().gateways = gateways.collect();
     }
 
@@ -200,10 +191,7 @@ impl BackgroundLookups {
     }
 
     pub fn take_verdict(&self) -> Verdict {
-        require_no_violations(
-            CORRECT_DNS_RULE,
-            std::mem::take(&mut self.askers().offences),
-        )
+        require_no_violations(CORRECT_DNS_RULE, std::mem::take(&mut self.askers().offences))
     }
 
     /// The numbers of netpipe's answers and of the public server's.

@@ -60,9 +60,7 @@ fn no_restart_kill_or_freeze_makes_an_answer_wrong() {
 
 #[test]
 fn those_seeds_have_each_command_and_fault() {
-    let all = SEEDS
-        .map(|seed| choose::generate_plan(seed).to_string())
-        .concat();
+    let all = SEEDS.map(|seed| choose::generate_plan(seed).to_string()).concat();
     let verbs = step::HOST_ACTION_NAMES.iter().map(|(_, word)| *word);
     let strikes = step::SIGNAL_ACTIONS.iter().map(|(.., word)| *word);
     let verbs = verbs.chain(strikes.filter(|word| !word.starts_with("freeze")));
@@ -113,11 +111,7 @@ fn explore() {
     let end = Instant::now() + Duration::from_secs(env_number("NETPIPE_TEST_SECONDS").unwrap_or(0));
     let mut failed = Vec::new();
     for seed in env_number("NETPIPE_TEST_SEED").unwrap_or_else(crate::support::unix_now).. {
-        failed.extend(
-            std::panic::catch_unwind(|| try_seed(seed))
-                .is_err()
-                .then_some(seed),
-        );
+        failed.extend(std::panic::catch_unwind(|| try_seed(seed)).is_err().then_some(seed));
         if Instant::now() > end {
             break;
         }
@@ -126,18 +120,13 @@ fn explore() {
 }
 
 fn try_seed(seed: u64) {
-    try_plan(
-        &format!("NETPIPE_TEST_SEED={seed}"),
-        &choose::generate_plan(seed),
-    );
+    try_plan(&format!("NETPIPE_TEST_SEED={seed}"), &choose::generate_plan(seed));
 }
 
 fn try_plan(origin: &str, plan: &ModelPlan) {
     eprintln!("{origin}: {plan}");
     let other = std::env::var("NETPIPE_TEST_PROGRAM");
-    let program = other
-        .as_deref()
-        .unwrap_or(crate::checkout::netpipe_binary());
+    let program = other.as_deref().unwrap_or(crate::checkout::netpipe_binary());
     let Err(mut last) = run_plan(plan, program, None) else {
         return;
     };
@@ -149,10 +138,8 @@ fn try_plan(origin: &str, plan: &ModelPlan) {
     let end = Instant::now() + time;
     // The last step is the one that has shown the fault, so it stays.
     let (before, closing) = (&plan.steps[..last.length - 1], plan.steps[last.length - 1]);
-    let with = |steps: &[step::ModelStep]| ModelPlan {
-        steps: [steps, &[closing]].concat(),
-        ..*plan
-    };
+    let with =
+        |steps: &[step::ModelStep]| ModelPlan { steps: [steps, &[closing]].concat(), ..*plan };
     let shrunk = shrink_failing_steps(before.to_vec(), |fewer| {
         let again = (Instant::now() < end).then(|| run_plan(&with(fewer), program, Some(end)));
         let same = again.and_then(Result::err);

@@ -85,9 +85,7 @@ pub fn run_plan(
         })?;
     }
     let [own, public] = player.world.lookups.response_counts();
-    player.tell(format!(
-        "the end, after {own} answers and {public} public ones"
-    ));
+    player.tell(format!("the end, after {own} answers and {public} public ones"));
     assert!(own < 500 || public > 0, "public names do not resolve");
     Ok(())
 }
@@ -151,8 +149,7 @@ impl Player {
             _ => self.work(action, kill),
         };
         judge::check_removed_host_attach(&self.state, action, ended)?;
-        self.state
-            .record_step_result(action, ended, &self.world.refresh_probe_addresses());
+        self.state.record_step_result(action, ended, &self.world.refresh_probe_addresses());
         if let ModelAction::Attach(_, name, ..) | ModelAction::Detach(name) = action
             && !self.state.guests.contains_key(&name)
         {
@@ -206,8 +203,7 @@ impl Player {
             ModelAction::DelNetwork(host, network) => (host, format!("network del {network}")),
             ModelAction::DelTenant(host, tenant) => (host, format!("tenant del {tenant}")),
             ModelAction::Attach(host, name, network @ ModelNetwork { tenant, number }, last) => {
-                self.world
-                    .start_container(ContainerTag { name, tenant, host });
+                self.world.start_container(ContainerTag { name, tenant, host });
                 let given =
                     last.map(|it| format!("10.{number}.0.{it}/28,fd00:10:{number}::{it}/64"));
                 let addresses = given.unwrap_or("auto".into());
@@ -242,11 +238,7 @@ impl Player {
             HostAction::Drain => self.drains(host, "--no-wait", kill),
             HostAction::UndoDrain => self.drains(host, "--undo", kill),
             HostAction::Remove | HostAction::Expel => {
-                let force = if verb == HostAction::Expel {
-                    " --force"
-                } else {
-                    ""
-                };
+                let force = if verb == HostAction::Expel { " --force" } else { "" };
                 match self.manages(host, &format!("host del h{host}{force}"), kill) {
                     // An attempt that seemed to fail has removed it.
                     Some(run) if run.code() == Some(4) => return ModelCommandOutcome::Done,
@@ -284,10 +276,7 @@ impl Player {
     }
 
     fn run(&mut self, host: usize, line: &str, kill: Option<KillTrigger>) -> RunOutput {
-        let mut call = self
-            .world
-            .scene
-            .call(host, &shlex::split(line).unwrap()[..]);
+        let mut call = self.world.scene.call(host, &shlex::split(line).unwrap()[..]);
         if let Some(KillTrigger::Point(nth)) = kill {
             call = call.inject_fault(&format!("kill:{nth}"));
         }
@@ -414,9 +403,7 @@ impl Player {
         if ended == ModelCommandOutcome::Done && self.state.is_healthy_except(host) {
             self.within(REVOCATION, |player| {
                 let arrivals = player.sound()?;
-                Ok(judge::check_hosts_blocked(&player.state, &arrivals, |it| {
-                    it == host
-                }))
+                Ok(judge::check_hosts_blocked(&player.state, &arrivals, |it| it == host))
             })?;
             self.state.mark_blocked(host);
         }
@@ -458,9 +445,8 @@ impl Player {
         let names = || {
             let mut pairs = judge::same_tenant_pairs(state, &addresses).into_iter();
             pairs.try_for_each(|pair @ [(asker, guest), (name, _)]| {
-                let answer = self
-                    .world
-                    .resolve_dns_name((asker, guest.network), &format!("c{name}"));
+                let answer =
+                    self.world.resolve_dns_name((asker, guest.network), &format!("c{name}"));
                 judge::check_dns_response(pair, answer.as_deref())
             })
         };
@@ -479,19 +465,15 @@ impl Player {
         }
         let arrivals = self.world.beacons.send_round_and_collect();
         judge::check_invariants(state, &arrivals)?;
-        let mut askers = senders
-            .iter()
-            .filter(|it| it.name != services::EXTERNAL_SENDER);
-        Ok(
-            services::check_load_balancing(state, &addresses, &arrivals).and_then(|()| {
-                askers.try_for_each(|asker| {
-                    let from = (asker.name, state.guests[&asker.name].network);
-                    services::check_dns_response(state, *asker, || {
-                        self.world.resolve_dns_name(from, services::NAME)
-                    })
+        let mut askers = senders.iter().filter(|it| it.name != services::EXTERNAL_SENDER);
+        Ok(services::check_load_balancing(state, &addresses, &arrivals).and_then(|()| {
+            askers.try_for_each(|asker| {
+                let from = (asker.name, state.guests[&asker.name].network);
+                services::check_dns_response(state, *asker, || {
+                    self.world.resolve_dns_name(from, services::NAME)
                 })
-            }),
-        )
+            })
+        }))
     }
 
     /// During faults, a host may claim a whole fabric only for as long as it takes to notice them.
@@ -508,11 +490,8 @@ impl Player {
             };
             let blamed = problems.iter().filter_map(|it| it["host"].as_str());
             let blamed = blamed.map(|name| name[1..].parse().unwrap()).collect();
-            Ok(
-                judge::require_no_violations(STATUS_EXIT_CODE_RULE, lie).and(
-                    judge::check_status_names_fault(&player.state, host, &blamed, &broken),
-                ),
-            )
+            Ok(judge::require_no_violations(STATUS_EXIT_CODE_RULE, lie)
+                .and(judge::check_status_names_fault(&player.state, host, &blamed, &broken)))
         })
     }
 
@@ -551,8 +530,7 @@ impl Player {
                 .and_then(|()| player.reports()))
         })?;
         let addresses = self.world.refresh_probe_addresses();
-        self.state
-            .record_step_result(ModelAction::Heal, ModelCommandOutcome::Done, &addresses);
+        self.state.record_step_result(ModelAction::Heal, ModelCommandOutcome::Done, &addresses);
         let all = self.state.expected_reachable();
         let all = all.filter_map(|(name, it)| Some((name, it.network.tenant, *it.ips.first()?)));
         self.world.lookups.set_expected_addresses(all);
@@ -590,9 +568,7 @@ impl Player {
         numbers.extend(members.iter().flat_map(|it| self.world.tenant_numbers(*it)));
         judge::check_unique_tenant_numbers(&numbers)?;
         let addresses = list("ip list --json")?;
-        let owners = addresses
-            .iter()
-            .filter_map(|it| it["owner"]["host"].as_str());
+        let owners = addresses.iter().filter_map(|it| it["owner"]["host"].as_str());
         let owners = owners.map(|host| host[1..].parse().unwrap());
         judge::check_owners_are_members(&self.state, &owners.collect())
     }

@@ -59,10 +59,7 @@ pub fn select_senders(state: &ModelState, addresses: &AddressesByContainer) -> V
             let mut guests = judge::containers_keeping_address(state, addresses).into_iter();
             let guest = guests.find(|(_, it)| (it.host, it.network.tenant) == (host, tenant));
             let guest = guest.filter(|_| !state.displaced.contains(&tenant));
-            let names = guest
-                .map(|(name, _)| name)
-                .into_iter()
-                .chain([EXTERNAL_SENDER]);
+            let names = guest.map(|(name, _)| name).into_iter().chain([EXTERNAL_SENDER]);
             all.extend(names.map(|name| ContainerTag { name, tenant, host }));
         }
     }
@@ -81,9 +78,7 @@ fn expected(
         it.network.tenant == tenant && is_backend(**name, it.network) && is_serving
     });
     let may = BTreeSet::from_iter(may.map(|(name, _)| *name));
-    let kept = judge::containers_keeping_address(state, addresses)
-        .into_iter()
-        .map(|it| it.0);
+    let kept = judge::containers_keeping_address(state, addresses).into_iter().map(|it| it.0);
     [kept.filter(|name| may.contains(name)).collect(), may]
 }
 
@@ -147,13 +142,7 @@ mod tests {
             for &name in backends {
                 let (host, port) = (name.into(), OPEN_PORT);
                 let to = ContainerTag { name, host, ..from };
-                arrivals.extend(ADDRESSES.map(|at| Arrival {
-                    from,
-                    to,
-                    by: at,
-                    at,
-                    port,
-                }));
+                arrivals.extend(ADDRESSES.map(|at| Arrival { from, to, by: at, at, port }));
             }
         }
         violated_rule(check_load_balancing(&state, &addresses, &arrivals))

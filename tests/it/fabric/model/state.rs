@@ -141,10 +141,7 @@ impl ModelState {
     }
 
     pub fn has_power(&self, host: usize) -> bool {
-        matches!(
-            self.hosts[&host].power,
-            PowerState::On | PowerState::Crashed
-        )
+        matches!(self.hosts[&host].power, PowerState::On | PowerState::Crashed)
     }
 
     /// Whether a host has had a fault since the last healing.
@@ -184,11 +181,7 @@ impl ModelState {
         let all = self.members().into_iter();
         let all = all.filter(|host| self.hosts[host].is_drain_in_doubt);
         let verb = |host| {
-            if self.hosts[&host].is_drained {
-                HostAction::Drain
-            } else {
-                HostAction::UndoDrain
-            }
+            if self.hosts[&host].is_drained { HostAction::Drain } else { HostAction::UndoDrain }
         };
         all.map(|host| ModelAction::On(verb(host), host)).collect()
     }
@@ -297,15 +290,12 @@ impl ModelState {
             (true, true) => on(HostAction::LoseStore, &[host]),
             (true, false) => Vec::new(),
         };
-        let (restore, removals) = (
-            on(HostAction::Restore, &[host]),
-            on(HostAction::Remove, &others),
-        );
+        let (restore, removals) =
+            (on(HostAction::Restore, &[host]), on(HostAction::Remove, &others));
         let parts = match (verb, self.store) {
-            (HostAction::Recover, _) => [
-                [on(HostAction::PowerOff, &others), vec![]],
-                [on(verb, &[host]), removals],
-            ],
+            (HostAction::Recover, _) => {
+                [[on(HostAction::PowerOff, &others), vec![]], [on(verb, &[host]), removals]]
+            }
             (HostAction::Rebuild, _) => {
                 // Perhaps no machine is left that knows which hosts have left since the backup.
                 let mut gone = self.backed_up.clone();
@@ -449,11 +439,9 @@ impl ModelState {
         self.changed = self.time;
         let machine = self.machine(host);
         let before = machine.standing;
-        machine.unfinished = matches!(
-            ended,
-            ModelCommandOutcome::Failed | ModelCommandOutcome::Killed
-        )
-        .then_some(verb);
+        machine.unfinished =
+            matches!(ended, ModelCommandOutcome::Failed | ModelCommandOutcome::Killed)
+                .then_some(verb);
         if verb == HostAction::Join {
             // An image of an earlier membership has another key, and would be another host at this one's address.
             (machine.is_shut_out, machine.image) = (false, None);

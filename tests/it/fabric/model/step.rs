@@ -193,9 +193,7 @@ impl fmt::Display for ModelStep {
                 write!(f, "{word} h{host}")
             }
             ModelAction::Strike(host, signal, process) => {
-                let strike = SIGNAL_ACTIONS
-                    .iter()
-                    .find(|it| (it.0, it.1) == (signal, process));
+                let strike = SIGNAL_ACTIONS.iter().find(|it| (it.0, it.1) == (signal, process));
                 write!(f, "{} h{host}", strike.unwrap().2)
             }
             ModelAction::StopEtcd => write!(f, "stop-etcd"),
@@ -272,10 +270,6 @@ impl ModelPlan {
             _ => panic!("`{head}` is neither `members N` nor `etcd N`"),
         };
         let step = |text| ModelStep::parse(text).unwrap_or_else(|| panic!("`{text}` is no step"));
-        Self {
-            store,
-            hosts: hosts.parse().unwrap(),
-            steps: steps.split(';').map(step).collect(),
-        }
+        Self { store, hosts: hosts.parse().unwrap(), steps: steps.split(';').map(step).collect() }
     }
 }

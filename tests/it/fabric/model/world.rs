@@ -77,26 +77,16 @@ impl SimulatedFabric {
         for host in 1..=world.scene.wan.hosts.len() {
             let disk = format!("mkdir state; mount -t tmpfs -o size={DISK},mode=700 disk state");
             world.sh(host, &disk);
-            world.sh(
-                host,
-                &format!("echo nameserver {PUBLIC_SERVER} > resolv.conf"),
-            );
+            world.sh(host, &format!("echo nameserver {PUBLIC_SERVER} > resolv.conf"));
             world.sh(host, "mount --bind resolv.conf /etc/resolv.conf");
             world.scene.set_netpipe_binary(host, program);
             world.boot(host);
         }
         let options = world.etcd_url().map(|url| format!("--kv {url}"));
-        let init = format!(
-            "fabric init --transport vxlan {}",
-            options.unwrap_or_default()
-        );
+        let init = format!("fabric init --transport vxlan {}", options.unwrap_or_default());
         world.scene.run_until_ok(1, &init);
         for (host, tenant) in (1..=hosts).flat_map(|host| [(host, 'a'), (host, 'b')]) {
-            let from = ContainerTag {
-                name: services::EXTERNAL_SENDER,
-                tenant,
-                host,
-            };
+            let from = ContainerTag { name: services::EXTERNAL_SENDER, tenant, host };
             world.beacons.add_external_sender(
                 from,
                 world.scene.wan.router_namespaces(),
@@ -114,10 +104,7 @@ impl SimulatedFabric {
     #[track_caller]
     pub fn sh(&self, host: usize, line: &str) -> String {
         let host = self.scene.host(host);
-        host.sh(&format!(
-            "set -e; cd {}; {line}",
-            host.directory().display()
-        ))
+        host.sh(&format!("set -e; cd {}; {line}", host.directory().display()))
     }
 
     /// Whether a host has this file of its fabric. Only the host sees its disk.
@@ -148,9 +135,7 @@ impl SimulatedFabric {
                     "new=$(mktemp -p /run); cat /proc/sys/kernel/random/uuid > $new; mount --bind $new {id}"
                 ),
             );
-            self.tags(host)
-                .into_iter()
-                .for_each(|tag| self.start_container(tag));
+            self.tags(host).into_iter().for_each(|tag| self.start_container(tag));
             let link = format!("nft 'delete element inet cuts off {{ to{host} }}'");
             self.scene.wan.router_sh(&link);
         }
@@ -259,9 +244,7 @@ impl SimulatedFabric {
 
     pub fn destroy_host(&mut self, host: usize) {
         self.power_off(host);
-        self.tags(host)
-            .into_iter()
-            .for_each(|tag| self.remove_container(tag.name));
+        self.tags(host).into_iter().for_each(|tag| self.remove_container(tag.name));
         self.sh(host, "find state -mindepth 1 ! -name filler -delete");
         self.lookups.clear_known_names_of_host(host);
     }
@@ -324,8 +307,7 @@ impl SimulatedFabric {
         let all = AddressesByContainer::from_iter(
             running.map(|(name, it)| (name, it.namespaces().run(read))),
         );
-        self.beacons
-            .add_destinations(all.values().flatten().copied());
+        self.beacons.add_destinations(all.values().flatten().copied());
         self.lookups.set_nameservers(&all);
         all
     }
@@ -333,19 +315,13 @@ impl SimulatedFabric {
     /// A host's port of a tenant's service.
     fn port_of(&self, ContainerTag { host, tenant, .. }: ContainerTag) -> SocketAddr {
         let last = self.moved.get(&host).unwrap_or(&2);
-        format!("192.0.{host}.{last}:{}", services::published_port(tenant))
-            .parse()
-            .unwrap()
+        format!("192.0.{host}.{last}:{}", services::published_port(tenant)).parse().unwrap()
     }
 
     /// Begins new flows to a tenant's service: from a container, or from the outside at a host's port.
     pub fn start_service_flows(&self, from: ContainerTag) {
         if from.name == services::EXTERNAL_SENDER {
-            send_from_new_ports(
-                from,
-                self.scene.wan.router_namespaces(),
-                &[self.port_of(from)],
-            );
+            send_from_new_ports(from, self.scene.wan.router_namespaces(), &[self.port_of(from)]);
         } else if let Some(container) = &self.guests[&from.name].1 {
             let targets = services::ADDRESSES.map(|ip| SocketAddr::new(ip, OPEN_PORT));
             send_from_new_ports(from, container.namespaces(), &targets);

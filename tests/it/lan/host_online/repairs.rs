@@ -10,9 +10,7 @@ const STOP_FILTERING: &str = "ip link set br0 type bridge vlan_filtering 0";
 
 impl Server {
     fn filters(&self) -> bool {
-        self.host
-            .sh("ip -d link show br0")
-            .contains("vlan_filtering 1")
+        self.host.sh("ip -d link show br0").contains("vlan_filtering 1")
     }
 
     /// Creates `br0.20` with the host's address and route, as a network manager does.
@@ -23,8 +21,7 @@ impl Server {
     }
 
     fn recreate_bridge(&self) {
-        self.host
-            .sh(&format!("ip link del br0 && {FOREIGN_BRIDGE}"));
+        self.host.sh(&format!("ip link del br0 && {FOREIGN_BRIDGE}"));
         self.switch.sh("ip neighbour flush all");
     }
 }
@@ -108,11 +105,9 @@ fn the_last_detach_removes_only_the_vlans_that_netpipe_added() {
     let host = &server.host;
     host.sh(&format!("{FOREIGN_BRIDGE} && {VLAN_ON_BRIDGE}"));
     server.go_online("br0.20", Some(20));
-    for by_hand in [
-        "true",
-        "bridge vlan add dev eth0 vid 20",
-        "bridge vlan add dev br0 vid 20 self",
-    ] {
+    for by_hand in
+        ["true", "bridge vlan add dev eth0 vid 20", "bridge vlan add dev br0 vid 20 self"]
+    {
         host.sh(by_hand);
         let vlans_before = host.sh("bridge vlan show");
         server.allows(ATTACH);
@@ -192,9 +187,7 @@ fn a_vlan_that_the_host_shares_with_a_container_returns_late() {
         return;
     }
     let server = Server::new();
-    server
-        .host
-        .sh(&format!("{FOREIGN_BRIDGE} && {VLAN_ON_BRIDGE}"));
+    server.host.sh(&format!("{FOREIGN_BRIDGE} && {VLAN_ON_BRIDGE}"));
     server.go_online("br0.20", Some(20));
     server.allows("attach netns:web br0 10.10.0.5/24 --vlan 20 --vlan-filtering");
 
@@ -210,10 +203,7 @@ fn vlans_stay_apart_while_filtering_stays_off() {
     if !needs("vlan_filtering") || !needs("vlan") {
         return;
     }
-    for bridge in [
-        "bridge add br0 --port eth0",
-        "bridge add br0 --port eth0 --vlan-filtering",
-    ] {
+    for bridge in ["bridge add br0 --port eth0", "bridge add br0 --port eth0 --vlan-filtering"] {
         let server = Server::new();
         let host = &server.host;
         let web = host.get_container("web");
@@ -284,16 +274,10 @@ fn a_tunnel_returns_without_a_route_that_takes_the_hosts_lan() {
     server.go_online("eth0", None);
 
     let run = host.netpipe("check --repair").status(1);
-    assert!(
-        format!("{}{}", run.out, run.err).contains("would be cut off"),
-        "{run:?}"
-    );
+    assert!(format!("{}{}", run.out, run.err).contains("would be cut off"), "{run:?}");
     assert!(server.switch.eventually_reaches(HOST_IP));
     let routes = host.sh("ip route show dev wan");
-    assert!(
-        routes.starts_with("172.30.0.0/16") && routes.lines().count() == 1,
-        "{routes}"
-    );
+    assert!(routes.starts_with("172.30.0.0/16") && routes.lines().count() == 1, "{routes}");
 }
 
 #[test]
@@ -309,10 +293,7 @@ fn open_vswitch_keeps_the_remote_behind_which_the_gateway_is() {
         "ip address add 10.9.0.1/24 dev eth0 && \
          ip link add wan up type vxlan id 7 remote 10.9.0.2 dstport 4789 && ip address add 192.168.7.1/24 dev wan",
     );
-    host.netpipe(format!(
-        "bridge add ovs0 --address {HOST_IP}/24 --port eth1"
-    ))
-    .status(0);
+    host.netpipe(format!("bridge add ovs0 --address {HOST_IP}/24 --port eth1")).status(0);
     let add = "tunnel add vxlan wan --vni 7 --bridge ovs0 --exact --remote";
     host.netpipe(format!("{add} 10.9.0.3")).status(0);
     server.allows("tunnel peer add wan 10.9.0.1");
@@ -324,8 +305,6 @@ fn open_vswitch_keeps_the_remote_behind_which_the_gateway_is() {
     server.refuses("ovs0", &[&moved, "tunnel del wan"]);
     server.allows("bridge port del ovs0 eth1");
 
-    server
-        .switch
-        .sh("ip address del 10.9.0.1/24 dev eth0 && ip address add 10.9.0.5/24 dev eth0");
+    server.switch.sh("ip address del 10.9.0.1/24 dev eth0 && ip address add 10.9.0.5/24 dev eth0");
     server.allows(&moved);
 }

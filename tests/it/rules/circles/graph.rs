@@ -61,10 +61,7 @@ impl CrateModules {
                 }
                 // The `use<…>` of a return type is no import.
                 (TokenTree::Ident(word), [next, ..]) if word == "use" && !is_mark(next, '<') => {
-                    self.0
-                        .get_mut(at)
-                        .unwrap()
-                        .read_use(ModulePath::new(), after)
+                    self.0.get_mut(at).unwrap().read_use(ModulePath::new(), after)
                 }
                 (TokenTree::Ident(_), _) => {
                     let (path, after) = segments(rest);

@@ -29,9 +29,8 @@ fn circles_in(files: &Files) -> Vec<String> {
     // A subject's `validate` or `allocate` calls `converge`, which calls the subject's other files.
     // So it counts as a folder of its own.
     for path in imports.iter_mut().flat_map(|it| [&mut it.from, &mut it.to]) {
-        let may_call_converge = path
-            .get(1)
-            .is_some_and(|name| name == "validate" || name == "allocate");
+        let may_call_converge =
+            path.get(1).is_some_and(|name| name == "validate" || name == "allocate");
         if may_call_converge && files.contains_key("converge.rs") {
             *path = vec![path[..2].join("::")];
         }
@@ -43,12 +42,7 @@ fn circles_in(files: &Files) -> Vec<String> {
 
 #[test]
 fn no_modules_import_each_other_in_a_circle() {
-    let circles = |name| {
-        (
-            name,
-            circles_in(&files(format!("crates/{name}/src"), ".rs")),
-        )
-    };
+    let circles = |name| (name, circles_in(&files(format!("crates/{name}/src"), ".rs")));
     let mut found = Vec::from(CRATES.map(circles));
     found.retain(|(_, circles)| !circles.is_empty());
     assert!(found.is_empty(), "{found:#?}");

@@ -58,10 +58,7 @@ impl DockerFilters {
 
         let mut filters = Self::default();
         for (name, values) in parsed.into_iter().flatten() {
-            if !supported
-                .split(", ")
-                .any(|supported_name| supported_name == name)
-            {
+            if !supported.split(", ").any(|supported_name| supported_name == name) {
                 let text = format!(
                     "invalid filter '{}': discovery has {supported}",
                     escape_and_truncate(&name)
@@ -93,11 +90,7 @@ impl DockerFilters {
     /// is also a `status` filter: docker-gen always sends `all` together with `status=running`, and
     /// expects the usual list.
     pub fn includes_unready(&self, list_all: bool) -> bool {
-        let has = |name: &str| {
-            self.values
-                .get(name)
-                .is_some_and(|values| !values.is_empty())
-        };
+        let has = |name: &str| self.values.get(name).is_some_and(|values| !values.is_empty());
         has("health") || list_all && !has("status")
     }
 

@@ -177,9 +177,8 @@ impl DiscoveryClientHandler {
             DiscoveryRequest::Networks(filters) => self.build_network_list_body(&filters).await?,
             DiscoveryRequest::Network(name) => self.build_network_body(&name).await?,
             DiscoveryRequest::Events(filters, [since, until]) => {
-                let first_number = self
-                    .read_view_when_ready(|view| view.subscription_start_index(since))
-                    .await?;
+                let first_number =
+                    self.read_view_when_ready(|view| view.subscription_start_index(since)).await?;
                 let wait_for_next = move |number| self.clone().wait_for_change(number, until);
                 let changes = stream::unfold(first_number, wait_for_next);
                 streaming_body(changes.map(move |change| format_event_lines(&change, &filters)))
@@ -188,9 +187,8 @@ impl DiscoveryClientHandler {
     }
 
     async fn build_container_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
-        let search_result = self
-            .read_view_when_ready(|view| find_container_by_name_or_id(view, name))
-            .await?;
+        let search_result =
+            self.read_view_when_ready(|view| find_container_by_name_or_id(view, name)).await?;
         // The `?` above covers a view that is not ready. This `?` covers a name that matches no
         // container, or several.
         let container = search_result?;
@@ -212,9 +210,7 @@ impl DiscoveryClientHandler {
         &self,
         filters: &filters::DockerFilters,
     ) -> Result<ResponseBody, DiscoveryApiError> {
-        let networks = self
-            .read_view_when_ready(|view| view.networks.clone())
-            .await?;
+        let networks = self.read_view_when_ready(|view| view.networks.clone()).await?;
         let no_containers = [];
         let list: Value = networks
             .values()
@@ -228,10 +224,7 @@ impl DiscoveryClientHandler {
         let with_unready = false;
         let (networks, containers) = self
             .read_view_when_ready(|view| {
-                (
-                    view.networks.clone(),
-                    view.list_and_save_cursor(with_unready),
-                )
+                (view.networks.clone(), view.list_and_save_cursor(with_unready))
             })
             .await?;
 
@@ -293,11 +286,8 @@ impl DiscoveryClientHandler {
         // - `Some(Some(change))`: the change is there.
         let find_change = || {
             let index = &mut lock_ignoring_poison(&self.server.state).index;
-            let view = index
-                .client_view_mut(&self.client_id)
-                .filter(|view| view.is_settled)?;
-            view.get_change(number)
-                .map(Option::<&ContainerChange>::cloned)
+            let view = index.client_view_mut(&self.client_id).filter(|view| view.is_settled)?;
+            view.get_change(number).map(Option::<&ContainerChange>::cloned)
         };
 
         loop {
@@ -320,38 +310,28 @@ fn admit_and_parse_request(
         );
         return Err(DiscoveryApiError(StatusCode::TOO_MANY_REQUESTS, message));
     }
-    let is_relayed = PROXY_HEADERS
-        .iter()
-        .any(|header| http_request.headers().contains_key(*header));
+    let is_relayed =
+        PROXY_HEADERS.iter().any(|header| http_request.headers().contains_key(*header));
     if is_relayed {
         let message = "discovery refuses requests that a proxy has forwarded";
         return Err(DiscoveryApiError(StatusCode::FORBIDDEN, message.into()));
     }
 
-    let target = http_request
-        .uri()
-        .path_and_query()
-        .map_or("", |path| path.as_str());
+    let target = http_request.uri().path_and_query().map_or("", |path| path.as_str());
     DiscoveryRequest::parse(http_request.method(), target)
 }
 
 fn container_list_body(containers: Vec<Arc<DiscoveredContainer>>, limit: usize) -> ResponseBody {
     let now = since_epoch().as_secs().cast_signed();
     let summaries =
-        containers
-            .into_iter()
-            .take(limit)
-            .enumerate()
-            .map(move |(index, container)| {
-                let separator = if index > 0 { "," } else { "" };
-                let summary = responses::container_summary_json(&container, now);
-                format!("{separator}{summary}")
-            });
+        containers.into_iter().take(limit).enumerate().map(move |(index, container)| {
+            let separator = if index > 0 { "," } else { "" };
+            let summary = responses::container_summary_json(&container, now);
+            format!("{separator}{summary}")
+        });
     let [opening_bracket, closing_bracket] =
         ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
-    streaming_body(stream::iter(
-        opening_bracket.chain(summaries).chain(closing_bracket),
-    ))
+    streaming_body(stream::iter(opening_bracket.chain(summaries).chain(closing_bracket)))
 }
 
 fn format_event_lines(change: &ContainerChange, filters: &filters::DockerFilters) -> String {
@@ -379,15 +359,9 @@ fn find_container_by_name_or_id(
     view: &DiscoveryClientView,
     name_or_id: &str,
 ) -> Result<Arc<DiscoveredContainer>, DiscoveryApiError> {
-    let containers = view
-        .listed
-        .values()
-        .chain(&view.client)
-        .chain(view.unready.values());
+    let containers = view.listed.values().chain(&view.client).chain(view.unready.values());
     let mut matching = Vec::from_iter(
-        containers
-            .clone()
-            .filter(|container| container.description.name == name_or_id),
+        containers.clone().filter(|container| container.description.name == name_or_id),
     );
     if matching.is_empty() {
         matching.extend(
@@ -400,9 +374,8 @@ fn find_container_by_name_or_id(
     };
     // The client's own container can match twice, as `view.client` and in one of the lists, so
     // compare IDs instead of counting matches.
-    let is_unique = matching
-        .iter()
-        .all(|container| container.description.id == first.description.id);
+    let is_unique =
+        matching.iter().all(|container| container.description.id == first.description.id);
     if !is_unique {
         return Err(DiscoveryApiError::bad_request(format!(
             "`{}` matches several containers",

@@ -59,13 +59,9 @@ fn parse_and_evaluate(view: &DiscoveryClientView, target: &str) -> Result<(), Di
 #[test]
 fn fuzz_request_parser_and_filters() {
     let mut index = build_index(&["h1 a shop healthy", "h2 b shop healthy"]);
-    let view = &*index
-        .try_mark_view_complete(CLIENT_ID, Instant::now())
-        .unwrap();
+    let view = &*index.try_mark_view_complete(CLIENT_ID, Instant::now()).unwrap();
     assert!(
-        SAMPLE_REQUESTS
-            .iter()
-            .all(|target| DiscoveryRequest::parse(&Method::GET, target).is_ok())
+        SAMPLE_REQUESTS.iter().all(|target| DiscoveryRequest::parse(&Method::GET, target).is_ok())
     );
 
     netpipe_fuzz::fuzz_text(FUZZ_CASES, &SAMPLE_REQUESTS, &|target| {
@@ -73,10 +69,7 @@ fn fuzz_request_parser_and_filters() {
             assert!(DiscoveryRequest::parse(&method, target).is_err());
         }
         if let Err(DiscoveryApiError(status, text)) = parse_and_evaluate(view, target) {
-            assert!(
-                status.is_client_error() && text.len() < MAX_ERROR_BYTES,
-                "{status} {text}"
-            );
+            assert!(status.is_client_error() && text.len() < MAX_ERROR_BYTES, "{status} {text}");
             assert!(!text.contains(char::is_control), "{text:?}");
         }
     });
@@ -89,27 +82,16 @@ fn oversized_invalid_and_unsupported_requests_are_rejected() {
         ("/".repeat(MAX_URI_BYTES + 1), 414, "8192 bytes"),
         (filters(json!({"id": vec!["a"; 33]})), 400, "more than 32"),
         (filters(json!({"name": ["(a{99}){99}"]})), 400, "size limit"),
-        (
-            filters(json!({"volume": ["a"]})),
-            400,
-            "invalid filter 'volume'",
-        ),
+        (filters(json!({"volume": ["a"]})), 400, "invalid filter 'volume'"),
         (filters(json!({"name": ["()()()()"]})), 400, "3 groups"),
         ("/events?since=yesterday".into(), 400, "not a Unix time"),
         ("/containers/web/logs".into(), 404, "supports only"),
-        (
-            "/containers/web/archive?path=/".into(),
-            404,
-            "supports only",
-        ),
+        ("/containers/web/archive?path=/".into(), 404, "supports only"),
         ("/v1.47/secrets".into(), 404, "supports only"),
     ] {
         let DiscoveryApiError(actual_status, text) =
             DiscoveryRequest::parse(&Method::GET, &target).unwrap_err();
-        assert!(
-            actual_status == status && text.contains(expected_text),
-            "{actual_status} {text}"
-        );
+        assert!(actual_status == status && text.contains(expected_text), "{actual_status} {text}");
     }
 }
 
@@ -119,9 +101,7 @@ fn oversized_invalid_and_unsupported_requests_are_rejected() {
 fn assert_matches_docker_schema<T: Serialize + DeserializeOwned>(response: &Value) {
     fn is_json_subset(value: &Value, model: &Value) -> bool {
         match value.as_object() {
-            Some(fields) => fields
-                .iter()
-                .all(|(name, value)| is_json_subset(value, &model[name])),
+            Some(fields) => fields.iter().all(|(name, value)| is_json_subset(value, &model[name])),
             None => value == model,
         }
     }

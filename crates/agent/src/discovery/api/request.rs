@@ -47,11 +47,7 @@ impl DiscoveryRequest {
         let query = BTreeMap::from_iter(query.filter(|(_, value)| !value.is_empty()));
         let value = |name| query.get(name).map(AsRef::as_ref);
         let filters = |supported| DockerFilters::parse(value("filters"), supported);
-        let time = |name| {
-            value(name)
-                .map(|text| parse_unix_timestamp(name, text))
-                .transpose()
-        };
+        let time = |name| value(name).map(|text| parse_unix_timestamp(name, text)).transpose();
 
         let mut parts = path.split('/').filter(|part| !part.is_empty()).peekable();
         // Ignore the version prefix: the same response is sent for every API version.
@@ -72,10 +68,9 @@ impl DiscoveryRequest {
             ["images", ref name @ .., "json"] if !name.is_empty() => Self::Image(name.join("/")),
             ["networks"] => Self::Networks(filters(NETWORK_FILTER_NAMES)?),
             ["networks", name] => Self::Network(name.into()),
-            ["events"] => Self::Events(
-                filters(EVENT_FILTER_NAMES)?,
-                [time("since")?, time("until")?],
-            ),
+            ["events"] => {
+                Self::Events(filters(EVENT_FILTER_NAMES)?, [time("since")?, time("until")?])
+            }
             _ => {
                 let text = "netpipe's discovery supports only ping, version, info, events, and listing \
                      and inspecting containers and networks";

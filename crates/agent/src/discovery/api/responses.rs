@@ -55,10 +55,7 @@ pub fn hash_network_name_to_id(link: &DiscoveredLink) -> String {
 /// the image's name.
 fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
     match container.description.image_id.trim_start_matches("sha256:") {
-        "" => format!(
-            "sha256:{}",
-            HexBytes32::sha256(container.description.image.as_bytes())
-        ),
+        "" => format!("sha256:{}", HexBytes32::sha256(container.description.image.as_bytes())),
         digest => format!("sha256:{digest}"),
     }
 }
@@ -74,11 +71,7 @@ pub fn image_json_if_matching(container: &DiscoveredContainer, name_or_id: &str)
     }
 
     let has_tag = container.description.image_repository() != name;
-    let tag = if has_tag {
-        name.clone()
-    } else {
-        format!("{name}:latest")
-    };
+    let tag = if has_tag { name.clone() } else { format!("{name}:latest") };
     Some(json!({"Id": id, "RepoTags": [tag], "RepoDigests": [], "Config": {}}))
 }
 
@@ -175,11 +168,7 @@ pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
 }
 
 fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Value> {
-    container
-        .links
-        .iter()
-        .map(|(name, link)| (name.clone(), endpoint_json(link)))
-        .collect()
+    container.links.iter().map(|(name, link)| (name.clone(), endpoint_json(link))).collect()
 }
 
 fn endpoint_json(link: &DiscoveredLink) -> Value {
@@ -268,19 +257,12 @@ pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
 }
 
 fn first_address_per_family(link: &DiscoveredLink) -> [Option<IpNetwork>; 2] {
-    [true, false].map(|is_ipv4| {
-        link.addresses
-            .iter()
-            .copied()
-            .find(|address| address.is_ipv4() == is_ipv4)
-    })
+    [true, false]
+        .map(|is_ipv4| link.addresses.iter().copied().find(|address| address.is_ipv4() == is_ipv4))
 }
 
 fn gateway_for_address(link: &DiscoveredLink, address: IpNetwork) -> Option<IpAddr> {
-    link.gateways
-        .iter()
-        .copied()
-        .find(|gateway| gateway.is_ipv4() == address.is_ipv4())
+    link.gateways.iter().copied().find(|gateway| gateway.is_ipv4() == address.is_ipv4())
 }
 
 fn to_string_or_empty(value: Option<impl ToString>) -> String {

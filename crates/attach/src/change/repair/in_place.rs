@@ -35,16 +35,11 @@ pub(crate) fn plan_repair_steps(
     // recorded. If port security has drifted, pass `None`, so that the rules are set up from
     // scratch.
     let has_port_security_drift = drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
-    let known_old_record = if has_port_security_drift {
-        None
-    } else {
-        Some(record)
-    };
+    let known_old_record = if has_port_security_drift { None } else { Some(record) };
     let mut steps = update::host_side_update_steps(known_old_record, record)?;
     // A port gets its MTU before it joins the bridge, which would otherwise follow it.
-    let (mtu_drift, other_drift): (Vec<_>, Vec<_>) = drift
-        .iter()
-        .partition(|item| matches!(item, Drift::Mtu(..)));
+    let (mtu_drift, other_drift): (Vec<_>, Vec<_>) =
+        drift.iter().partition(|item| matches!(item, Drift::Mtu(..)));
     for item in mtu_drift.into_iter().chain(other_drift) {
         steps.extend(drift_to_repair_steps(record, host_side, netns_state, item));
     }
@@ -126,11 +121,7 @@ fn drift_to_repair_steps(
         Drift::Down(name) if name != ifname => vec![Step::new_link_up(NetnsSide::Host, name)],
         Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host_side)),
         Drift::Mtu(name, actual, expected) => vec![Step::SetMtu {
-            side: if name == ifname {
-                NetnsSide::Target
-            } else {
-                NetnsSide::Host
-            },
+            side: if name == ifname { NetnsSide::Target } else { NetnsSide::Host },
             name: name.clone(),
             mtu: *expected,
             before: *actual,
@@ -183,11 +174,7 @@ fn drift_to_repair_steps(
         }
         Drift::Shape(name, mismatch) => {
             let (root, expected) = &**mismatch;
-            vec![shaping::set_qdiscs_step(
-                name,
-                *expected,
-                root.netpipe_shaping(),
-            )]
+            vec![shaping::set_qdiscs_step(name, *expected, root.netpipe_shaping())]
         }
         // `plan_ip_config_steps` handles these.
         Drift::NoAddress(_)
@@ -253,10 +240,7 @@ fn plan_ip_config_steps(
     // Add the connected subnet routes first, because gateways are reached through them.
     let mut steps = Vec::new();
     for route in find_missing_connected_routes(record, netns_state) {
-        steps.push(Step::AddRoute(RouteWithIfName {
-            dev: ifname.clone(),
-            route,
-        }));
+        steps.push(Step::AddRoute(RouteWithIfName { dev: ifname.clone(), route }));
     }
     for step in steps_for_new_link {
         if !is_step_needed(&step, record, drift, netns_state) {
@@ -327,11 +311,6 @@ fn plan_deleting_changed_routes(
                 && old.destination == new.route.destination
                 && old.metric == new.route.metric
         })
-        .map(|old| {
-            Step::DelRoute(RouteWithIfName {
-                dev: ifname.clone(),
-                route: old.clone(),
-            })
-        })
+        .map(|old| Step::DelRoute(RouteWithIfName { dev: ifname.clone(), route: old.clone() }))
         .collect()
 }

@@ -68,13 +68,7 @@ impl NetAdminRepairMode {
         host_side: &HostSideState,
     ) -> Result<Vec<Drift>> {
         let find_all_drift = |netns_state: &NetnsSnapshot| {
-            Ok(find_attachment_drift(
-                ctx.boot_id()?,
-                record,
-                records,
-                host_side,
-                netns_state,
-            ))
+            Ok(find_attachment_drift(ctx.boot_id()?, record, records, host_side, netns_state))
         };
         if self == Self::Restore {
             return find_all_drift(&open_target.netns_state);
@@ -291,13 +285,8 @@ fn try_repair_once(
     check_can_restore_vlan_filtering(ctx, open_target, record, &drift)?;
     check_lost_addresses_free(ctx, open_target, record, &drift)?;
 
-    let mut steps = plan_repair_steps(
-        record,
-        records,
-        &drift,
-        &host_side,
-        &open_target.netns_state,
-    )?;
+    let mut steps =
+        plan_repair_steps(record, records, &drift, &host_side, &open_target.netns_state)?;
     port_vlans::keep_unrequested_vlans(
         &mut open_target.host_netlink,
         record,
@@ -356,10 +345,7 @@ fn check_can_restore_vlan_filtering(
     record: &AttachmentRecord,
     drift: &[Drift],
 ) -> Result<()> {
-    if !drift
-        .iter()
-        .any(|item| matches!(item, Drift::NoFiltering(_)))
-    {
+    if !drift.iter().any(|item| matches!(item, Drift::NoFiltering(_))) {
         return Ok(());
     }
 
@@ -411,9 +397,7 @@ fn apply_repair_steps(
     let mut displaced = displaced_config::collect_from_steps(record, steps);
     // Save only other links' routes for the detach to restore. A route of this link that the repair
     // replaces is drift, and must not come back.
-    displaced
-        .routes
-        .retain(|route| route.dev != record.owner.ifname);
+    displaced.routes.retain(|route| route.dev != record.owner.ifname);
 
     // Save the routes and sysctls that the steps replace before running the steps. After a crash in
     // between, a detach finds those settings still in place and leaves them alone.

@@ -67,13 +67,9 @@ fn choose_free_ifname(
     incoming_veths: Vec<AttachmentRecord>,
 ) -> IfName {
     let own_names = records.iter().map(|other| other.owner.ifname.clone());
-    let peer_names = incoming_veths
-        .into_iter()
-        .filter_map(|veth| Some(veth.peer?.ifname));
+    let peer_names = incoming_veths.into_iter().filter_map(|veth| Some(veth.peer?.ifname));
     let taken_names: Vec<IfName> = own_names.chain(peer_names).collect();
-    open_target
-        .netns_state
-        .first_free_ifname(open_target.resolved_target, &taken_names)
+    open_target.netns_state.first_free_ifname(open_target.resolved_target, &taken_names)
 }
 
 fn delete_link_from_host(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
@@ -89,10 +85,8 @@ fn can_rename_interface(record: &AttachmentRecord) -> bool {
     let ifname = &record.owner.ifname;
     let number = ifname.as_str().strip_prefix("eth");
     let is_numbered = number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
-    let is_used_in_sysctls = record
-        .sysctls
-        .iter()
-        .any(|setting| setting.belongs_to_interface(ifname));
+    let is_used_in_sysctls =
+        record.sysctls.iter().any(|setting| setting.belongs_to_interface(ifname));
     let renamable_kinds = [LinkKind::Bridge, LinkKind::Macvlan, LinkKind::Ipvlan];
     // `named` is `None` in an adopted record, whose name the user may have chosen.
     let is_chosen_by_netpipe = record.named == Some(false);

@@ -41,13 +41,10 @@ fn copy_vlans_of_linux_port(
     let (Some(bridge), Some(old_port)) = (&side.bridge, &side.link) else {
         return Ok(());
     };
-    let new_port = steps
-        .iter()
-        .enumerate()
-        .find_map(|(index, step)| match step {
-            Step::AddVeth(pair) => Some((index, pair.host_ifname.clone())),
-            _ => None,
-        });
+    let new_port = steps.iter().enumerate().find_map(|(index, step)| match step {
+        Step::AddVeth(pair) => Some((index, pair.host_ifname.clone())),
+        _ => None,
+    });
     let Some((index, port)) = new_port else {
         return Ok(());
     };
@@ -65,12 +62,7 @@ fn copy_vlans_of_linux_port(
 
     let before = PortVlans::from_default_pvid(bridge.default_pvid);
     if desired != before && (is_still_port || desired != PortVlans::default()) {
-        let step = VlanStep::SetPortVlans {
-            port,
-            is_bridge_itself: false,
-            desired,
-            before,
-        };
+        let step = VlanStep::SetPortVlans { port, is_bridge_itself: false, desired, before };
         steps.insert(index + 1, Step::Vlan(step));
     }
     Ok(())

@@ -30,21 +30,14 @@ fn remove_link_from_snapshot(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<IpAddr>> {
-    let index = find_link_ignoring_name(
-        record,
-        &mut open_target.host_netlink,
-        &open_target.netns_state,
-    )?
-    .map(|link| link.index);
+    let index =
+        find_link_ignoring_name(record, &mut open_target.host_netlink, &open_target.netns_state)?
+            .map(|link| link.index);
     let netns_state = &mut open_target.netns_state;
 
     let mut addresses = Vec::new();
     if let Some(index) = index {
-        addresses.extend(
-            netns_state
-                .addresses_on_link(index)
-                .map(|address| address.ip.ip()),
-        );
+        addresses.extend(netns_state.addresses_on_link(index).map(|address| address.ip.ip()));
         netns_state.remove_link_by_index(index);
     }
     // Any other link with the recorded name is dropped from the snapshot too, unless the container
@@ -144,25 +137,12 @@ pub(super) fn recreate_link(
         // A container asks for all its names again at each start.
         pending.withheld_names.clear();
     }
-    check_addresses_of_new_link(
-        ctx,
-        open_target,
-        record,
-        &pending,
-        &attach_point,
-        &old_link_ips,
-    )?;
+    check_addresses_of_new_link(ctx, open_target, record, &pending, &attach_point, &old_link_ips)?;
 
     let missing_rules = add_missing_accept_rules_to_pending(record, &attach_point, &mut pending)?;
     // Remove the remains of the veth peer first: one end of a broken pair is useless.
     steps.extend(start_peer_teardown(open_target, record)?);
-    steps.extend(plan_new_link(
-        open_target,
-        &pending,
-        records,
-        &attach_point,
-        &missing_rules,
-    )?);
+    steps.extend(plan_new_link(open_target, &pending, records, &attach_point, &missing_rules)?);
     let netlink = &mut open_target.host_netlink;
     super::port_vlans::keep_unrequested_vlans(netlink, record, host_side, &mut steps)?;
     host_vlans::insert_before_filtering(ctx, &mut steps)?;
@@ -170,15 +150,7 @@ pub(super) fn recreate_link(
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, is_same_netns, &steps);
 
-    commit_new_link(
-        ctx,
-        open_target,
-        record,
-        &pending,
-        &steps,
-        bridge_lock,
-        is_same_netns,
-    )
+    commit_new_link(ctx, open_target, record, &pending, &steps, bridge_lock, is_same_netns)
 }
 
 /// `records` are all attachments of the target.
@@ -190,10 +162,7 @@ fn plan_new_link(
     rules: &[BridgeAcceptRule],
 ) -> Result<Vec<Step>> {
     let defaults = default_routes::list_not_displaced_by_other_attachment(pending, records);
-    let peer_end = open_target
-        .peer
-        .as_ref()
-        .map(OpenVethPeerTarget::as_peer_end);
+    let peer_end = open_target.peer.as_ref().map(OpenVethPeerTarget::as_peer_end);
     steps::plan_attachment(
         pending,
         &defaults,

@@ -57,11 +57,7 @@ pub fn query_and_lock_attachment(
             TargetState::Stopped | TargetState::Gone(_) => true,
         };
         if is_state_current && has_same_ends(&record, &expected) {
-            return Ok(Some(LockedAttachment {
-                record,
-                target_state,
-                locks,
-            }));
+            return Ok(Some(LockedAttachment { record, target_state, locks }));
         }
 
         ctx.interrupt.fail_if_interrupted()?;

@@ -129,10 +129,7 @@ impl ForwardingAttempt<'_> {
         let is_cut_off = self.uses_exit || (self.is_docker_cut_off && server.netns.is_some());
         if is_cut_off || self.forwarder.unresponsive.expire_and_check(server) {
             let already_expired = Instant::now();
-            return ServerWaits {
-                head_start: UNRESPONSIVE_SERVER_WAIT,
-                deadline: already_expired,
-            };
+            return ServerWaits { head_start: UNRESPONSIVE_SERVER_WAIT, deadline: already_expired };
         }
 
         let fifth_of_client_timeout = self.options.timeout / 5;
@@ -170,9 +167,7 @@ impl ForwardingAttempt<'_> {
     /// respond, or if the quota evicts the query.
     async fn query_server(&self, server: UpstreamServer<'_>) -> Option<UpstreamResponse> {
         let permit = self.forwarder.sockets.acquire(self.quota_key).await;
-        let response = permit
-            .run_until_evicted(server.query(&self.query, &self.options))
-            .await??;
+        let response = permit.run_until_evicted(server.query(&self.query, &self.options)).await??;
         self.forwarder.unresponsive.unmark(server);
         Some(response)
     }
@@ -191,10 +186,8 @@ impl ForwardingAttempt<'_> {
             return response;
         }
 
-        let server = UpstreamServer {
-            address: SocketAddr::new(bridge_address, DNS_PORT),
-            netns: None,
-        };
+        let server =
+            UpstreamServer { address: SocketAddr::new(bridge_address, DNS_PORT), netns: None };
         // Wait just briefly if there is already a definitive "no such name" to send, and longer if
         // there is nothing usable.
         let wait = if is_definitive_response(response.as_ref()) {
@@ -202,10 +195,7 @@ impl ForwardingAttempt<'_> {
         } else {
             MAX_DELAY_BEFORE_NEXT_SERVER
         };
-        let colocated_response = timeout(wait, self.query_server(server))
-            .await
-            .ok()
-            .flatten();
+        let colocated_response = timeout(wait, self.query_server(server)).await.ok().flatten();
 
         // A found name wins even over a definitive "no such name", which `choose_better_response`
         // would keep.
@@ -235,9 +225,5 @@ fn choose_better_response(
     later: Option<UpstreamResponse>,
 ) -> Option<UpstreamResponse> {
     let is_later_better = quality_of(later.as_ref()) > quality_of(earlier.as_ref());
-    if is_later_better && !is_definitive_response(earlier.as_ref()) {
-        later
-    } else {
-        earlier
-    }
+    if is_later_better && !is_definitive_response(earlier.as_ref()) { later } else { earlier }
 }

@@ -67,10 +67,7 @@ fn lock_first_address(
     let mut locks = ctx.probes.address_locks.borrow_mut();
     let locks = locks.as_mut()?;
     let key = |ip: IpAddr| (segment.id(), ip);
-    if let Some(address) = free
-        .iter()
-        .find(|address| locks.contains_key(&key(address.ip())))
-    {
+    if let Some(address) = free.iter().find(|address| locks.contains_key(&key(address.ip()))) {
         return Some(*address);
     }
 

@@ -119,9 +119,7 @@ fn run_side_by_side<'a>(
         results.collect()
     });
 
-    let sockets = prepared
-        .iter_mut()
-        .map(|(probe, _)| &mut probe.used_sockets);
+    let sockets = prepared.iter_mut().map(|(probe, _)| &mut probe.used_sockets);
     process::close_sockets_in_background(sockets.flat_map(std::mem::take).collect());
     let mut finished = Vec::new();
     for ((probe, _), result) in prepared.into_iter().zip(results) {
@@ -240,9 +238,7 @@ impl<'a> SegmentProbe<'a> {
                 arp_probe::probe_addresses_for(timeout, *source, ips, interrupt)?
             }
             ProbeSender::Vlan(outlets) => {
-                let egresses = outlets
-                    .iter()
-                    .map(|outlet| outlet.as_probe_egress(self.segment));
+                let egresses = outlets.iter().map(|outlet| outlet.as_probe_egress(self.segment));
                 let egresses = Vec::from_iter(egresses);
                 arp_probe::probe_addresses_in_vlan(timeout, &egresses, ips, interrupt)?
             }

@@ -51,10 +51,7 @@ impl AddedVlans {
         {
             return Ok(note);
         }
-        Ok(Self {
-            needed_by_host: note.needed_by_host,
-            ..empty
-        })
+        Ok(Self { needed_by_host: note.needed_by_host, ..empty })
     }
 
     /// Leaves out the VLANs that the user has since asked for with `vlan add`.
@@ -121,13 +118,7 @@ pub(super) fn note_additions(ctx: &Context, bridge: &Link, steps: &[Step]) -> Re
         note.needed_by_host = VlanSet::default();
     }
     for step in steps {
-        if let Step::Vlan(VlanStep::SetPortVlans {
-            port,
-            desired,
-            before,
-            ..
-        }) = step
-        {
+        if let Step::Vlan(VlanStep::SetPortVlans { port, desired, before, .. }) = step {
             let added = desired.all_vlans().without(&before.all_vlans());
             let noted = note.by_port.entry(port.to_string()).or_default();
             noted.insert_all(&added);
@@ -147,9 +138,8 @@ pub(super) fn note_additions(ctx: &Context, bridge: &Link, steps: &[Step]) -> Re
 
 /// Returns whether an attachment's `--vlan-filtering` is why the bridge filters.
 pub(crate) fn is_filtering_for_attachments(ctx: &Context, bridge: &IfName) -> Result<bool> {
-    let attachments = ctx
-        .registry()?
-        .find_attachments_on_link(bridge, |record| record.enabled_vlan_filtering)?;
+    let attachments =
+        ctx.registry()?.find_attachments_on_link(bridge, |record| record.enabled_vlan_filtering)?;
     Ok(!attachments.is_empty())
 }
 

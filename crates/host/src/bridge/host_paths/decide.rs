@@ -44,9 +44,7 @@ impl HostNetwork {
         let mut dependencies = Vec::new();
         for (position, address) in self.addresses.iter().enumerate() {
             dependencies.extend(
-                address
-                    .as_ref()
-                    .and_then(|address| self.find_dependency(position, address)),
+                address.as_ref().and_then(|address| self.find_dependency(position, address)),
             );
         }
 
@@ -122,8 +120,7 @@ impl HostNetwork {
     }
 
     fn ends_at_guest(&self, path: &FramePath) -> bool {
-        self.exit_of(path)
-            .is_some_and(|exit| exit.role == InterfaceRole::Guest)
+        self.exit_of(path).is_some_and(|exit| exit.role == InterfaceRole::Guest)
     }
 
     /// Orders exits by how likely the host relies on them, the likeliest first. A tunnel is no substitute for a
@@ -169,9 +166,7 @@ impl HostNetwork {
 
     fn is_own_tunnel_removed(&self, path: &FramePath, after: &Self) -> bool {
         self.exit_of(path).is_some_and(|exit| {
-            let has_left = after
-                .exit_of(path)
-                .is_none_or(|later| later.master != exit.master);
+            let has_left = after.exit_of(path).is_none_or(|later| later.master != exit.master);
             exit.role == InterfaceRole::Tunnel && exit.is_created_by_netpipe && has_left
         })
     }
@@ -182,12 +177,7 @@ impl HostNetwork {
     /// Nothing undoes that, so it is the last resort for a NIC's MAC, on which leases and switches' filters depend.
     /// netpipe's own ports have high MACs and need none, and a MAC that the bridge has from one of them is not kept.
     fn plan_mac_pinning(&self, step: &Step, dependencies: &[Dependency<'_>]) -> Option<Step> {
-        let Step::SetMaster {
-            name,
-            master,
-            before,
-        } = step
-        else {
+        let Step::SetMaster { name, master, before } = step else {
             return None;
         };
         let bridge_name = master.as_ref().or(before.as_ref())?;
@@ -205,11 +195,7 @@ impl HostNetwork {
         let mut paths = dependencies.iter().flat_map(|dependency| &dependency.paths);
         let carries_host = paths.any(|path| path.passes(bridge_name.as_str()));
         (may_follow_ports && changes_lowest && carries_host).then(|| {
-            Step::Lan(HostIpConfigStep::SetMac {
-                name: bridge_name.clone(),
-                mac,
-                before: mac,
-            })
+            Step::Lan(HostIpConfigStep::SetMac { name: bridge_name.clone(), mac, before: mac })
         })
     }
 
@@ -217,11 +203,7 @@ impl HostNetwork {
     /// (`vlan_dev_inherit_address` in net/8021q/vlan_dev.c).
     fn plan_announcements(&self, step: &Step, dependencies: &[Dependency<'_>]) -> Vec<Step> {
         let (Step::Lan(HostIpConfigStep::SetMac { name, mac, .. })
-        | Step::Ovs(OvsStep::SetBridge {
-            name,
-            setting: OvsBridgeSetting::Mac(mac),
-            ..
-        })) = step
+        | Step::Ovs(OvsStep::SetBridge { name, setting: OvsBridgeSetting::Mac(mac), .. })) = step
         else {
             return Vec::new();
         };

@@ -58,9 +58,8 @@ pub(crate) fn check_filtering_repair(
     match guard_with_returning_ports(ctx, network, bridge, &steps) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             suspend_vlan_ports(ctx, netlink, bridge)?;
-            Err(error.with_hint(format!(
-                "until then, the ports in the VLANs of `{bridge}` stay down"
-            )))
+            Err(error
+                .with_hint(format!("until then, the ports in the VLANs of `{bridge}` stay down")))
         }
         result => result.map(drop),
     }
@@ -94,9 +93,8 @@ pub(super) fn guard_with_returning_ports(
     bridge: &IfName,
     steps: &[Step],
 ) -> Result<Vec<Step>> {
-    for (number, vlans) in host_vlans::list_recorded_port_vlans(ctx, bridge)?
-        .into_iter()
-        .enumerate()
+    for (number, vlans) in
+        host_vlans::list_recorded_port_vlans(ctx, bridge)?.into_iter().enumerate()
     {
         let port = HostInterface {
             role: InterfaceRole::Guest,
@@ -106,10 +104,7 @@ pub(super) fn guard_with_returning_ports(
             ..HostInterface::default()
         };
         // No link's name has a space.
-        network
-            .interfaces
-            .0
-            .insert(format!("returning port {number}"), port);
+        network.interfaces.0.insert(format!("returning port {number}"), port);
     }
 
     loop {
@@ -163,10 +158,7 @@ impl HostNetwork {
         bridge: &'a str,
         default_vlans: &PortVlans,
     ) -> Vec<&'a String> {
-        let own_vlans = self
-            .interfaces
-            .get(bridge)
-            .and_then(|bridge| bridge.vlans.as_ref());
+        let own_vlans = self.interfaces.get(bridge).and_then(|bridge| bridge.vlans.as_ref());
         let host_vlans = own_vlans.map_or_default(PortVlans::all_vlans);
 
         let mut needed = BTreeSet::new();
@@ -175,12 +167,7 @@ impl HostNetwork {
                 needed.insert(port);
             }
         }
-        needed.extend(
-            self.addresses
-                .iter()
-                .flatten()
-                .flat_map(|address| &address.gateway_ports),
-        );
+        needed.extend(self.addresses.iter().flatten().flat_map(|address| &address.gateway_ports));
 
         let mut names = Vec::new();
         for (name, port) in self.interfaces.ports_of(bridge) {
@@ -216,11 +203,7 @@ pub(crate) fn list_uplinked_host_vlans(
                 && let Some(exit) = interfaces.get(&path.exit.link)
                 && exit.role != InterfaceRole::Guest
             {
-                let vlans = if exit.is_created_by_netpipe {
-                    &mut tunnelled
-                } else {
-                    &mut uplinked
-                };
+                let vlans = if exit.is_created_by_netpipe { &mut tunnelled } else { &mut uplinked };
                 vlans.insert(*vlan);
             }
         }

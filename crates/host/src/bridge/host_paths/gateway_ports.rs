@@ -36,19 +36,14 @@ pub(super) fn are_gateways_silent(
     if address.ip.is_ipv4() {
         return probe_ipv4_gateways(link, &address.gateways, interrupt) == Some(false);
     }
-    let Some(mac) = link
-        .mac
-        .filter(|_| address.kind.is_address() && !address.gateways.is_empty())
+    let Some(mac) = link.mac.filter(|_| address.kind.is_address() && !address.gateways.is_empty())
     else {
         return false;
     };
 
     let source = address.ip.ip();
     let queries = Vec::from_iter(
-        address
-            .gateways
-            .iter()
-            .map(|&neighbour| NeighbourQuery { neighbour, source }),
+        address.gateways.iter().map(|&neighbour| NeighbourQuery { neighbour, source }),
     );
     let interface = ProbeSourceInterface::new(link.index, mac);
     let deadline = Instant::now() + NDP_TIMEOUT;
@@ -61,11 +56,7 @@ pub(super) fn are_gateways_silent(
 }
 
 fn probe_ipv4_gateways(link: &Link, gateways: &[IpAddr], interrupt: &Interrupt) -> Option<bool> {
-    let outlet = ProbeLinkAndVlanTag {
-        link,
-        tag: None,
-        protocol: link.vlan_protocol,
-    };
+    let outlet = ProbeLinkAndVlanTag { link, tag: None, protocol: link.vlan_protocol };
     probe_for_arp_reply(&build_arp_probes(outlet, gateways), None, interrupt)
 }
 
@@ -112,17 +103,11 @@ impl GatewayPortReader<'_> {
         }
 
         let is_tunnel = |name: &&String| {
-            self.interfaces
-                .get(name)
-                .is_some_and(|exit| exit.role == InterfaceRole::Tunnel)
+            self.interfaces.get(name).is_some_and(|exit| exit.role == InterfaceRole::Tunnel)
         };
         let exits = paths.iter().map(|path| &path.exit.link);
-        let tunnels = Vec::from_iter(
-            exits
-                .filter(is_tunnel)
-                .filter(|_| answers_through_ovs)
-                .cloned(),
-        );
+        let tunnels =
+            Vec::from_iter(exits.filter(is_tunnel).filter(|_| answers_through_ovs).cloned());
         let answering = self.probe_ports(&gateways, &paths, !tunnels.is_empty());
         Ok(match answering.len() {
             // Open vSwitch learns late from the frames of a cached flow.
@@ -152,11 +137,8 @@ impl GatewayPortReader<'_> {
         let mut port_indices = BTreeSet::new();
         for bridge in host_links.iter().filter(is_bridge_below) {
             let learned = self.read_learned_ports(bridge)?.iter();
-            port_indices.extend(
-                learned
-                    .filter(|(mac, _)| macs.contains(mac))
-                    .map(|(_, port)| *port),
-            );
+            port_indices
+                .extend(learned.filter(|(mac, _)| macs.contains(mac)).map(|(_, port)| *port));
         }
 
         let is_found = |link: &&Link| port_indices.contains(&link.index);
@@ -164,10 +146,7 @@ impl GatewayPortReader<'_> {
         let mut names = Vec::from_iter(ports.map(|port| port.name.clone()));
         for (db, bridge) in self.list_ovs_bridges_on(paths) {
             let learned = ovsdb::list_learned_macs(db, bridge, &Interrupt::default());
-            let of_gateways = learned
-                .into_iter()
-                .flatten()
-                .filter(|(mac, _)| macs.contains(mac));
+            let of_gateways = learned.into_iter().flatten().filter(|(mac, _)| macs.contains(mac));
             names.extend(of_gateways.map(|(_, port)| port));
         }
         Ok(names)
@@ -177,10 +156,7 @@ impl GatewayPortReader<'_> {
         &self,
         paths: &[FramePath],
     ) -> impl Iterator<Item = (&OvsdbRemote, &OvsBridgeRow)> {
-        let bridges = self
-            .ovs
-            .iter()
-            .flat_map(|ovs| ovs.rows.iter().map(|row| (&ovs.db, row)));
+        let bridges = self.ovs.iter().flat_map(|ovs| ovs.rows.iter().map(|row| (&ovs.db, row)));
         bridges.filter(|(_, bridge)| paths.iter().any(|path| path.passes(&bridge.name)))
     }
 
@@ -229,10 +205,7 @@ impl GatewayPortReader<'_> {
         thread::scope(|scope| {
             let spawn = |outlet| scope.spawn(move || probe_port(outlet));
             let probes = Vec::from_iter(outlets.into_values().map(spawn));
-            probes
-                .into_iter()
-                .filter_map(|probe| probe.join().ok()?)
-                .collect()
+            probes.into_iter().filter_map(|probe| probe.join().ok()?).collect()
         })
     }
 

@@ -40,9 +40,7 @@ pub fn insert_before_filtering(ctx: &Context, steps: &mut Vec<Step>) -> Result<(
 fn find_start_of_filtering(steps: &[Step]) -> Option<(usize, &IfName)> {
     let mut steps = steps.iter().enumerate();
     steps.find_map(|(position, step)| match step {
-        Step::Vlan(VlanStep::SetFiltering {
-            bridge, on: true, ..
-        }) => Some((position, bridge)),
+        Step::Vlan(VlanStep::SetFiltering { bridge, on: true, .. }) => Some((position, bridge)),
         _ => None,
     })
 }
@@ -62,9 +60,7 @@ pub fn describe_ports_losing_tags(ctx: &Context, steps: &[Step]) -> Result<Optio
     let interfaces = read::read_interfaces(netlink, &host_links)?;
     let ports = interfaces.ports_of(bridge.as_str());
     let ports = Vec::from_iter(ports.filter(|(_, port)| !port.is_created_by_netpipe));
-    let guest = ports
-        .iter()
-        .find(|(_, port)| port.role == InterfaceRole::Guest);
+    let guest = ports.iter().find(|(_, port)| port.role == InterfaceRole::Guest);
     // The tags of a lone uplink are for the host, which keeps them.
     let Some((example, _)) = guest.or(ports.get(1)) else {
         return Ok(None);
@@ -119,10 +115,7 @@ impl HostNetwork {
             after.join_untagged_vlan(name.as_str());
         }
         for interface in self.interfaces.0.values() {
-            if let InterfaceRole::Vlan {
-                lower,
-                tag: (vlan, protocol),
-            } = &interface.role
+            if let InterfaceRole::Vlan { lower, tag: (vlan, protocol) } = &interface.role
                 && lower == name.as_str()
                 && *protocol == forwarding.protocol
                 && !(bridge.is_created_by_netpipe
@@ -141,9 +134,7 @@ impl HostInterfaces {
         let is_uplink =
             |port: &HostInterface| port.role != InterfaceRole::Guest && !port.is_created_by_netpipe;
         let uplinks = self.ports_of(bridge).filter(|(_, port)| is_uplink(port));
-        uplinks
-            .map(|(name, port)| (name.clone(), port.vlans.clone().unwrap_or_default()))
-            .collect()
+        uplinks.map(|(name, port)| (name.clone(), port.vlans.clone().unwrap_or_default())).collect()
     }
 
     fn vlans_mut(&mut self, link: &str) -> Option<&mut PortVlans> {
@@ -152,10 +143,7 @@ impl HostInterfaces {
 
     /// Puts a bridge that has no PVID into the VLAN of its uplink's untagged frames.
     fn join_untagged_vlan(&mut self, bridge: &str) {
-        let native = self
-            .list_uplinks(bridge)
-            .iter()
-            .find_map(|(_, vlans)| vlans.pvid);
+        let native = self.list_uplinks(bridge).iter().find_map(|(_, vlans)| vlans.pvid);
         let vlan = native.unwrap_or(VlanId::DEFAULT);
         if let Some(vlans) = self.vlans_mut(bridge)
             && vlans.pvid.is_none()
@@ -169,10 +157,8 @@ impl HostInterfaces {
     /// Adds a VLAN that the bridge lacks to it and, unless one has it, to the uplinks of its untagged frames. Waits
     /// while there is no such uplink.
     fn join_tagged_vlan(&mut self, bridge: &str, vlan: VlanId) {
-        let bridge_vlans = self
-            .get(bridge)
-            .and_then(|bridge| bridge.vlans.clone())
-            .unwrap_or_default();
+        let bridge_vlans =
+            self.get(bridge).and_then(|bridge| bridge.vlans.clone()).unwrap_or_default();
         let mut uplinks = self.list_uplinks(bridge);
         let is_carried = uplinks.iter().any(|(_, vlans)| vlans.contains(vlan));
         uplinks.retain(|(_, vlans)| !is_carried && vlans.pvid == bridge_vlans.pvid);
@@ -180,11 +166,7 @@ impl HostInterfaces {
             return;
         }
 
-        for member in uplinks
-            .iter()
-            .map(|(name, _)| name.as_str())
-            .chain([bridge])
-        {
+        for member in uplinks.iter().map(|(name, _)| name.as_str()).chain([bridge]) {
             if let Some(vlans) = self.vlans_mut(member) {
                 vlans.tagged.insert(vlan);
             }
@@ -202,11 +184,7 @@ impl HostInterfaces {
                 before,
             }))
         };
-        self.0
-            .iter()
-            .zip(after.0.values())
-            .filter_map(plan_change)
-            .collect()
+        self.0.iter().zip(after.0.values()).filter_map(plan_change).collect()
     }
 }
 
@@ -252,11 +230,7 @@ pub fn list_late_vlans(ctx: &Context) -> Result<Vec<LateHostVlan>> {
             && may_open_to_lan(ctx, bridge_link, vlan)?
         {
             let interface = link.name.clone();
-            late_vlans.push(LateHostVlan {
-                interface,
-                bridge,
-                vlan,
-            });
+            late_vlans.push(LateHostVlan { interface, bridge, vlan });
         }
     }
     Ok(late_vlans)

@@ -99,10 +99,7 @@ impl HostInterfaces {
     /// Lists the paths of the frames that the host itself sends and receives on `link`.
     pub fn list_paths(&self, link: &str) -> Vec<FramePath> {
         let mut paths = Vec::new();
-        let start = FrameHop {
-            link: link.into(),
-            tags: Vec::new(),
-        };
+        let start = FrameHop { link: link.into(), tags: Vec::new() };
         self.follow_frame(&[], start, &mut paths);
         paths
     }
@@ -116,10 +113,8 @@ impl HostInterfaces {
             return;
         }
 
-        let hop_to = |link: &str, tags: &[VlanTag]| FrameHop {
-            link: link.into(),
-            tags: tags.to_vec(),
-        };
+        let hop_to =
+            |link: &str, tags: &[VlanTag]| FrameHop { link: link.into(), tags: tags.to_vec() };
         let mut passed = [via, std::slice::from_ref(&hop)].concat();
         let next_hops = match &interface.role {
             InterfaceRole::Nic | InterfaceRole::Tunnel | InterfaceRole::Guest => {
@@ -174,10 +169,7 @@ impl HostInterfaces {
 
     /// Returns the VLAN interface for the outermost tag of a frame that arrives at `hop`.
     fn find_vlan_interface(&self, hop: &FrameHop) -> Option<&String> {
-        let role = InterfaceRole::Vlan {
-            tag: *hop.tags.first()?,
-            lower: hop.link.clone(),
-        };
+        let role = InterfaceRole::Vlan { tag: *hop.tags.first()?, lower: hop.link.clone() };
         let mut interfaces = self.0.iter();
         interfaces.find_map(|(name, interface)| (interface.role == role).then_some(name))
     }
@@ -195,10 +187,7 @@ impl HostInterfaces {
             if let Some(sent) = forwarding.forward_frame(entry_port, port, tags)
                 && forwarding.forward_frame(port, entry_port, &sent).as_deref() == Some(tags)
             {
-                hops.push(FrameHop {
-                    link: name.clone(),
-                    tags: sent,
-                });
+                hops.push(FrameHop { link: name.clone(), tags: sent });
             }
         }
         hops

@@ -85,18 +85,14 @@ pub fn guard_repair_steps(ctx: &Context, steps: Vec<Step>) -> Result<Vec<Step>> 
     for address in &mut network.addresses {
         address.take_if(|address| {
             let link = network.interfaces.get(&address.link);
-            matches!(
-                address.kind,
-                HostIpKind::Autoconfigured | HostIpKind::AdvertisedRoute
-            ) && (link.is_some_and(|link| link.role == InterfaceRole::Nic)
-                || joins_bridge(&address.link))
+            matches!(address.kind, HostIpKind::Autoconfigured | HostIpKind::AdvertisedRoute)
+                && (link.is_some_and(|link| link.role == InterfaceRole::Nic)
+                    || joins_bridge(&address.link))
         });
     }
 
     let filtering_bridge = steps.iter().find_map(|step| match step {
-        Step::Vlan(VlanStep::SetFiltering {
-            bridge, on: true, ..
-        }) => Some(bridge),
+        Step::Vlan(VlanStep::SetFiltering { bridge, on: true, .. }) => Some(bridge),
         _ => None,
     });
     match filtering_bridge {
@@ -169,7 +165,5 @@ fn is_first_of_subnet(address: &HostAddressOrRoute) -> bool {
 }
 
 fn guard_or_refuse(network: &HostNetwork, steps: Vec<Step>) -> Result<Vec<Step>> {
-    network
-        .guard_steps(steps)
-        .map_err(|cut_off| refusal::cut_off_error(network, &cut_off))
+    network.guard_steps(steps).map_err(|cut_off| refusal::cut_off_error(network, &cut_off))
 }

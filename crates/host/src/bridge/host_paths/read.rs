@@ -80,16 +80,8 @@ pub(super) fn read_with_records(ctx: &Context, steps: &[Step]) -> Result<HostNet
 
     let requested = RequestedIps::read(ctx)?;
     let network = HostNetwork {
-        ovs_remotes: ovs
-            .as_ref()
-            .map_or_default(|ovs| read_ovs_remotes(&ovs.rows)),
-        ..read_addresses(
-            netlink,
-            &host_links,
-            interfaces,
-            ovs.as_ref(),
-            Some(&requested),
-        )?
+        ovs_remotes: ovs.as_ref().map_or_default(|ovs| read_ovs_remotes(&ovs.rows)),
+        ..read_addresses(netlink, &host_links, interfaces, ovs.as_ref(), Some(&requested))?
     };
     Ok(HostNetwork {
         joining_vlans: read_joining_vlans(ctx, steps, &host_links)?,
@@ -105,12 +97,7 @@ fn read_joining_vlans(
 ) -> Result<BTreeMap<IfName, PortVlans>> {
     let mut vlans_by_port = BTreeMap::new();
     for step in steps {
-        let Step::SetMaster {
-            name,
-            master: Some(bridge),
-            ..
-        } = step
-        else {
+        let Step::SetMaster { name, master: Some(bridge), .. } = step else {
             continue;
         };
         let link = host_links.iter().find(|link| link.name == bridge.as_str());
@@ -119,10 +106,7 @@ fn read_joining_vlans(
 
         let key = keys::bridge_key(&ctx.host, bridge);
         let record = ctx.registry()?.get_record::<BridgeRecord>(&key)?;
-        if let Some(recorded) = record
-            .as_ref()
-            .and_then(|record| record.vlans_of_port(name))
-        {
+        if let Some(recorded) = record.as_ref().and_then(|record| record.vlans_of_port(name)) {
             vlans = recorded.edits.applied_to(vlans, default_pvid);
         }
         vlans_by_port.insert(name.clone(), vlans);
@@ -204,9 +188,7 @@ fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
     let peer = local_peer.and_then(|index| by_index.get(&index));
     let is_port = find_master(link, by_index).is_some();
     // The names that Docker, Podman, LXC and systemd-nspawn give.
-    let has_guest_name = ["veth", "vb-", "ve-"]
-        .iter()
-        .any(|start| link.name.starts_with(start));
+    let has_guest_name = ["veth", "vb-", "ve-"].iter().any(|start| link.name.starts_with(start));
 
     match (link.kind.as_deref().unwrap_or_default(), peer, link.vlan) {
         ("bridge" | "bond" | "team", ..) => InterfaceRole::Bridge(BridgeForwarding {
@@ -214,17 +196,12 @@ fn classify_link(link: &Link, by_index: &LinksByIndex<'_>) -> InterfaceRole {
             protocol: link.vlan_protocol,
             is_paused: false,
         }),
-        (_, Some(lower), Some(tag)) => InterfaceRole::Vlan {
-            lower: lower.name.clone(),
-            tag,
-        },
-        ("macvlan" | "ipvlan", Some(lower), _) => InterfaceRole::Subinterface {
-            lower: lower.name.clone(),
-        },
+        (_, Some(lower), Some(tag)) => InterfaceRole::Vlan { lower: lower.name.clone(), tag },
+        ("macvlan" | "ipvlan", Some(lower), _) => {
+            InterfaceRole::Subinterface { lower: lower.name.clone() }
+        }
         ("veth", Some(peer), _) if find_master(peer, by_index).is_some() => {
-            InterfaceRole::EntersBridge {
-                port: peer.name.clone(),
-            }
+            InterfaceRole::EntersBridge { port: peer.name.clone() }
         }
         // If the host is itself a container, its NIC is a veth too.
         ("veth", ..) if links::has_owner_mark(link) => InterfaceRole::Guest,
@@ -299,9 +276,8 @@ fn read_addresses(
     for link in host_links {
         let addresses = addresses_by_link.remove(&link.index).unwrap_or_default();
         let routes = routes_by_link.remove(&link.index).unwrap_or_default();
-        let is_own_link = interfaces
-            .get(&link.name)
-            .is_some_and(|interface| interface.is_created_by_netpipe);
+        let is_own_link =
+            interfaces.get(&link.name).is_some_and(|interface| interface.is_created_by_netpipe);
 
         for address in &addresses {
             let is_served = |route: &&RawRoute| is_source_of_route(address, &addresses, route);
@@ -345,11 +321,7 @@ fn read_addresses(
         }
     }
 
-    Ok(HostNetwork {
-        interfaces,
-        addresses: entries,
-        ..HostNetwork::default()
-    })
+    Ok(HostNetwork { interfaces, addresses: entries, ..HostNetwork::default() })
 }
 
 pub(super) fn list_default_gateways(netlink: &mut NetlinkSocket) -> Result<Vec<IpAddr>> {

@@ -13,21 +13,17 @@ pub(super) fn cut_off_error(network: &HostNetwork, cut_off: &HostCutOff) -> Erro
     let link = escape_and_truncate(&address.link);
     let ip = address.ip;
     let (what, removal) = match address.kind {
-        HostIpKind::Address | HostIpKind::Autoconfigured => (
-            format!("address {ip} on"),
-            command!("ip address del", ip, "dev", address.link),
-        ),
-        HostIpKind::Route | HostIpKind::AdvertisedRoute => (
-            format!("route to {ip} on"),
-            command!("ip route del", ip, "dev", address.link),
-        ),
+        HostIpKind::Address | HostIpKind::Autoconfigured => {
+            (format!("address {ip} on"), command!("ip address del", ip, "dev", address.link))
+        }
+        HostIpKind::Route | HostIpKind::AdvertisedRoute => {
+            (format!("route to {ip} on"), command!("ip route del", ip, "dev", address.link))
+        }
         HostIpKind::Awaited => ("interface".into(), command!("ip link del", address.link)),
     };
 
     let (cause, hint) = explain_step(network, cut_off);
-    let error = Error::conflict(format!(
-        "the host's {what} `{link}` would be cut off: {cause}"
-    ));
+    let error = Error::conflict(format!("the host's {what} `{link}` would be cut off: {cause}"));
     hint.into_iter()
         .fold(error, Error::with_hint)
         .with_hint(format!("if the host does not need it: {removal}"))
@@ -57,21 +53,16 @@ fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<
                 Vec::from_iter(step.to_shell_command().lines()).join(" && ")
             )),
         ),
-        Step::SetMaster {
-            name,
-            master: Some(bridge),
-            ..
-        } if is_own_address(name) => (
+        Step::SetMaster { name, master: Some(bridge), .. } if is_own_address(name) => (
             format!("the frames of a port go to its bridge, `{bridge}`"),
             Some(format!(
                 "move it to the bridge instead: {}",
                 command!("netpipe bridge port add", bridge, name, "--take-address")
             )),
         ),
-        Step::Ovs(OvsStep::AddPort { port, .. }) if is_own_address(&port.name) => (
-            format!("the frames of a port go to its bridge, `{}`", port.bridge),
-            None,
-        ),
+        Step::Ovs(OvsStep::AddPort { port, .. }) if is_own_address(&port.name) => {
+            (format!("the frames of a port go to its bridge, `{}`", port.bridge), None)
+        }
         Step::SetMaster { name, .. } | Step::Ovs(OvsStep::DelPort { name, .. }) => {
             (format!("its frames pass `{name}`"), None)
         }
@@ -93,15 +84,11 @@ fn explain_step(network: &HostNetwork, cut_off: &HostCutOff) -> (String, Option<
                 }),
             )
         }
-        Step::AddLink(_) => (
-            "a macvlan in mode `passthru` takes all frames".into(),
-            Some("omit --mode".into()),
-        ),
+        Step::AddLink(_) => {
+            ("a macvlan in mode `passthru` takes all frames".into(), Some("omit --mode".into()))
+        }
         Step::DelAddress { .. } => ("it would be removed".into(), None),
-        _ => (
-            "it needs a link that would be removed or changed".into(),
-            None,
-        ),
+        _ => ("it needs a link that would be removed or changed".into(), None),
     }
 }
 
@@ -132,10 +119,7 @@ fn explain_filtering(
 
     let vlan = tag.map_or(VlanId::DEFAULT, |tag| tag.0);
     members.retain(|member| {
-        let vlans = network
-            .interfaces
-            .get(member)
-            .and_then(|member| member.vlans.as_ref());
+        let vlans = network.interfaces.get(member).and_then(|member| member.vlans.as_ref());
         !vlans.is_some_and(|vlans| match tag {
             Some(_) => vlans.tagged.contains(vlan),
             None => vlans.pvid == Some(vlan) && vlans.untagged.contains(vlan),

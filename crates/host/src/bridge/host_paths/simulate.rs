@@ -108,11 +108,9 @@ fn find_new_ovs_remote(step: &Step) -> Option<(&IfName, IpAddr)> {
 
 fn find_passthru_parent(link: &NewTargetLink) -> Option<&IfName> {
     match &link.spec {
-        DummyOrSubinterfaceSpec::OnNic {
-            parent,
-            mode: NicSubinterfaceMode::Passthru,
-            ..
-        } => Some(parent),
+        DummyOrSubinterfaceSpec::OnNic { parent, mode: NicSubinterfaceMode::Passthru, .. } => {
+            Some(parent)
+        }
         _ => None,
     }
 }
@@ -122,9 +120,9 @@ impl HostNetwork {
     pub(super) fn find_dropped_peer(&self, step: &Step) -> Option<(IfName, IpAddr)> {
         match step {
             Step::Tunnel(TunnelStep::DelPeer { name, host }) => Some((name.clone(), *host)),
-            Step::Tunnel(TunnelStep::SetRemote {
-                name, kind, before, ..
-            }) if *kind != "vxlan" => Some((name.clone(), *before)),
+            Step::Tunnel(TunnelStep::SetRemote { name, kind, before, .. }) if *kind != "vxlan" => {
+                Some((name.clone(), *before))
+            }
             _ => {
                 let (name, remote) = find_new_ovs_remote(step)?;
                 let before = *self.ovs_remotes.get(name.as_str())?;
@@ -167,26 +165,13 @@ impl HostNetwork {
                 self.add_interface(name, role);
                 self.change(name, |bridge| bridge.vlans = Some(default_vlans()));
             }
-            Step::SetUp {
-                side: NetnsSide::Host,
-                name,
-            } => self.change(name, |link| link.is_up = true),
+            Step::SetUp { side: NetnsSide::Host, name } => {
+                self.change(name, |link| link.is_up = true)
+            }
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
-            Step::DelLink {
-                side: NetnsSide::Host,
-                name,
-                ..
-            } => self.delete_interface(name),
-            Step::AddAddress {
-                side: NetnsSide::Host,
-                dev,
-                ip,
-            } => self.add_address(dev, *ip),
-            Step::DelAddress {
-                side: NetnsSide::Host,
-                dev,
-                ip,
-            } => self.delete_address(dev, *ip),
+            Step::DelLink { side: NetnsSide::Host, name, .. } => self.delete_interface(name),
+            Step::AddAddress { side: NetnsSide::Host, dev, ip } => self.add_address(dev, *ip),
+            Step::DelAddress { side: NetnsSide::Host, dev, ip } => self.delete_address(dev, *ip),
             Step::Lan(HostIpConfigStep::SetAdmin { name, up }) => {
                 self.change(name, |link| link.is_up = *up);
             }
@@ -229,9 +214,9 @@ impl HostNetwork {
             VlanStep::SetFiltering { bridge, on, .. } => {
                 self.change_forwarding(bridge, |forwarding| forwarding.filters_vlans = *on);
             }
-            VlanStep::SetProtocol {
-                bridge, protocol, ..
-            } => self.change_forwarding(bridge, |forwarding| forwarding.protocol = *protocol),
+            VlanStep::SetProtocol { bridge, protocol, .. } => {
+                self.change_forwarding(bridge, |forwarding| forwarding.protocol = *protocol)
+            }
             VlanStep::SetPortVlans { port, desired, .. } => {
                 self.change(port, |port| port.vlans = Some(desired.clone()));
             }
@@ -254,17 +239,11 @@ impl HostNetwork {
 
     fn simulate_ovs_step(&mut self, step: &OvsStep) {
         match step {
-            OvsStep::DelBridge {
-                name,
-                only_unused: false,
-                ..
-            } => self.delete_interface(name),
+            OvsStep::DelBridge { name, only_unused: false, .. } => self.delete_interface(name),
             // Unlike those of a Linux bridge, ports that already forward start over as listening.
-            OvsStep::SetBridge {
-                name,
-                setting: OvsBridgeSetting::Stp(true),
-                ..
-            } => self.change_forwarding(name, |forwarding| forwarding.is_paused = true),
+            OvsStep::SetBridge { name, setting: OvsBridgeSetting::Stp(true), .. } => {
+                self.change_forwarding(name, |forwarding| forwarding.is_paused = true)
+            }
             OvsStep::AddPort { port, .. } => self.set_ovs_port(port),
             OvsStep::SetPort { port, .. } => self.set_ovs_port(port),
             OvsStep::DelPort { name, .. } => self.change(name, |port| port.master = None),

@@ -16,10 +16,7 @@ fn vlan(id: u16) -> VlanId {
 fn host_with_address_on(link: &str) -> HostNetwork {
     let mut host = HostNetwork::default();
     let bridge = InterfaceRole::Bridge(BridgeForwarding::default());
-    let upper = InterfaceRole::Vlan {
-        lower: "br0".into(),
-        tag: (vlan(20), VlanProtocol::Dot1q),
-    };
+    let upper = InterfaceRole::Vlan { lower: "br0".into(), tag: (vlan(20), VlanProtocol::Dot1q) };
     add(&mut host, "br0", bridge).mac = Some(Mac([4; 6]));
     add(&mut host, "br0.20", upper).mac = Some(Mac([4; 6]));
     add_port(&mut host, "eth0", InterfaceRole::Nic).mac = Some(Mac([4; 6]));
@@ -70,11 +67,7 @@ fn release(port: &str) -> Step {
 }
 
 fn delete_tunnel() -> Step {
-    Step::Tunnel(TunnelStep::Del {
-        name: name("wan"),
-        mark: None,
-        group: 0,
-    })
+    Step::Tunnel(TunnelStep::Del { name: name("wan"), mark: None, group: 0 })
 }
 
 /// Every way in which a port can be in the VLANs 1 and 20.
@@ -186,11 +179,7 @@ fn a_port_with_a_lower_mac_does_not_give_it_to_the_bridge() {
 fn bridges_in_a_ring_have_finitely_many_paths() {
     let mut host = host_with_address_on("br0");
     for (end, peer) in [("a", "b"), ("b", "a")] {
-        add_port(
-            &mut host,
-            end,
-            InterfaceRole::EntersBridge { port: peer.into() },
-        );
+        add_port(&mut host, end, InterfaceRole::EntersBridge { port: peer.into() });
     }
     assert!(!allows(&host, release("eth0")));
 }

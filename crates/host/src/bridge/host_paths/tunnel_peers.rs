@@ -58,9 +58,7 @@ pub(super) fn find_gateway_peers(
 pub(super) fn read_ovs_remotes(bridges: &[OvsBridgeRow]) -> BTreeMap<String, IpAddr> {
     let ports = bridges.iter().flat_map(|bridge| &bridge.ports);
     let interfaces = ports.flat_map(|port| &port.interfaces);
-    interfaces
-        .filter_map(|row| Some((row.name.clone(), parse_ovs_remote(&row.options)?)))
-        .collect()
+    interfaces.filter_map(|row| Some((row.name.clone(), parse_ovs_remote(&row.options)?))).collect()
 }
 
 /// Returns the `dropped` peers that have a gateway of `address`. If its place is unknown, only the last ones count.

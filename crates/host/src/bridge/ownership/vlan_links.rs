@@ -27,11 +27,7 @@ pub(super) struct VlanOnLink {
 impl VlanOnLink {
     pub(super) fn from_link(link: &Link, links_by_index: &HashMap<u32, &Link>) -> Option<Self> {
         let (id, protocol) = link.vlan.filter(|_| !link.peer_in_other_netns)?;
-        Some(Self {
-            lower: links_by_index.get(&link.peer?)?.name.clone(),
-            id,
-            protocol,
-        })
+        Some(Self { lower: links_by_index.get(&link.peer?)?.name.clone(), id, protocol })
     }
 
     fn from_outer_tag(record: &AttachmentRecord) -> Option<Self> {
@@ -79,14 +75,7 @@ fn list_vlans(nic: &ParentNic) -> impl Iterator<Item = (VlanOnLink, &NicVlan)> {
     let lower_names = iter::once(nic.link.name.clone()).chain(vlan_names);
     lower_names.zip(&nic.vlans).map(|(lower, vlan)| {
         let NicVlan { id, protocol, .. } = *vlan;
-        (
-            VlanOnLink {
-                lower,
-                id,
-                protocol,
-            },
-            vlan,
-        )
+        (VlanOnLink { lower, id, protocol }, vlan)
     })
 }
 
@@ -138,10 +127,7 @@ pub fn find_outer_vlan_name(ctx: &Context, record: &AttachmentRecord) -> Result<
 /// The store's index of links' users has only the inner VLAN link of a QinQ attachment.
 pub(super) fn list_outer_vlans(ctx: &Context) -> Result<Vec<VlanOnLink>> {
     let records = ctx.registry()?.attachments()?.records;
-    Ok(records
-        .iter()
-        .filter_map(VlanOnLink::from_outer_tag)
-        .collect())
+    Ok(records.iter().filter_map(VlanOnLink::from_outer_tag).collect())
 }
 
 pub(super) fn is_outer_link_in_use(ctx: &Context, name: &IfName) -> Result<bool> {

@@ -43,10 +43,7 @@ pub(super) struct GatewayCheck {
 impl GatewayCheck {
     /// Returns `None` if there is no gateway to check.
     fn new(queries: Vec<NeighbourQuery>, timeout_seconds: u32) -> Option<Self> {
-        (!queries.is_empty()).then_some(Self {
-            queries,
-            timeout_seconds,
-        })
+        (!queries.is_empty()).then_some(Self { queries, timeout_seconds })
     }
 }
 
@@ -147,11 +144,7 @@ pub(super) fn enslave_nic_and_write_record(
         plan_enslave_nic(&record, &snapshot, gateway_check),
     )?;
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
-    Ok(PortAddOutcome {
-        created: true,
-        moved: record.moved,
-        confirmed_gateways,
-    })
+    Ok(PortAddOutcome { created: true, moved: record.moved, confirmed_gateways })
 }
 
 /// Marks `record` as restoring the port that `previous` recorded in an earlier boot.
@@ -190,17 +183,11 @@ fn recover_and_reuse_existing(
     // If the user adds a topology's port again by hand, clear the owning topology, so that the port
     // becomes permanent.
     if record.topology.is_some() && ctx.origin.topology_name().is_none() {
-        let permanent = NicPortRecord {
-            topology: None,
-            ..record.clone()
-        };
+        let permanent = NicPortRecord { topology: None, ..record.clone() };
         ctx.registry()?.update_record(&record, &permanent)?;
     }
 
-    Ok(Some(PortAddOutcome {
-        moved: record.moved,
-        ..PortAddOutcome::default()
-    }))
+    Ok(Some(PortAddOutcome { moved: record.moved, ..PortAddOutcome::default() }))
 }
 
 fn check_existing_port_matches_request(
@@ -226,10 +213,8 @@ fn check_existing_port_matches_request(
     if is_installed_as_recorded(record, snapshot) {
         Ok(())
     } else {
-        Err(
-            Error::conflict("it is already a port, but differs from the record")
-                .with_hint("see `netpipe check`; `netpipe check --repair` restores it"),
-        )
+        Err(Error::conflict("it is already a port, but differs from the record")
+            .with_hint("see `netpipe check`; `netpipe check --repair` restores it"))
     }
 }
 
@@ -265,11 +250,7 @@ pub(super) fn plan_enslave_nic(
             .map(|address| address.ip.ip())
             .collect();
         // The bridge takes over the NIC's MAC, so that is the MAC to announce.
-        steps.extend(plan_address_announcement(
-            &record.bridge,
-            record.nic_mac,
-            addresses,
-        ));
+        steps.extend(plan_address_announcement(&record.bridge, record.nic_mac, addresses));
     }
     steps
 }
@@ -293,10 +274,7 @@ fn probe_gateways_before_move(
         return Ok(None);
     };
     if queries.is_empty() {
-        ctx.warn(format!(
-            "no route of `{}` has a gateway: nothing to confirm",
-            nic.name
-        ));
+        ctx.warn(format!("no route of `{}` has a gateway: nothing to confirm", nic.name));
         return Ok(None);
     }
 

@@ -40,11 +40,7 @@ fn announce_if_mac_differs(ctx: &Context, before: &Link) -> Result<()> {
         if (link.index == bridge.index || is_vlan_of_bridge) && link.up && link.mac == bridge.mac {
             let on_link = addresses.iter().filter(|other| other.link == link.index);
             let ips = on_link.map(|address| address.ip.ip()).collect();
-            steps.extend(plan_address_announcement(
-                &link.name.parse()?,
-                link.mac,
-                ips,
-            ));
+            steps.extend(plan_address_announcement(&link.name.parse()?, link.mac, ips));
         }
     }
     run_steps_or_roll_back(ctx, netlink, &steps)

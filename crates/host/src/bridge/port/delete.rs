@@ -103,11 +103,7 @@ fn guard_release_and_set_down(
 ) -> Result<Vec<Step>> {
     let mut steps = host_paths::guard_steps(ctx, steps)?;
     if !steps.is_empty() {
-        steps.extend(port_state::plan_ports_down(
-            ctx,
-            bridge,
-            std::slice::from_ref(nic),
-        )?);
+        steps.extend(port_state::plan_ports_down(ctx, bridge, std::slice::from_ref(nic))?);
     }
     Ok(steps)
 }
@@ -181,11 +177,7 @@ pub(super) fn plan_nic_restore(
     let remaining_bridge_ips: Vec<_> = snapshot
         .addresses_on_link(snapshot.bridge.as_ref())
         .into_iter()
-        .filter(|address| {
-            !nic_addresses
-                .clone()
-                .any(|nic_address| nic_address.is_same(address))
-        })
+        .filter(|address| !nic_addresses.clone().any(|nic_address| nic_address.is_same(address)))
         .map(|address| address.ip.ip())
         .collect();
     // The bridge gets its original MAC back, so neighbours must learn that MAC for the addresses
@@ -246,19 +238,13 @@ fn plan_unrecorded_port_removal(
         Error::not_found(format!("no such {kind} on this host: {name}")).with_hint("see `ip link`")
     };
 
-    let bridge_link = snapshot
-        .bridge
-        .as_ref()
-        .ok_or_else(|| not_found_error("bridge", bridge))?;
+    let bridge_link = snapshot.bridge.as_ref().ok_or_else(|| not_found_error("bridge", bridge))?;
     if !bridge_link.is_bridge() {
         return Err(Error::conflict(format!("`{bridge}` is not a bridge"))
             .with_hint("the bridge comes first, then the interface"));
     }
 
-    let nic_link = snapshot
-        .nic
-        .as_ref()
-        .ok_or_else(|| not_found_error("link", nic))?;
+    let nic_link = snapshot.nic.as_ref().ok_or_else(|| not_found_error("link", nic))?;
     let Some(master) = nic_link.master else {
         return Ok(Vec::new());
     };

@@ -45,22 +45,14 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     };
 
     let NicPortRecord { bridge, nic, .. } = record;
-    let addresses = moved
-        .addresses
-        .iter()
-        .take(MAX_CHECKED_ADDRESSES)
-        .map(|address| address.ip);
+    let addresses = moved.addresses.iter().take(MAX_CHECKED_ADDRESSES).map(|address| address.ip);
     let search_result =
         find_flow_blocked_on_one_link_only(nic.as_str(), bridge.as_str(), addresses);
     let Ok(Some((blocker, unblocked_link))) = search_result else {
         return Ok(());
     };
 
-    let effect = if unblocked_link == bridge.as_str() {
-        "more open"
-    } else {
-        "cut off"
-    };
+    let effect = if unblocked_link == bridge.as_str() { "more open" } else { "cut off" };
     Err(Error::conflict(format!(
         "the host would be {effect}: {}, but not on `{unblocked_link}`",
         blocker.detail
@@ -68,12 +60,7 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     .with_hint(format!(
         "give `{bridge}` the same firewall rules as `{nic}`, or the same firewalld zone; or \
          continue anyway: {}",
-        command!(
-            "netpipe bridge port add",
-            bridge,
-            nic,
-            "--take-address --no-firewall"
-        )
+        command!("netpipe bridge port add", bridge, nic, "--take-address --no-firewall")
     )))
 }
 
@@ -93,12 +80,10 @@ fn find_flow_blocked_on_one_link_only<'l>(
         let nic_flows = build_sample_flows(nic, address, &sockets);
         let bridge_flows = build_sample_flows(bridge, address, &sockets);
         for (nic_flow, bridge_flow) in nic_flows.iter().zip(&bridge_flows) {
-            let nic_blocker = simulator
-                .find_blockers(nic_flow, BridgeNfCallFlags::default())?
-                .pop();
-            let bridge_blocker = simulator
-                .find_blockers(bridge_flow, BridgeNfCallFlags::default())?
-                .pop();
+            let nic_blocker =
+                simulator.find_blockers(nic_flow, BridgeNfCallFlags::default())?.pop();
+            let bridge_blocker =
+                simulator.find_blockers(bridge_flow, BridgeNfCallFlags::default())?.pop();
             match (nic_blocker, bridge_blocker) {
                 (Some(blocker), None) => return Ok(Some((blocker, bridge))),
                 (None, Some(blocker)) => return Ok(Some((blocker, nic))),
@@ -116,15 +101,11 @@ fn build_sample_flows(link: &str, address: IpNetwork, sockets: &HostSockets) -> 
     // As a sample neighbour, take the subnet's first address after the network address that is not
     // the host's own.
     let neighbour = address.iter().skip(1).find(|candidate| *candidate != ip);
-    let remote_ips = neighbour
-        .into_iter()
-        .chain([sample_external_address(ip.is_ipv6())]);
+    let remote_ips = neighbour.into_iter().chain([sample_external_address(ip.is_ipv6())]);
 
     let mut flows = Vec::new();
     for remote_ip in remote_ips.chain(sockets.connected_client_ips(ip)) {
-        for service in sockets
-            .listening_services(ip)
-            .chain([FlowProtocol::Ping, FlowProtocol::Any])
+        for service in sockets.listening_services(ip).chain([FlowProtocol::Ping, FlowProtocol::Any])
         {
             let name = match service {
                 FlowProtocol::Tcp(port) => format!("TCP port {port}"),
@@ -139,11 +120,7 @@ fn build_sample_flows(link: &str, address: IpNetwork, sockets: &HostSockets) -> 
             flows.push(flow.clone());
             // For pings and for traffic in general, also try the direction from the host outwards.
             if matches!(service, FlowProtocol::Ping | FlowProtocol::Any) {
-                flows.push(build_reverse_flow(
-                    flow,
-                    describe(ip, remote_ip),
-                    FilterHook::Output,
-                ));
+                flows.push(build_reverse_flow(flow, describe(ip, remote_ip), FilterHook::Output));
             }
         }
     }
@@ -168,12 +145,8 @@ impl HostSockets {
     }
 
     fn listening_services(&self, host_ip: IpAddr) -> impl Iterator<Item = FlowProtocol> {
-        let tcp = find_listening_ports(&self.tcp, host_ip)
-            .into_iter()
-            .map(FlowProtocol::Tcp);
-        let udp = find_listening_ports(&self.udp, host_ip)
-            .into_iter()
-            .map(FlowProtocol::Udp);
+        let tcp = find_listening_ports(&self.tcp, host_ip).into_iter().map(FlowProtocol::Tcp);
+        let udp = find_listening_ports(&self.udp, host_ip).into_iter().map(FlowProtocol::Udp);
         tcp.chain(udp).take(MAX_CHECKED_LISTENERS)
     }
 
@@ -189,10 +162,7 @@ impl HostSockets {
             })
             .map(|(_, remote)| remote.ip())
             .collect();
-        client_ips
-            .into_iter()
-            .filter(move |ip| *ip != host_ip)
-            .take(MAX_CHECKED_CLIENTS)
+        client_ips.into_iter().filter(move |ip| *ip != host_ip).take(MAX_CHECKED_CLIENTS)
     }
 }
 
@@ -230,8 +200,5 @@ fn parse_endpoint(field: &str) -> Option<SocketAddr> {
 /// Parses the local and remote endpoint from a line of /proc/net/tcp (proc_net(5)).
 fn parse_proc_socket_line(line: &str) -> Option<(SocketAddr, SocketAddr)> {
     let mut fields = line.split_whitespace().skip(1);
-    Some((
-        parse_endpoint(fields.next()?)?,
-        parse_endpoint(fields.next()?)?,
-    ))
+    Some((parse_endpoint(fields.next()?)?, parse_endpoint(fields.next()?)?))
 }

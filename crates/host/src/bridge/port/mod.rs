@@ -89,11 +89,7 @@ fn plan_address_announcement(
 ) -> Option<Step> {
     let dev = dev.clone();
     let mac = mac?;
-    let step = HostIpConfigStep::Announce {
-        dev,
-        mac,
-        addresses,
-    };
+    let step = HostIpConfigStep::Announce { dev, mac, addresses };
     Some(Step::Lan(step))
 }
 
@@ -106,10 +102,7 @@ pub fn resolve_bridge_and_nic_names(
 ) -> Result<(IfName, IfName)> {
     match find_record(ctx, bridge, nic)? {
         Some(record) => Ok((record.bridge, record.nic)),
-        None => Ok((
-            ctx.canonical_link_name(bridge)?,
-            ctx.canonical_link_name(nic)?,
-        )),
+        None => Ok((ctx.canonical_link_name(bridge)?, ctx.canonical_link_name(nic)?)),
     }
 }
 
@@ -120,9 +113,7 @@ pub fn build_network_manager_advice(
     record: &NicPortRecord,
 ) -> Result<Option<NetworkManagerAdvice>> {
     let snapshot = preconditions::read_links_of_record(ctx, record)?;
-    Ok(network_managers::build_manager_reconfig_advice(
-        record, &snapshot,
-    ))
+    Ok(network_managers::build_manager_reconfig_advice(record, &snapshot))
 }
 
 /// Returns advice on stopping the host's network manager from configuring a bridge port that has no
@@ -141,9 +132,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalReco
     let mut records = list_nic_port_records_of_bridge(ctx, name)?;
     let mut ports = Vec::new();
     for link in bridge.ports {
-        let record_index = records
-            .iter()
-            .position(|record| record.nic.as_str() == link.name);
+        let record_index = records.iter().position(|record| record.nic.as_str() == link.name);
         let record = record_index.map(|index| records.swap_remove(index));
         ports.push(PortLinkWithOptionalRecord { link, record });
     }
@@ -151,8 +140,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalReco
 }
 
 pub fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<NicPortRecord>> {
-    ctx.registry()?
-        .get_record(&keys::bridge_port_key(&ctx.host, bridge, nic))
+    ctx.registry()?.get_record(&keys::bridge_port_key(&ctx.host, bridge, nic))
 }
 
 /// Fails if the bridge holds a NIC's addresses, which would be lost if the bridge were removed.
@@ -160,13 +148,12 @@ pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> 
     let records = list_nic_port_records_of_bridge(ctx, bridge)?;
     match records.iter().find(|record| record.moved.is_some()) {
         None => Ok(()),
-        Some(NicPortRecord { nic, .. }) => Err(Error::conflict(format!(
-            "it has the addresses of `{nic}`"
-        ))
-        .with_hint(format!(
-            "return them first: {}",
-            command!("netpipe bridge port del", bridge, nic)
-        ))),
+        Some(NicPortRecord { nic, .. }) => {
+            Err(Error::conflict(format!("it has the addresses of `{nic}`")).with_hint(format!(
+                "return them first: {}",
+                command!("netpipe bridge port del", bridge, nic)
+            )))
+        }
     }
 }
 

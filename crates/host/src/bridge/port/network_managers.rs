@@ -55,11 +55,9 @@ fn find_manager_to_wait_for(snapshot: &BridgeAndNicSnapshot) -> Option<&'static 
 }
 
 pub(super) fn waiting_for_manager_error(record: &NicPortRecord, manager: &str) -> Error {
-    Error::failed(format!(
-        "it waits for {manager} to configure `{}`",
-        record.nic
-    ))
-    .with_hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
+    Error::failed(format!("it waits for {manager} to configure `{}`", record.nic)).with_hint(
+        "the agent adds it then; `netpipe doctor` shows how to configure the bridge instead",
+    )
 }
 
 /// Returns whether the bridge's IPv4 lease has expired because the DHCP client runs on the bridge
@@ -83,10 +81,8 @@ pub(super) fn check_removal_keeps_host_online(
 ) -> Result<()> {
     // Removing a port that was added without `--take-address` costs the host no address. The danger
     // is a port that was added with that option, but whose record has no addresses to give back.
-    let can_return_addresses = record
-        .moved
-        .as_ref()
-        .is_none_or(|moved| !moved.addresses.is_empty());
+    let can_return_addresses =
+        record.moved.as_ref().is_none_or(|moved| !moved.addresses.is_empty());
     let management = detect_link_manager(snapshot.bridge.as_ref());
     let Some(manager) = management.manager() else {
         return Ok(());
@@ -100,9 +96,7 @@ pub(super) fn check_removal_keeps_host_online(
     Err(Error::conflict(format!(
         "{name} keeps the host's addresses on `{bridge}`, so the host would be off the LAN"
     ))
-    .with_hint(format!(
-        "let {name} configure `{nic}` instead of `{bridge}` first"
-    )))
+    .with_hint(format!("let {name} configure `{nic}` instead of `{bridge}` first")))
 }
 
 /// Returns advice on reconfiguring the host's network manager so that it does not interfere with
@@ -117,10 +111,8 @@ pub(super) fn build_manager_reconfig_advice(
     };
 
     let management = detect_link_manager(snapshot.nic.as_ref());
-    let has_expiring_address = moved
-        .addresses
-        .iter()
-        .any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
+    let has_expiring_address =
+        moved.addresses.iter().any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
     if let Some(manager) = management.manager() {
         let is_leased =
             has_expiring_address || moved.routes.iter().any(|route| route.is_proto_dhcp());
@@ -151,12 +143,8 @@ fn build_manage_bridge_advice(
     is_leased: bool,
 ) -> Option<NetworkManagerAdvice> {
     let NicPortRecord { bridge, nic, .. } = record;
-    let bridge_config = ProposedManagerBridgeConfig {
-        bridge,
-        nic,
-        mac: record.nic_mac?,
-        is_leased,
-    };
+    let bridge_config =
+        ProposedManagerBridgeConfig { bridge, nic, mac: record.nic_mac?, is_leased };
     let commands = manager.format_bridge_commands(snapshot.nic.as_ref()?, &bridge_config);
 
     let when = if is_leased {
@@ -173,11 +161,7 @@ fn build_manage_bridge_advice(
         "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as \
          its port"
     );
-    Some(NetworkManagerAdvice::new(
-        problem,
-        commands,
-        &manual_instructions,
-    ))
+    Some(NetworkManagerAdvice::new(problem, commands, &manual_instructions))
 }
 
 /// Returns advice on stopping the network manager from configuring a port whose addresses the

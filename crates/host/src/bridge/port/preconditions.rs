@@ -117,9 +117,7 @@ pub fn build_port_record(
             nic_users::check_rules_follow_addresses(ctx, &request.nic, &request.bridge)?;
             check_bridge_answers_for_ipv6_proxies(snapshot, bridge, nic)?;
         }
-        Some(collect_nic_ip_config_to_move(
-            ctx, request, snapshot, bridge, nic,
-        )?)
+        Some(collect_nic_ip_config_to_move(ctx, request, snapshot, bridge, nic)?)
     } else {
         reject_nic_with_addresses(snapshot, nic, was_port)?;
         None
@@ -146,10 +144,8 @@ fn require_bridge<'a>(
 ) -> Result<&'a Link> {
     let name = &request.bridge;
     let bridge = snapshot.bridge.as_ref().ok_or_else(|| {
-        Error::not_found(format!("no such bridge: {name}")).with_hint(format!(
-            "create it first: {}",
-            command!("netpipe bridge add", name)
-        ))
+        Error::not_found(format!("no such bridge: {name}"))
+            .with_hint(format!("create it first: {}", command!("netpipe bridge add", name)))
     })?;
 
     if bridge.is_bridge() {
@@ -158,19 +154,12 @@ fn require_bridge<'a>(
     let remedy = format!(
         "if netpipe created it, run `{}` and repeat its other ports; otherwise `{}`; neither moves \
          addresses",
-        command!(
-            "netpipe bridge add",
-            format!("ovs:{name}"),
-            "--port",
-            request.nic
-        ),
+        command!("netpipe bridge add", format!("ovs:{name}"), "--port", request.nic),
         command!("ovs-vsctl add-port", name, request.nic)
     );
     ovs_bridge::reject_ovs_bridge(ctx, name, &remedy)?;
-    Err(
-        linux_bridge::wrong_link_kind_error(name, bridge, "a bridge")
-            .with_hint("the bridge comes first, then the interface"),
-    )
+    Err(linux_bridge::wrong_link_kind_error(name, bridge, "a bridge")
+        .with_hint("the bridge comes first, then the interface"))
 }
 
 pub(super) fn require_usable_nic<'a>(
@@ -201,11 +190,8 @@ fn reject_port_of_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) 
     let master = link::get_by_index(&mut ctx.open_host_netlink()?, master_index);
     let master_name = master.ok().flatten().map_or("?".into(), |link| link.name);
     let hint = build_port_removal_hint(ctx, &nic.name, "remove it from the bridge first");
-    Err(Error::conflict(format!(
-        "`{}` is already a port of `{master_name}`",
-        nic.name
-    ))
-    .with_hint(hint))
+    Err(Error::conflict(format!("`{}` is already a port of `{master_name}`", nic.name))
+        .with_hint(hint))
 }
 
 /// Fails if an active record of this boot has the NIC as a port of another bridge. Unlike
@@ -213,9 +199,7 @@ fn reject_port_of_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) 
 ///
 /// The repairs of two such records would keep taking the NIC from each other.
 fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
-    let records = ctx
-        .registry()?
-        .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
+    let records = ctx.registry()?.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
     for other in records.into_iter().flatten() {
         let NicPortRecord { bridge, nic, .. } = &other;
         if *nic == request.nic
@@ -323,10 +307,7 @@ fn check_bridge_answers_for_ipv6_proxies(
 }
 
 fn has_address(snapshot: &BridgeAndNicSnapshot, link: &Link, address: &RawAddress) -> bool {
-    snapshot
-        .addresses_on_link(Some(link))
-        .iter()
-        .any(|link_address| link_address.is_same(address))
+    snapshot.addresses_on_link(Some(link)).iter().any(|link_address| link_address.is_same(address))
 }
 
 /// Collects the addresses, routes and sysctls that move from the NIC to the bridge, together with
@@ -366,11 +347,7 @@ fn collect_nic_ip_config_to_move(
         copied: copied_addresses,
         routes: other_routes,
         connected: subnet_routes,
-        neighbours: snapshot
-            .neighbours_on_link(Some(nic))
-            .into_iter()
-            .copied()
-            .collect(),
+        neighbours: snapshot.neighbours_on_link(Some(nic)).into_iter().copied().collect(),
     })
 }
 
@@ -421,10 +398,8 @@ fn check_can_move_addresses(
 
 fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAddress) -> Error {
     let name = &bridge.name;
-    Error::conflict(format!("`{name}` has the address {ip} as well")).with_hint(format!(
-        "remove one: {}",
-        command!("ip address del", ip, "dev", name)
-    ))
+    Error::conflict(format!("`{name}` has the address {ip} as well"))
+        .with_hint(format!("remove one: {}", command!("ip address del", ip, "dev", name)))
 }
 
 /// Fails if a route's next hops may be shared with other interfaces, as for most routes with
@@ -447,13 +422,13 @@ pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Res
     let is_pinned_to_link = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
     match routes.iter().find(is_pinned_to_link) {
         None => Ok(()),
-        Some(DirectRouteRecord { subnet, .. }) => Err(Error::conflict(format!(
-            "the direct route to {subnet} must use `{dev}`"
-        ))
-        .with_hint(format!(
-            "remove it first, and add it again afterwards: {}",
-            command!("netpipe direct-route del", subnet)
-        ))),
+        Some(DirectRouteRecord { subnet, .. }) => {
+            Err(Error::conflict(format!("the direct route to {subnet} must use `{dev}`"))
+                .with_hint(format!(
+                    "remove it first, and add it again afterwards: {}",
+                    command!("netpipe direct-route del", subnet)
+                )))
+        }
     }
 }
 
@@ -462,10 +437,7 @@ pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Res
 /// guard either, so it is not offered if the host needs the port.
 pub fn build_port_removal_hint(ctx: &Context, nic: &str, advice: &str) -> String {
     if let Some(bridge) = find_managing_bridge(ctx, nic) {
-        return format!(
-            "{advice}: {}",
-            command!("netpipe bridge port del", bridge, nic)
-        );
+        return format!("{advice}: {}", command!("netpipe bridge port del", bridge, nic));
     }
     match find_master_that_host_needs(ctx, nic) {
         Some(master) => {
@@ -479,16 +451,10 @@ pub fn build_port_removal_hint(ctx: &Context, nic: &str, advice: &str) -> String
 fn find_master_that_host_needs(ctx: &Context, nic: &str) -> Option<IfName> {
     let mut netlink = ctx.open_host_netlink().ok()?;
     let port = link::find(&mut netlink, nic).ok()??;
-    let master: IfName = link::get_by_index(&mut netlink, port.master?)
-        .ok()??
-        .name
-        .parse()
-        .ok()?;
+    let master: IfName = link::get_by_index(&mut netlink, port.master?).ok()??.name.parse().ok()?;
     let new_master = None;
     let release = Step::new_set_master(&nic.parse().ok()?, new_master, Some(&master));
-    host_paths::check_steps(ctx, &[release])
-        .is_err()
-        .then_some(master)
+    host_paths::check_steps(ctx, &[release]).is_err().then_some(master)
 }
 
 /// Returns the bridge of `nic`, if netpipe created that bridge or has a record of the port.
@@ -516,24 +482,14 @@ pub fn build_gateway_probes(
         .into_iter()
         .chain(&moved.copied)
         .collect();
-    let gateways: BTreeSet<_> = moved
-        .routes
-        .iter()
-        .filter_map(|route| route.gateway)
-        .collect();
+    let gateways: BTreeSet<_> = moved.routes.iter().filter_map(|route| route.gateway).collect();
     let mut queries = Vec::new();
     for neighbour in gateways {
-        let in_subnet = nic_addresses
-            .iter()
-            .find(|address| address.ip.contains(neighbour));
-        let in_family = nic_addresses
-            .iter()
-            .find(|address| address.ip.is_ipv4() == neighbour.is_ipv4());
+        let in_subnet = nic_addresses.iter().find(|address| address.ip.contains(neighbour));
+        let in_family =
+            nic_addresses.iter().find(|address| address.ip.is_ipv4() == neighbour.is_ipv4());
         if let Some(address) = in_subnet.or(in_family) {
-            queries.push(NeighbourQuery {
-                neighbour,
-                source: address.ip.ip(),
-            });
+            queries.push(NeighbourQuery { neighbour, source: address.ip.ip() });
         }
     }
     queries

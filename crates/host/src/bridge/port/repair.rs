@@ -37,10 +37,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
     }
 
     fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self {
-        Self {
-            lifecycle,
-            ..self.clone()
-        }
+        Self { lifecycle, ..self.clone() }
     }
 
     fn display_name(&self) -> String {
@@ -193,10 +190,7 @@ fn plan_release_for_new_lease(
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<Vec<Step>> {
     if !snapshot.is_nic_in_bridge() {
-        return Err(network_managers::waiting_for_manager_error(
-            record,
-            "the network manager",
-        ));
+        return Err(network_managers::waiting_for_manager_error(record, "the network manager"));
     }
     let leave_bridge = true;
     Ok(plan_nic_restore(record, snapshot, leave_bridge))

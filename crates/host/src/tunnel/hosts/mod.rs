@@ -22,9 +22,7 @@ impl TunnelEnds {
         let mut after = reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?;
 
         let mut warnings = validate::check_peers_and_vlans(ctx, netlink, Some(before), &after)?;
-        warnings.extend(mtu::fit_record_to_path_mtu(
-            ctx, netlink, before, &mut after,
-        )?);
+        warnings.extend(mtu::fit_record_to_path_mtu(ctx, netlink, before, &mut after)?);
         for warning in warnings {
             ctx.warn_once(warning);
         }
@@ -75,9 +73,8 @@ pub fn follow(ctx: &Context, name: &IfName, write_guards: WriteFirewallGuardsFn)
         }
     }
 
-    let result = change_ends(ctx, &hosts, name, write_guards, |ends, before| {
-        ends.build_record(ctx, before)
-    });
+    let result =
+        change_ends(ctx, &hosts, name, write_guards, |ends, before| ends.build_record(ctx, before));
     if result.is_err() && ends.hosts.iter().any(|found| found.stale_peer().is_some()) {
         withdraw_stale_peers(name)?;
     }
@@ -153,10 +150,7 @@ pub fn note(ctx: &Context) -> Result<()> {
 
     let hosts = Hosts::read(ctx)?;
     for listed in &tunnels {
-        if hosts
-            .locate(ctx, listed)?
-            .is_some_and(|ends| !ends.are_noted_in(listed))
-        {
+        if hosts.locate(ctx, listed)?.is_some_and(|ends| !ends.are_noted_in(listed)) {
             note_hosts_of_tunnel(ctx, &hosts, &listed.name)?;
         }
     }
@@ -166,10 +160,7 @@ pub fn note(ctx: &Context) -> Result<()> {
 fn note_hosts_of_tunnel(ctx: &Context, hosts: &Hosts, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
     // A change of the bridge's MTU rewrites the record under the bridge's lock alone.
-    let bridge = ctx
-        .registry()?
-        .tunnel(name)?
-        .and_then(|record| record.bridge);
+    let bridge = ctx.registry()?.tunnel(name)?.and_then(|record| record.bridge);
     let _bridge_lock = super::lock_bridge_if_any(ctx, bridge.as_ref())?;
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(());
@@ -179,12 +170,7 @@ fn note_hosts_of_tunnel(ctx: &Context, hosts: &Hosts, name: &IfName) -> Result<(
     };
 
     let mut noted = record.clone();
-    for (index, found) in ends
-        .hosts
-        .iter()
-        .enumerate()
-        .filter(|(_, found)| !found.has_changed())
-    {
+    for (index, found) in ends.hosts.iter().enumerate().filter(|(_, found)| !found.has_changed()) {
         // The record's hosts come first, in their order.
         if index < record.hosts.len() {
             noted.hosts[index] = found.host.clone();
@@ -202,8 +188,6 @@ fn note_hosts_of_tunnel(ctx: &Context, hosts: &Hosts, name: &IfName) -> Result<(
 
 pub fn note_or_warn(ctx: &Context) {
     if let Err(error) = note(ctx) {
-        ctx.warn(format!(
-            "cannot note which hosts the tunnels lead to: {error}"
-        ));
+        ctx.warn(format!("cannot note which hosts the tunnels lead to: {error}"));
     }
 }

@@ -51,8 +51,7 @@ pub fn resolve_named_addresses(ctx: &Context, named: &TunnelSpec) -> Result<Tunn
     }
     spec.peers = remotes.collect();
     spec.hosts.retain(|host| host.absent);
-    spec.hosts
-        .extend(peers.into_iter().filter_map(|peer| peer.host));
+    spec.hosts.extend(peers.into_iter().filter_map(|peer| peer.host));
     Ok(spec)
 }
 
@@ -97,9 +96,7 @@ fn warn_if_outdated(ctx: &Context, tunnel: &IfName, peer: &NamedPeer) {
     let Some(host) = host.as_ref().filter(|host| host.peer() != Some(*named)) else {
         return;
     };
-    let place = host
-        .peer()
-        .map_or_else(|| "absent".into(), |ip| format!("at {ip}"));
+    let place = host.peer().map_or_else(|| "absent".into(), |ip| format!("at {ip}"));
     ctx.warn_once(format!(
         "the peer {named} of `{tunnel}` stands for host `{}`, which is {place}; if it is another \
          machine now, run: {}",
@@ -121,9 +118,7 @@ pub fn with_literal_peers<T>(
     let before = history_file::read(ctx, name)?;
     let mut history = before.clone();
     for &address in addresses {
-        let is_kept_host = record
-            .iter()
-            .any(|record| record.host_at(address).is_some());
+        let is_kept_host = record.iter().any(|record| record.host_at(address).is_some());
         let mut endpoints = hosts.endpoints.values();
         let was_left = before.hosts_once_at(address).next().is_some()
             || endpoints.any(|host| host.has_left(address));

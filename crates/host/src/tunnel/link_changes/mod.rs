@@ -43,9 +43,7 @@ impl TunnelLinkState {
 
     /// Returns the index of the link in `desired_links` that sends to the same address.
     fn position_in(&self, desired_links: &[TunnelRecord]) -> Option<usize> {
-        desired_links
-            .iter()
-            .position(|desired| desired.encap.remote == self.remote())
+        desired_links.iter().position(|desired| desired.encap.remote == self.remote())
     }
 }
 
@@ -67,21 +65,13 @@ pub(super) fn plan_links_from_old_to_new_record(
 ) -> Result<Vec<Step>> {
     // Delete what cannot stay. This plans nothing for a tunnel that has kernel links before and
     // after.
-    let PlannedDeletions {
-        mut steps,
-        recreates_links,
-        has_promoted_peer,
-    } = plan_ovs_related_deletions(ctx, before, after)?;
+    let PlannedDeletions { mut steps, recreates_links, has_promoted_peer } =
+        plan_ovs_related_deletions(ctx, before, after)?;
 
     if after.ovs {
         // Ports that replace deleted ones are planned as if their names were free.
         let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
-        steps.extend(ovs_tunnel::plan_create_or_update_ports(
-            ctx,
-            before,
-            after,
-            existing_policy,
-        )?);
+        steps.extend(ovs_tunnel::plan_create_or_update_ports(ctx, before, after, existing_policy)?);
     } else {
         steps.extend(plan_kernel_links(ctx, before, after)?);
     }
@@ -169,13 +159,8 @@ fn plan_old_port_deletions(
             deletions.has_promoted_peer = true;
         }
         // A port is deleted only if the old record has a link of its name.
-        if let Some(link) = old_links
-            .iter()
-            .find(|link| link.name.as_str() == port.name)
-        {
-            deletions
-                .steps
-                .push(ovs_tunnel::plan_port_deletion(ctx, link));
+        if let Some(link) = old_links.iter().find(|link| link.name.as_str() == port.name) {
+            deletions.steps.push(ovs_tunnel::plan_port_deletion(ctx, link));
         }
     }
     Ok(deletions)
@@ -188,11 +173,7 @@ fn plan_old_kernel_link_deletions(
     let kernel_states =
         underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, before)?;
     Ok(PlannedDeletions {
-        steps: before
-            .per_link_records()
-            .iter()
-            .map(plan::delete_link_step)
-            .collect(),
+        steps: before.per_link_records().iter().map(plan::delete_link_step).collect(),
         recreates_links: kernel_states.iter().any(|state| state.tunnel.is_some()),
         has_promoted_peer: false,
     })
@@ -208,11 +189,8 @@ fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, lo
     let first_port_update = steps.iter_mut().find(
         |step| matches!(step, Step::Ovs(OvsStep::SetPort { port, .. }) if port.name == *first_port),
     );
-    let Some(Step::Ovs(OvsStep::SetPort {
-        db,
-        port,
-        before: config_before_update,
-    })) = first_port_update
+    let Some(Step::Ovs(OvsStep::SetPort { db, port, before: config_before_update })) =
+        first_port_update
     else {
         return;
     };
@@ -229,11 +207,7 @@ fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, lo
     // The port update that was already planned now runs second, so make it start from the interim
     // configuration.
     let original = std::mem::replace(config_before_update, interim.clone());
-    let handover = OvsStep::SetPort {
-        db: db.clone(),
-        before: original,
-        port: interim,
-    };
+    let handover = OvsStep::SetPort { db: db.clone(), before: original, port: interim };
     steps.insert(0, Step::Ovs(handover));
 }
 
@@ -250,10 +224,7 @@ pub(super) fn plan_unused_bridge_deletion(
 
     let mut steps = reconcile::plan_teardown(ctx, before)?;
     steps.retain(|step| {
-        matches!(
-            step,
-            Step::DelUnusedBridge { .. } | Step::Ovs(OvsStep::DelBridge { .. })
-        )
+        matches!(step, Step::DelUnusedBridge { .. } | Step::Ovs(OvsStep::DelBridge { .. }))
     });
     Ok(steps)
 }
@@ -266,10 +237,8 @@ fn read_old_and_new_link_states(
     after: &TunnelRecord,
 ) -> Result<Vec<TunnelLinkState>> {
     let netlink = &mut ctx.open_host_netlink()?;
-    let removed_links = before
-        .per_link_records()
-        .into_iter()
-        .filter(|link| !after.has_link(link.name.as_str()));
+    let removed_links =
+        before.per_link_records().into_iter().filter(|link| !after.has_link(link.name.as_str()));
 
     let mut link_states = Vec::new();
     for link in after.per_link_records().into_iter().chain(removed_links) {
@@ -282,10 +251,7 @@ fn read_old_and_new_link_states(
             ..link
         };
         let kernel_state = underlay::read_first_tunnel_link_state(netlink, &record)?;
-        link_states.push(TunnelLinkState {
-            record,
-            kernel_state,
-        });
+        link_states.push(TunnelLinkState { record, kernel_state });
     }
     Ok(link_states)
 }
@@ -319,10 +285,8 @@ fn is_link_reusable(
 
 /// Returns whether a link encapsulates its packets as `after` requires, whatever its remote address.
 fn has_same_encap_except_remote(kernel_tunnel: &KernelTunnel, after: &TunnelRecord) -> bool {
-    let encap_with_new_remote = TunnelEncapParams {
-        remote: after.encap.remote,
-        ..kernel_tunnel.encap.clone()
-    };
+    let encap_with_new_remote =
+        TunnelEncapParams { remote: after.encap.remote, ..kernel_tunnel.encap.clone() };
     encap_with_new_remote.to_kernel_form() == after.encap.to_kernel_form()
         && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
         && kernel_tunnel.fragments == after.fragments
@@ -359,9 +323,8 @@ fn plan_gre_link_taking_over_peer(
 
     // Find the link that now sends to the new first peer. That link and the first link must be
     // ports of the bridge, and fit the new record.
-    let promoted_link = other_links
-        .iter_mut()
-        .find(|link| link.remote() == Some(new_first_peer))?;
+    let promoted_link =
+        other_links.iter_mut().find(|link| link.remote() == Some(new_first_peer))?;
     let is_usable = |link: &TunnelLinkState| {
         is_port_of_desired_bridge(&link.kernel_state)
             && is_link_reusable(before, after, &link.kernel_state)
@@ -380,10 +343,7 @@ fn plan_gre_link_taking_over_peer(
         from: promoted_link.record.name.clone(),
         remote: new_first_peer,
     };
-    Some([
-        Step::Tunnel(take_over),
-        plan::delete_link_step(&promoted_link.record),
-    ])
+    Some([Step::Tunnel(take_over), plan::delete_link_step(&promoted_link.record)])
 }
 
 /// Plans the changes to a kernel tunnel's links. `existing_links` starts with one entry for each
@@ -407,16 +367,11 @@ fn plan_kernel_tunnel_link_changes(
     // counts as missing until an existing link is assigned to it.
     let mut planned_states = Vec::new();
     for link in existing_links.iter().take(desired_links.len()) {
-        planned_states.push(TunnelKernelState {
-            tunnel: None,
-            ..link.kernel_state.clone()
-        });
+        planned_states.push(TunnelKernelState { tunnel: None, ..link.kernel_state.clone() });
     }
 
     existing_links.retain(|link| link.kernel_state.tunnel.is_some());
-    let first_peer_has_link = existing_links
-        .iter()
-        .any(|link| link.remote() == after.encap.remote);
+    let first_peer_has_link = existing_links.iter().any(|link| link.remote() == after.encap.remote);
 
     let mut deletions = Vec::new();
     let mut in_place_changes = Vec::new();
@@ -429,10 +384,7 @@ fn plan_kernel_tunnel_link_changes(
         let is_first_link = link.record.name == after.name;
         let loses_its_peer = link.position_in(&desired_links).is_none();
         if is_first_link && loses_its_peer && !first_peer_has_link {
-            in_place_changes.extend(plan_and_simulate_remote_change(
-                &mut link.kernel_state,
-                after,
-            ));
+            in_place_changes.extend(plan_and_simulate_remote_change(&mut link.kernel_state, after));
         }
 
         // Look the link up again, because its simulated remote address may have changed.
@@ -464,9 +416,7 @@ fn forget_flood_entry_of_demoted_peer(
     if let Some(former_first_peer) = before.encap.remote
         && after.peers.contains(&former_first_peer)
     {
-        first_link_state
-            .peers
-            .retain(|host| *host != former_first_peer);
+        first_link_state.peers.retain(|host| *host != former_first_peer);
     }
 }
 
@@ -479,9 +429,7 @@ fn plan_link_configuration(
 ) -> Vec<Step> {
     let additions = plan::converge_all_links_steps(before, after, states);
     // If the first link is created anew, it has no old peers, routes or addresses to remove.
-    let kept_first_link = states
-        .first()
-        .filter(|state| plan::link_matches_record(after, state));
+    let kept_first_link = states.first().filter(|state| plan::link_matches_record(after, state));
     let Some(first_link_state) = kept_first_link else {
         return additions;
     };
@@ -509,10 +457,7 @@ fn plan_peer_and_route_removals(
         .remotes()
         .filter(|host| first_link_state.peers.contains(host) && !after.has_remote(*host))
     {
-        steps.push(Step::Tunnel(TunnelStep::DelPeer {
-            name: name.clone(),
-            host,
-        }));
+        steps.push(Step::Tunnel(TunnelStep::DelPeer { name: name.clone(), host }));
     }
 
     for &to in before
@@ -520,10 +465,7 @@ fn plan_peer_and_route_removals(
         .iter()
         .filter(|to| first_link_state.routes.contains(to) && !after.routes.contains(to))
     {
-        steps.push(Step::Tunnel(TunnelStep::DelRoute {
-            name: name.clone(),
-            to,
-        }));
+        steps.push(Step::Tunnel(TunnelStep::DelRoute { name: name.clone(), to }));
     }
     steps
 }
@@ -580,10 +522,7 @@ fn plan_and_simulate_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) 
         alias: desired.owner_mark(),
         mac: desired.mac,
     };
-    Some(Step::Tunnel(TunnelStep::Rename {
-        desired: desired_identity,
-        before,
-    }))
+    Some(Step::Tunnel(TunnelStep::Rename { desired: desired_identity, before }))
 }
 
 #[cfg(test)]

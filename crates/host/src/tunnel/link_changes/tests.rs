@@ -21,12 +21,8 @@ fn build_record(kind: &str, hosts: &[u8]) -> TunnelRecord {
 
 fn build_links(record: &TunnelRecord) -> Vec<TunnelLinkState> {
     let build_link = |record: TunnelRecord| {
-        let link = Link {
-            alias: Some(record.owner_mark()),
-            mtu: record.mtu,
-            up: true,
-            ..Link::default()
-        };
+        let link =
+            Link { alias: Some(record.owner_mark()), mtu: record.mtu, up: true, ..Link::default() };
         let kernel_state = TunnelKernelState {
             tunnel: Some(KernelTunnel {
                 link,
@@ -38,17 +34,10 @@ fn build_links(record: &TunnelRecord) -> Vec<TunnelLinkState> {
             vlans: Some(PortVlans::from_default_pvid(Some(VlanId::DEFAULT))),
             ..TunnelKernelState::default()
         };
-        TunnelLinkState {
-            record,
-            kernel_state,
-        }
+        TunnelLinkState { record, kernel_state }
     };
 
-    record
-        .per_link_records()
-        .into_iter()
-        .map(build_link)
-        .collect()
+    record.per_link_records().into_iter().map(build_link).collect()
 }
 
 /// Returns the names of the planned tunnel steps. The lists hold the last bytes of the peers'
@@ -66,10 +55,7 @@ fn list_steps(kind: &str, before: &[u8], present: &[u8], after: &[u8]) -> Vec<St
 #[test]
 fn the_first_vxlan_peer_is_deleted_only_if_it_leaves() {
     assert_eq!(list_steps("vxlan", &[2], &[2], &[3, 2]), ["SetRemote"]);
-    assert_eq!(
-        list_steps("vxlan", &[2], &[2], &[3]),
-        ["SetRemote", "DelPeer"]
-    );
+    assert_eq!(list_steps("vxlan", &[2], &[2], &[3]), ["SetRemote", "DelPeer"]);
 }
 
 #[test]
@@ -82,18 +68,12 @@ fn a_resumed_change_adds_the_former_first_peer_again() {
 
 #[test]
 fn a_link_stays_with_its_peer() {
-    assert_eq!(
-        list_steps("gretap", &[2, 3], &[2, 3], &[3]),
-        ["Del", "Rename"]
-    );
+    assert_eq!(list_steps("gretap", &[2, 3], &[2, 3], &[3]), ["Del", "Rename"]);
 }
 
 #[test]
 fn a_geneve_port_is_recreated_for_a_new_peer() {
-    assert_eq!(
-        list_steps("geneve", &[2], &[2], &[3]),
-        ["Del", "Add", "Mark"]
-    );
+    assert_eq!(list_steps("geneve", &[2], &[2], &[3]), ["Del", "Add", "Mark"]);
 }
 
 #[test]

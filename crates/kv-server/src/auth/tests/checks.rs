@@ -15,10 +15,7 @@ fn everything_is_allowed_while_authentication_is_off() {
 
     assert_eq!(state.check_admin(&anonymous), Ok(()));
     assert_eq!(state.check_authenticated(&anonymous), Ok(()));
-    assert_eq!(
-        state.check_range(&anonymous, b"a", b"", PermissionType::ReadWrite),
-        Ok(())
-    );
+    assert_eq!(state.check_range(&anonymous, b"a", b"", PermissionType::ReadWrite), Ok(()));
     assert_eq!(state.user_list(&anonymous), Ok(Vec::new()));
 }
 
@@ -54,23 +51,14 @@ fn a_range_needs_the_right_for_all_of_it() {
     }
 
     let root = build_identity(&state, "root");
-    assert_eq!(
-        state.check_range(&root, b"\0", b"\0", PermissionType::ReadWrite),
-        Ok(())
-    );
+    assert_eq!(state.check_range(&root, b"\0", b"\0", PermissionType::ReadWrite), Ok(()));
 
     let bob = build_identity(&state, "bob");
     assert_eq!(state.check_range(&bob, b"a", b"", Read), denied);
 
     let anonymous = UserIdentity::anonymous();
-    assert_eq!(
-        state.check_range(&anonymous, b"a", b"", Read),
-        Err(EtcdError::UserEmpty)
-    );
-    assert_eq!(
-        state.check_range(&UserIdentity::internal(), b"a", b"", Write),
-        Ok(())
-    );
+    assert_eq!(state.check_range(&anonymous, b"a", b"", Read), Err(EtcdError::UserEmpty));
+    assert_eq!(state.check_range(&UserIdentity::internal(), b"a", b"", Write), Ok(()));
 }
 
 #[test]
@@ -84,10 +72,7 @@ fn rights_are_as_of_the_moment_they_are_used() {
     // Adding a user increments the auth revision, so an identity from before is rejected.
     apply_commands(&mut state, [add_user_command("bob")]);
     assert_eq!(read(&state, &alice), Err(EtcdError::AuthOldRevision));
-    assert_eq!(
-        state.check_auth_revision(&alice),
-        Err(EtcdError::AuthOldRevision)
-    );
+    assert_eq!(state.check_auth_revision(&alice), Err(EtcdError::AuthOldRevision));
     let alice = build_identity(&state, "alice");
     assert_eq!(read(&state, &alice), Ok(()));
 
@@ -97,10 +82,7 @@ fn rights_are_as_of_the_moment_they_are_used() {
         range_end: b"c".to_vec(),
     };
     apply_commands(&mut state, [revoke]);
-    assert_eq!(
-        read(&state, &build_identity(&state, "alice")),
-        Err(EtcdError::PermissionDenied)
-    );
+    assert_eq!(read(&state, &build_identity(&state, "alice")), Err(EtcdError::PermissionDenied));
 
     let narrow = grant_permission_command("writer", PermissionType::Read, "k", "");
     apply_commands(&mut state, [narrow]);
@@ -108,15 +90,10 @@ fn rights_are_as_of_the_moment_they_are_used() {
     let write = state.check_range(&alice, b"k", b"", PermissionType::Write);
     assert_eq!(write, Err(EtcdError::PermissionDenied));
 
-    let delete_role = AuthCommand::RoleDelete {
-        name: "writer".to_owned(),
-    };
+    let delete_role = AuthCommand::RoleDelete { name: "writer".to_owned() };
     apply_commands(&mut state, [delete_role]);
     let alice = build_identity(&state, "alice");
-    assert_eq!(
-        state.user_get(&alice, "alice"),
-        Ok(vec!["reader".to_owned()])
-    );
+    assert_eq!(state.user_get(&alice, "alice"), Ok(vec!["reader".to_owned()]));
     let read = state.check_range(&alice, b"k", b"", PermissionType::Read);
     assert_eq!(read, Err(EtcdError::PermissionDenied));
 }
@@ -129,15 +106,9 @@ fn a_transaction_needs_the_rights_of_both_branches() {
     let denied = Err(EtcdError::PermissionDenied);
 
     // Compares need read access.
-    assert_eq!(
-        check(&Txn::when([Compare::key_exists("a")]).then([Op::put("b", "")])),
-        Ok(())
-    );
+    assert_eq!(check(&Txn::when([Compare::key_exists("a")]).then([Op::put("b", "")])), Ok(()));
     assert_eq!(check(&Txn::when([Compare::key_exists("c")])), denied);
-    assert_eq!(
-        check(&Txn::when([Compare::key_exists("a").with_range_end("d")])),
-        denied
-    );
+    assert_eq!(check(&Txn::when([Compare::key_exists("a").with_range_end("d")])), denied);
 
     // The operations of both branches are checked.
     assert_eq!(check(&Txn::unconditional([Op::put("a", "")])), denied);
@@ -145,45 +116,22 @@ fn a_transaction_needs_the_rights_of_both_branches() {
     assert_eq!(check(&Txn::unconditional([Op::get("c")])), denied);
 
     // A delete needs write access to its whole range.
-    assert_eq!(
-        check(&Txn::unconditional([Op::delete_range("b", "d")])),
-        Ok(())
-    );
-    assert_eq!(
-        check(&Txn::unconditional([Op::delete_range("b", "e")])),
-        denied
-    );
+    assert_eq!(check(&Txn::unconditional([Op::delete_range("b", "d")])), Ok(()));
+    assert_eq!(check(&Txn::unconditional([Op::delete_range("b", "e")])), denied);
 
     // Nested transactions are checked too.
     let nested = Txn::unconditional([Op::Txn(Txn::unconditional([Op::get("a"), Op::get("z")]))]);
     assert_eq!(check(&nested), denied);
 
     // With `prev_kv`, a put also needs read access.
-    let put = PutRequest {
-        key: b"c".to_vec(),
-        prev_kv: true,
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: b"c".to_vec(), prev_kv: true, ..PutRequest::default() };
     assert_eq!(check(&Txn::unconditional([Op::Put(put)])), denied);
 
-    let delete = DeleteRequest {
-        key: b"c".to_vec(),
-        prev_kv: true,
-        ..DeleteRequest::default()
-    };
-    assert_eq!(
-        check(&Txn::unconditional([Op::DeleteRange(delete.clone())])),
-        denied
-    );
+    let delete = DeleteRequest { key: b"c".to_vec(), prev_kv: true, ..DeleteRequest::default() };
+    assert_eq!(check(&Txn::unconditional([Op::DeleteRange(delete.clone())])), denied);
 
-    let without_prev_kv = DeleteRequest {
-        prev_kv: false,
-        ..delete
-    };
-    assert_eq!(
-        check(&Txn::unconditional([Op::DeleteRange(without_prev_kv)])),
-        Ok(())
-    );
+    let without_prev_kv = DeleteRequest { prev_kv: false, ..delete };
+    assert_eq!(check(&Txn::unconditional([Op::DeleteRange(without_prev_kv)])), Ok(()));
 }
 
 #[test]
@@ -213,16 +161,8 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         (revoke(3), true),
     ] {
         let expected = if allowed { Ok(()) } else { denied.clone() };
-        assert_eq!(
-            state.check_change(&alice, &change, &leases),
-            expected,
-            "{change:?}"
-        );
-        assert_eq!(
-            state.check_change(&root, &change, &leases),
-            Ok(()),
-            "{change:?}"
-        );
+        assert_eq!(state.check_change(&alice, &change, &leases), expected, "{change:?}");
+        assert_eq!(state.check_change(&root, &change, &leases), Ok(()), "{change:?}");
     }
 
     // An anonymous client is refused even where no key is affected.
@@ -235,11 +175,7 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         let result = state.check_change(&anonymous, &change, &leases);
         assert_eq!(result, Err(EtcdError::UserEmpty), "{change:?}");
         let internal = UserIdentity::internal();
-        assert_eq!(
-            state.check_change(&internal, &change, &leases),
-            Ok(()),
-            "{change:?}"
-        );
+        assert_eq!(state.check_change(&internal, &change, &leases), Ok(()), "{change:?}");
     }
 
     let compact = state.check_change(&alice, &StateMachineOperation::Compact(2), &leases);

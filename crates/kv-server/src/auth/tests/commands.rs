@@ -19,10 +19,7 @@ fn only_root_with_the_role_turns_it_on() {
     assert_eq!(state.revision(), revision);
 
     let disable = AuthCommand::Disable;
-    assert_eq!(
-        state.apply(2, &anonymous, &disable),
-        Err(EtcdError::UserEmpty)
-    );
+    assert_eq!(state.apply(2, &anonymous, &disable), Err(EtcdError::UserEmpty));
     let root = build_identity(&state, "root");
     state.apply(2, &root, &disable).unwrap();
     assert_eq!((state.enabled(), state.revision()), (false, revision + 1));
@@ -39,10 +36,7 @@ fn invalid_command_cases() -> Vec<(AuthCommand, EtcdError)> {
         (add_role_command("reader"), EtcdError::RoleAlreadyExists),
         (grant_role_command("bob", "none"), EtcdError::UserNotFound),
         (grant_role_command("alice", "none"), EtcdError::RoleNotFound),
-        (
-            grant_permission_command("none", PermissionType::Read, "a", ""),
-            EtcdError::RoleNotFound,
-        ),
+        (grant_permission_command("none", PermissionType::Read, "a", ""), EtcdError::RoleNotFound),
         (
             grant_permission_command("reader", PermissionType::Read, "b", "a"),
             EtcdError::InvalidAuthMgmt,
@@ -51,41 +45,20 @@ fn invalid_command_cases() -> Vec<(AuthCommand, EtcdError)> {
             grant_permission_command("reader", PermissionType::Read, "", ""),
             EtcdError::InvalidAuthMgmt,
         ),
+        (AuthCommand::UserDelete { name: name("root") }, EtcdError::InvalidAuthMgmt),
+        (AuthCommand::UserDelete { name: name("bob") }, EtcdError::UserNotFound),
+        (AuthCommand::RoleDelete { name: name("root") }, EtcdError::InvalidAuthMgmt),
+        (AuthCommand::RoleDelete { name: name("none") }, EtcdError::RoleNotFound),
         (
-            AuthCommand::UserDelete { name: name("root") },
+            AuthCommand::UserRevokeRole { user: name("root"), role: name("root") },
             EtcdError::InvalidAuthMgmt,
         ),
         (
-            AuthCommand::UserDelete { name: name("bob") },
-            EtcdError::UserNotFound,
-        ),
-        (
-            AuthCommand::RoleDelete { name: name("root") },
-            EtcdError::InvalidAuthMgmt,
-        ),
-        (
-            AuthCommand::RoleDelete { name: name("none") },
-            EtcdError::RoleNotFound,
-        ),
-        (
-            AuthCommand::UserRevokeRole {
-                user: name("root"),
-                role: name("root"),
-            },
-            EtcdError::InvalidAuthMgmt,
-        ),
-        (
-            AuthCommand::UserRevokeRole {
-                user: name("alice"),
-                role: name("root"),
-            },
+            AuthCommand::UserRevokeRole { user: name("alice"), role: name("root") },
             EtcdError::RoleNotGranted,
         ),
         (
-            AuthCommand::UserChangePassword {
-                name: name("bob"),
-                hash: Vec::new(),
-            },
+            AuthCommand::UserChangePassword { name: name("bob"), hash: Vec::new() },
             EtcdError::UserNotFound,
         ),
         (
@@ -96,13 +69,7 @@ fn invalid_command_cases() -> Vec<(AuthCommand, EtcdError)> {
             },
             EtcdError::PermissionNotGranted,
         ),
-        (
-            AuthCommand::Authenticate {
-                user: name("bob"),
-                prefix: name("x"),
-            },
-            EtcdError::AuthFailed,
-        ),
+        (AuthCommand::Authenticate { user: name("bob"), prefix: name("x") }, EtcdError::AuthFailed),
     ]
 }
 
@@ -137,13 +104,8 @@ fn the_rows_are_the_state() {
     let mut state = AuthState::default();
     assert_eq!(AuthState::from_rows::<&[u8], &[u8]>([]).unwrap(), state);
 
-    let no_password = AuthCommand::UserAdd {
-        name: "bob".to_owned(),
-        hash: None,
-    };
-    let delete = |name: &str| AuthCommand::UserDelete {
-        name: name.to_owned(),
-    };
+    let no_password = AuthCommand::UserAdd { name: "bob".to_owned(), hash: None };
+    let delete = |name: &str| AuthCommand::UserDelete { name: name.to_owned() };
 
     for command in [
         add_user_command("root"),
@@ -157,9 +119,7 @@ fn the_rows_are_the_state() {
         grant_role_command("bob", "r"),
         AuthCommand::Enable,
         delete("alice"),
-        AuthCommand::RoleDelete {
-            name: "r".to_owned(),
-        },
+        AuthCommand::RoleDelete { name: "r".to_owned() },
     ] {
         let result = state.apply(1, &UserIdentity::internal(), &command).unwrap();
         for (key, value) in result.rows {
@@ -176,18 +136,10 @@ fn the_rows_are_the_state() {
             stored_rows.clone().into_iter().collect::<Vec<_>>(),
             "{command:?}"
         );
-        assert_eq!(
-            AuthState::from_rows(&stored_rows).unwrap(),
-            state,
-            "{command:?}"
-        );
+        assert_eq!(AuthState::from_rows(&stored_rows).unwrap(), state, "{command:?}");
     }
 
-    for (key, value) in [
-        (&b"user/x"[..], &b"\xff"[..]),
-        (b"settings", b""),
-        (b"other", b""),
-    ] {
+    for (key, value) in [(&b"user/x"[..], &b"\xff"[..]), (b"settings", b""), (b"other", b"")] {
         assert!(AuthState::from_rows([(key, value)]).is_err(), "{key:?}");
     }
 }

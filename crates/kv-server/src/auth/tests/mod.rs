@@ -7,10 +7,7 @@ mod tokens;
 use super::*;
 
 fn build_identity(state: &AuthState, user: &str) -> UserIdentity {
-    UserIdentity {
-        user: user.to_owned(),
-        auth_revision: state.revision(),
-    }
+    UserIdentity { user: user.to_owned(), auth_revision: state.revision() }
 }
 
 fn apply_commands(state: &mut AuthState, commands: impl IntoIterator<Item = AuthCommand>) {
@@ -20,23 +17,15 @@ fn apply_commands(state: &mut AuthState, commands: impl IntoIterator<Item = Auth
 }
 
 fn add_user_command(name: &str) -> AuthCommand {
-    AuthCommand::UserAdd {
-        name: name.to_owned(),
-        hash: Some(b"hash".to_vec()),
-    }
+    AuthCommand::UserAdd { name: name.to_owned(), hash: Some(b"hash".to_vec()) }
 }
 
 fn add_role_command(name: &str) -> AuthCommand {
-    AuthCommand::RoleAdd {
-        name: name.to_owned(),
-    }
+    AuthCommand::RoleAdd { name: name.to_owned() }
 }
 
 fn grant_role_command(user: &str, role: &str) -> AuthCommand {
-    AuthCommand::UserGrantRole {
-        user: user.to_owned(),
-        role: role.to_owned(),
-    }
+    AuthCommand::UserGrantRole { user: user.to_owned(), role: role.to_owned() }
 }
 
 fn grant_permission_command(
@@ -47,11 +36,7 @@ fn grant_permission_command(
 ) -> AuthCommand {
     AuthCommand::RoleGrantPermission {
         role: role.to_owned(),
-        permission: Permission {
-            access,
-            key: key.into(),
-            range_end: range_end.into(),
-        },
+        permission: Permission { access, key: key.into(), range_end: range_end.into() },
     }
 }
 

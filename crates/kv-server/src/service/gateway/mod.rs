@@ -112,9 +112,7 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
 
     let mut client = Grpc::new(service.clone()).max_decoding_message_size(usize::MAX);
     let path = PathAndQuery::from_static(grpc_path);
-    let codec = DynamicCodec {
-        decode_type: method.output(),
-    };
+    let codec = DynamicCodec { decode_type: method.output() };
 
     if method.is_client_streaming() {
         // For streams, etcd's gateway returns a plain Go error, which maps to `Unknown`.
@@ -138,10 +136,7 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     }
 
     let response = client.unary(request, path, codec).await?;
-    Ok(json_response(
-        StatusCode::OK,
-        message_to_json(response.get_ref())?,
-    ))
+    Ok(json_response(StatusCode::OK, message_to_json(response.get_ref())?))
 }
 
 fn grpc_request_with_auth_headers<T>(message: T, head: &http::request::Parts) -> Request<T> {
@@ -151,9 +146,7 @@ fn grpc_request_with_auth_headers<T>(message: T, head: &http::request::Parts) ->
     // Mark the call as coming from the gateway, so that the connection's certificate does not
     // identify the user.
     let any_media_type = tonic::metadata::MetadataValue::from_static("*/*");
-    request
-        .metadata_mut()
-        .insert("grpcgateway-accept", any_media_type);
+    request.metadata_mut().insert("grpcgateway-accept", any_media_type);
 
     for name in ["authorization", "token"] {
         let value = head.headers.get(name).and_then(|value| value.to_str().ok());
@@ -179,9 +172,7 @@ async fn build_streaming_response(
         RouterHttpResponse::new(Body::new(JsonLinesBody::new(first_message, responses)));
     *response.status_mut() = status;
     let content_type = header::HeaderValue::from_static("application/json");
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, content_type);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -200,10 +191,7 @@ fn grpc_status_to_json_response(status: &Status) -> RouterHttpResponse {
         code: status.code() as i32,
         message: status.message(),
     });
-    json_response(
-        grpc_code_to_http_status(status.code()),
-        body.unwrap_or_default(),
-    )
+    json_response(grpc_code_to_http_status(status.code()), body.unwrap_or_default())
 }
 
 /// Maps a gRPC code to an HTTP status (grpc-gateway: `HTTPStatusFromCode`).
@@ -242,8 +230,6 @@ pub fn response_with_content_type(
     let mut response = RouterHttpResponse::new(Body::new(body));
     *response.status_mut() = status;
     let content_type = header::HeaderValue::from_static(content_type);
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, content_type);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }

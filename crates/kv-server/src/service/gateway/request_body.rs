@@ -169,16 +169,9 @@ mod tests {
             let bytes = value.as_bytes();
             let complete_lengths =
                 (1..=bytes.len()).filter(|length| scanner.scan_to_value_end(&bytes[..*length]));
-            assert_eq!(
-                complete_lengths.collect::<Vec<_>>(),
-                [bytes.len()],
-                "{value}"
-            );
+            assert_eq!(complete_lengths.collect::<Vec<_>>(), [bytes.len()], "{value}");
         }
         // A number has no closing bracket, so it may be complete after any digit.
-        assert!(
-            JsonValueScanner::default().scan_to_value_end(b" 12"),
-            "no bracket tells its end"
-        );
+        assert!(JsonValueScanner::default().scan_to_value_end(b" 12"), "no bracket tells its end");
     }
 }

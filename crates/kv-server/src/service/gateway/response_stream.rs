@@ -32,10 +32,7 @@ impl JsonLinesBody {
         responses: Streaming<DynamicMessage>,
     ) -> Self {
         let has_more = matches!(first, Ok(Some(_)));
-        Self {
-            responses: has_more.then_some(responses),
-            first: first.transpose(),
-        }
+        Self { responses: has_more.then_some(responses), first: first.transpose() }
     }
 
     fn poll_message(

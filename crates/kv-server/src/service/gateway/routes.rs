@@ -74,13 +74,8 @@ const ROUTES: &[(&str, &str)] = build_route_table! {
 
 /// Returns the gRPC method for an HTTP path under `/v3/` or `/v3beta/`.
 pub fn http_path_to_grpc_method(path: &str) -> Option<&'static str> {
-    let relative_path = path
-        .strip_prefix("/v3/")
-        .or_else(|| path.strip_prefix("/v3beta/"))?;
-    ROUTES
-        .iter()
-        .find(|(route, _)| *route == relative_path)
-        .map(|(_, call)| *call)
+    let relative_path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+    ROUTES.iter().find(|(route, _)| *route == relative_path).map(|(_, call)| *call)
 }
 
 #[cfg(test)]

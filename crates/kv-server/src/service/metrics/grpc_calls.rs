@@ -64,10 +64,7 @@ impl GrpcCallCounters {
         body: tonic::body::Body,
         method: Arc<GrpcMethodCounters>,
     ) -> impl Body<Data = Bytes, Error = Status> + Send {
-        MeteredStreamBody {
-            body,
-            method: Some(method),
-        }
+        MeteredStreamBody { body, method: Some(method) }
     }
 
     pub fn write_metrics(&self, text: &mut MetricsTextBuilder) {

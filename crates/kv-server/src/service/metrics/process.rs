@@ -33,10 +33,7 @@ pub fn write_metrics(text: &mut MetricsTextBuilder) {
 fn read_proc_self_stat() -> Vec<u64> {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let after_command = stat.rsplit(") ").next().unwrap_or_default();
-    after_command
-        .split(' ')
-        .map(|field| field.parse().unwrap_or(0))
-        .collect()
+    after_command.split(' ').map(|field| field.parse().unwrap_or(0)).collect()
 }
 
 fn read_sysconf(variable: SysconfVar) -> Option<u64> {
@@ -47,9 +44,8 @@ fn read_sysconf(variable: SysconfVar) -> Option<u64> {
 fn write_cpu_and_memory_metrics(text: &mut MetricsTextBuilder) {
     let fields = read_proc_self_stat();
     let field = |index: usize| fields.get(index).copied().unwrap_or(0);
-    let ticks_per_second = read_sysconf(SysconfVar::CLK_TCK)
-        .unwrap_or(DEFAULT_TICKS_PER_SECOND)
-        .max(1);
+    let ticks_per_second =
+        read_sysconf(SysconfVar::CLK_TCK).unwrap_or(DEFAULT_TICKS_PER_SECOND).max(1);
     let page_bytes = read_sysconf(SysconfVar::PAGE_SIZE).unwrap_or(DEFAULT_PAGE_BYTES);
     #[allow(clippy::cast_precision_loss)]
     let seconds = |count: u64| count as f64 / ticks_per_second as f64;
@@ -84,11 +80,7 @@ fn write_fd_metrics(text: &mut MetricsTextBuilder) {
         );
     }
     if let Ok((soft_limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        text.write_gauge(
-            "process_max_fds",
-            "Maximum number of open file descriptors.",
-            soft_limit,
-        );
+        text.write_gauge("process_max_fds", "Maximum number of open file descriptors.", soft_limit);
     }
 }
 

@@ -18,11 +18,7 @@ pub struct HealthCheckCounters {
 
 impl HealthCheckCounters {
     pub fn record_result(&self, healthy: bool) {
-        let count = if healthy {
-            &self.healthy
-        } else {
-            &self.unhealthy
-        };
+        let count = if healthy { &self.healthy } else { &self.unhealthy };
         count.fetch_add(1, Ordering::Relaxed);
     }
 }

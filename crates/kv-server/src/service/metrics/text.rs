@@ -20,18 +20,10 @@ pub fn write_histogram(
     labels: &MetricLabels,
     histogram: &LatencyHistogram,
 ) {
-    let HistogramSnapshot {
-        buckets,
-        sum_seconds,
-        total_count,
-    } = histogram.snapshot();
+    let HistogramSnapshot { buckets, sum_seconds, total_count } = histogram.snapshot();
     let bucket_name = format!("{name}_bucket");
     for (bound, count) in buckets {
-        text.write_sample(
-            &bucket_name,
-            &labels.with_label("le", &bound.to_string()),
-            count,
-        );
+        text.write_sample(&bucket_name, &labels.with_label("le", &bound.to_string()), count);
     }
     text.write_sample(&bucket_name, &labels.with_label("le", "+Inf"), total_count);
     text.write_sample(&format!("{name}_sum"), labels, sum_seconds);

@@ -54,32 +54,26 @@ struct WatchDispatcherState {
 
 impl Default for WatchDispatcherState {
     fn default() -> Self {
-        Self {
-            watchers: WatcherIndex::new(),
-            streams: HashMap::new(),
-            next_stream: 0,
-        }
+        Self { watchers: WatcherIndex::new(), streams: HashMap::new(), next_stream: 0 }
     }
 }
 
 impl WatchDispatcherState {
     /// Queues a `batch` whose only event is `event`. This is the usual case, and needs no grouping.
     fn dispatch_single_event(&self, batch: &RevisionEvents, event: &KvEvent) {
-        self.watchers
-            .for_each_watcher_of_key(&event.kv.key, |id, stream| {
-                stream.queue_events_or_mark_unsynced(id.watch, batch, &SelectedEventIndexes::All);
-            });
+        self.watchers.for_each_watcher_of_key(&event.kv.key, |id, stream| {
+            stream.queue_events_or_mark_unsynced(id.watch, batch, &SelectedEventIndexes::All);
+        });
     }
 
     /// Queues each watcher's events together, so that it gets one response per revision.
     fn dispatch_grouped_events(&self, batch: &RevisionEvents) {
         let mut matches: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
         for (index, event) in batch.events.iter().enumerate() {
-            self.watchers
-                .for_each_watcher_of_key(&event.kv.key, |id, stream| {
-                    let (_, indexes) = matches.entry(*id).or_insert((stream, Vec::new()));
-                    indexes.push(index);
-                });
+            self.watchers.for_each_watcher_of_key(&event.kv.key, |id, stream| {
+                let (_, indexes) = matches.entry(*id).or_insert((stream, Vec::new()));
+                indexes.push(index);
+            });
         }
 
         for (id, (stream, indexes)) in matches {
@@ -101,11 +95,7 @@ impl WatchDispatcher {
 
     pub fn count_unsynced_watchers(&self) -> usize {
         let inner = lock_ignoring_poison(&self.inner);
-        inner
-            .streams
-            .values()
-            .map(|stream| stream.lock_state().unsynced.len())
-            .sum()
+        inner.streams.values().map(|stream| stream.lock_state().unsynced.len()).sum()
     }
 
     pub fn create_stream(&self) -> Arc<SharedWatchStream> {
@@ -124,16 +114,9 @@ impl WatchDispatcher {
     ) {
         let mut inner = lock_ignoring_poison(&self.inner);
         inner.streams.remove(&stream_id);
-        self.watcher_count
-            .fetch_sub(watchers.len(), Ordering::Release);
+        self.watcher_count.fetch_sub(watchers.len(), Ordering::Release);
         for (id, key_range) in watchers {
-            inner.watchers.remove(
-                &key_range,
-                &WatcherId {
-                    stream: stream_id,
-                    watch: id,
-                },
-            );
+            inner.watchers.remove(&key_range, &WatcherId { stream: stream_id, watch: id });
         }
     }
 
@@ -146,25 +129,16 @@ impl WatchDispatcher {
         key_range: &WatchedKeyRange,
     ) {
         self.watcher_count.fetch_add(1, Ordering::Release);
-        let watcher_id = WatcherId {
-            stream: stream.stream_id(),
-            watch: id,
-        };
+        let watcher_id = WatcherId { stream: stream.stream_id(), watch: id };
         let mut inner = lock_ignoring_poison(&self.inner);
-        inner
-            .watchers
-            .insert(key_range, watcher_id, Arc::clone(stream));
+        inner.watchers.insert(key_range, watcher_id, Arc::clone(stream));
     }
 
     pub fn remove_watcher(&self, stream_id: u64, id: i64, key_range: &WatchedKeyRange) {
         self.watcher_count.fetch_sub(1, Ordering::Release);
-        lock_ignoring_poison(&self.inner).watchers.remove(
-            key_range,
-            &WatcherId {
-                stream: stream_id,
-                watch: id,
-            },
-        );
+        lock_ignoring_poison(&self.inner)
+            .watchers
+            .remove(key_range, &WatcherId { stream: stream_id, watch: id });
     }
 }
 

@@ -68,11 +68,7 @@ pub struct WatcherIndex<Id, Watcher> {
 
 impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
     pub fn new() -> Self {
-        Self {
-            keys: HashMap::new(),
-            prefixes: BTreeMap::new(),
-            ranges: BTreeMap::new(),
-        }
+        Self { keys: HashMap::new(), prefixes: BTreeMap::new(), ranges: BTreeMap::new() }
     }
 
     pub fn insert(&mut self, key_range: &WatchedKeyRange, id: Id, watcher: Watcher) {
@@ -174,42 +170,23 @@ mod tests {
 
     #[test]
     fn key_and_range_end_are_read_as_in_etcd() {
-        assert_eq!(
-            build_key_range("a", ""),
-            Some(WatchedKeyRange::Key("a".into()))
-        );
+        assert_eq!(build_key_range("a", ""), Some(WatchedKeyRange::Key("a".into())));
         assert_eq!(build_key_range("", ""), Some(WatchedKeyRange::Key(vec![0])));
-        assert_eq!(
-            build_key_range("a", "b"),
-            Some(WatchedKeyRange::Prefix("a".into()))
-        );
+        assert_eq!(build_key_range("a", "b"), Some(WatchedKeyRange::Prefix("a".into())));
         assert_eq!(
             build_key_range("a", "c"),
             Some(WatchedKeyRange::Range("a".into(), Some("c".into())))
         );
-        assert_eq!(
-            build_key_range("a", "\0"),
-            Some(WatchedKeyRange::Range("a".into(), None))
-        );
-        assert_eq!(
-            build_key_range("", "\0"),
-            Some(WatchedKeyRange::Range(vec![0], None))
-        );
+        assert_eq!(build_key_range("a", "\0"), Some(WatchedKeyRange::Range("a".into(), None)));
+        assert_eq!(build_key_range("", "\0"), Some(WatchedKeyRange::Range(vec![0], None)));
         assert_eq!(build_key_range("b", "b"), None);
         assert_eq!(build_key_range("b", "a"), None);
     }
 
     #[test]
     fn a_lookup_finds_exactly_the_ranges_that_contain_the_key() {
-        let ranges = [
-            ("a", ""),
-            ("a", "b"),
-            ("ab", "ac"),
-            ("", "\0"),
-            ("aa", "b"),
-            ("b", "d"),
-            ("b", ""),
-        ];
+        let ranges =
+            [("a", ""), ("a", "b"), ("ab", "ac"), ("", "\0"), ("aa", "b"), ("b", "d"), ("b", "")];
         let mut index = WatcherIndex::new();
         for (id, (key, end)) in ranges.iter().enumerate() {
             index.insert(&build_key_range(key, end).unwrap(), id, ());
@@ -222,9 +199,7 @@ mod tests {
             let expected: Vec<_> = (0..ranges.len())
                 .filter(|id| {
                     let (start, end) = ranges[*id];
-                    build_key_range(start, end)
-                        .unwrap()
-                        .contains(key.as_bytes())
+                    build_key_range(start, end).unwrap().contains(key.as_bytes())
                 })
                 .collect();
             assert_eq!(matched, expected, "{key}");

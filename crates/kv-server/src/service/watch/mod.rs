@@ -96,9 +96,7 @@ impl WatchRequestHandler {
 
     /// Cancels a watch and confirms that to the client. As in etcd, an unknown id is ignored.
     fn cancel_watch(&self, watch_id: i64) {
-        let existed = self
-            .stream
-            .cancel_watcher(&self.services.watch_dispatcher, watch_id);
+        let existed = self.stream.cancel_watcher(&self.services.watch_dispatcher, watch_id);
         if !existed {
             return;
         }
@@ -161,8 +159,7 @@ impl WatchRequestHandler {
 
         let identity = auth.identify_user(&self.credentials).await?;
         let key = normalize_empty_key(&create.key);
-        auth.state()
-            .check_range(&identity, &key, &create.range_end, PermissionType::Read)
+        auth.state().check_range(&identity, &key, &create.range_end, PermissionType::Read)
     }
 
     fn send_create_rejection(&self, cancel_reason: String) {
@@ -203,11 +200,7 @@ fn request_to_watch_spec(create: WatchCreateRequest) -> Option<WatchSpec> {
 
 /// Replaces an empty key with `\0`, the lowest possible key.
 fn normalize_empty_key(key: &[u8]) -> Vec<u8> {
-    if key.is_empty() {
-        vec![0]
-    } else {
-        key.to_vec()
-    }
+    if key.is_empty() { vec![0] } else { key.to_vec() }
 }
 
 /// Returns the name that Go's gRPC library uses for the code of an error from

@@ -148,11 +148,8 @@ impl WatchResponseStream {
             start_revision: start,
         };
 
-        let response_stream = Self::new(
-            services.clone(),
-            services.watch_dispatcher.create_stream(),
-            None,
-        );
+        let response_stream =
+            Self::new(services.clone(), services.watch_dispatcher.create_stream(), None);
         let dispatcher = &services.watch_dispatcher;
         let state_machine = services.node.state_machine();
         let any_free_id = 0;
@@ -186,11 +183,7 @@ impl WatchResponseStream {
         state.register_waker(cx.waker());
         drop(state);
 
-        if wants_progress {
-            self.poll_periodic_progress(cx).map(Ok)
-        } else {
-            Poll::Pending
-        }
+        if wants_progress { self.poll_periodic_progress(cx).map(Ok) } else { Poll::Pending }
     }
 
     /// Returns the next response that needs no reading of history: a pending response, or one built
@@ -312,12 +305,8 @@ impl WatchResponseStream {
     /// tells the client (etcd: `watcherGroup.chooseAll`).
     fn cancel_compacted_watcher(&mut self, id: i64) -> Option<WatchResponse> {
         let read_compacted_revision = |reader: &MvccReader<'_>| Ok(reader.compacted_revision());
-        let compact_revision = self
-            .services
-            .node
-            .state_machine()
-            .with_reader(read_compacted_revision)
-            .unwrap_or(0);
+        let compact_revision =
+            self.services.node.state_machine().with_reader(read_compacted_revision).unwrap_or(0);
 
         let mut state = self.stream.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
@@ -327,9 +316,7 @@ impl WatchResponseStream {
         watcher.progress_due = None;
         let key_range = Arc::clone(&watcher.spec.key_range);
         drop(state);
-        self.services
-            .watch_dispatcher
-            .remove_watcher(self.stream.stream_id(), id, &key_range);
+        self.services.watch_dispatcher.remove_watcher(self.stream.stream_id(), id, &key_range);
 
         Some(WatchResponse {
             header: self.services.response_header(0),
@@ -359,10 +346,8 @@ impl WatchResponseStream {
             state.progress_requested = false;
             let revision = reader.revision();
             let has_active_watcher = state.watchers.values().any(|watcher| !watcher.compacted);
-            let starts_in_future = state
-                .watchers
-                .values()
-                .any(|watcher| watcher.spec.start_revision > revision);
+            let starts_in_future =
+                state.watchers.values().any(|watcher| watcher.spec.start_revision > revision);
             Ok((has_active_watcher && !starts_in_future).then_some(revision))
         });
         match result {
@@ -388,9 +373,7 @@ impl WatchResponseStream {
     /// had no events in the last interval.
     fn poll_periodic_progress(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let interval = self.services.node.config().watch_progress;
-        let timer = self
-            .progress_timer
-            .get_or_insert_with(|| Box::pin(sleep(interval)));
+        let timer = self.progress_timer.get_or_insert_with(|| Box::pin(sleep(interval)));
         ready!(timer.as_mut().poll(cx));
 
         let next_interval = interval_with_jitter(interval, self.stream.stream_id());
@@ -414,10 +397,8 @@ impl WatchResponseStream {
         });
 
         if let Ok((revision, due_ids)) = result {
-            self.pending_responses = due_ids
-                .into_iter()
-                .map(|id| self.progress_response(id, revision))
-                .collect();
+            self.pending_responses =
+                due_ids.into_iter().map(|id| self.progress_response(id, revision)).collect();
         }
         Poll::Ready(())
     }
@@ -469,10 +450,7 @@ fn read_past_events_batch(
     spec: &WatchSpec,
     start_revision: Revision,
 ) -> Result<HistoryBatch, KvError> {
-    let mut history = HistoryBatch {
-        next_revision: start_revision,
-        ..HistoryBatch::default()
-    };
+    let mut history = HistoryBatch { next_revision: start_revision, ..HistoryBatch::default() };
     let (key, range_end) = &spec.range;
 
     // The number of reads is limited too, because a watcher that matches few events would otherwise
@@ -506,11 +484,7 @@ fn event_to_proto(event: &KvEvent, spec: &WatchSpec) -> mvccpb::Event {
         KvEventKind::Put => mvccpb::event::EventType::Put,
         KvEventKind::Delete => mvccpb::event::EventType::Delete,
     };
-    let prev_kv = if spec.prev_kv {
-        event.prev_kv.as_ref()
-    } else {
-        None
-    };
+    let prev_kv = if spec.prev_kv { event.prev_kv.as_ref() } else { None };
     mvccpb::Event {
         r#type: kind.into(),
         kv: Some(event.kv.clone().into()),

@@ -98,11 +98,7 @@ impl Watcher {
     fn new(spec: WatchSpec, current_revision: Revision, progress_notify: bool) -> Self {
         let from_now = spec.start_revision == 0;
         Self {
-            next_revision: if from_now {
-                current_revision + 1
-            } else {
-                spec.start_revision
-            },
+            next_revision: if from_now { current_revision + 1 } else { spec.start_revision },
             // A watcher that starts now or in the future has no history to read first.
             synced: from_now || spec.start_revision > current_revision,
             spec: Arc::new(spec),
@@ -169,9 +165,7 @@ impl WatchStreamState {
     }
 
     pub fn has_progress_notify_watcher(&self) -> bool {
-        self.watchers
-            .values()
-            .any(|watcher| watcher.progress_due.is_some())
+        self.watchers.values().any(|watcher| watcher.progress_due.is_some())
     }
 
     pub fn wake(&mut self) {
@@ -226,11 +220,7 @@ pub struct SharedWatchStream {
 
 impl SharedWatchStream {
     pub fn new(stream_id: u64) -> Arc<Self> {
-        Arc::new(Self {
-            stream_id,
-            state: Mutex::default(),
-            queue_space: Notify::new(),
-        })
+        Arc::new(Self { stream_id, state: Mutex::default(), queue_space: Notify::new() })
     }
 
     pub fn stream_id(&self) -> u64 {
@@ -328,9 +318,7 @@ impl SharedWatchStream {
     ) {
         let mut state = self.lock_state();
         let queue_full = state.queue_bytes >= MAX_QUEUE_BYTES;
-        let WatchStreamState {
-            watchers, unsynced, ..
-        } = &mut *state;
+        let WatchStreamState { watchers, unsynced, .. } = &mut *state;
         // The watcher may have been cancelled since the dispatcher looked it up.
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
@@ -355,19 +343,13 @@ impl SharedWatchStream {
 
         watcher.next_revision = batch.revision + 1;
         state.queue_bytes += batch.selected_size_bytes(&filtered_selection);
-        state.queue.push_back(WatchQueueItem::Events(
-            id,
-            batch.clone(),
-            filtered_selection,
-        ));
+        state.queue.push_back(WatchQueueItem::Events(id, batch.clone(), filtered_selection));
         state.wake();
     }
 
     pub fn mark_all_unsynced(&self) {
         let mut state = self.lock_state();
-        let WatchStreamState {
-            watchers, unsynced, ..
-        } = &mut *state;
+        let WatchStreamState { watchers, unsynced, .. } = &mut *state;
         for (id, watcher) in watchers {
             if watcher.synced {
                 watcher.synced = false;
@@ -418,9 +400,7 @@ impl RevisionEvents {
     }
 
     fn selected_size_bytes(&self, selection: &SelectedEventIndexes) -> usize {
-        self.selected_events(selection)
-            .map(estimate_event_bytes)
-            .sum()
+        self.selected_events(selection).map(estimate_event_bytes).sum()
     }
 
     /// Narrows `selection` to the events that pass a watcher's filters. Returns `None` if no event
@@ -434,18 +414,14 @@ impl RevisionEvents {
             return Some(selection.clone());
         }
         let passes_filter = |index: &usize| {
-            self.events
-                .get(*index)
-                .is_some_and(|event| spec.matches_event_filter(event))
+            self.events.get(*index).is_some_and(|event| spec.matches_event_filter(event))
         };
 
         let indexes: Vec<_> = match selection {
             SelectedEventIndexes::All => (0..self.events.len()).filter(passes_filter).collect(),
-            SelectedEventIndexes::Some(selected_indexes) => selected_indexes
-                .iter()
-                .copied()
-                .filter(passes_filter)
-                .collect(),
+            SelectedEventIndexes::Some(selected_indexes) => {
+                selected_indexes.iter().copied().filter(passes_filter).collect()
+            }
         };
         (!indexes.is_empty()).then_some(SelectedEventIndexes::Some(indexes))
     }

@@ -12,12 +12,7 @@ fn plain_text_is_for_the_loopback() {
     };
     assert!(check("127.0.0.1:2379", false) && check("127.9.9.9:1", false));
     assert!(check("[::1]:2379", false) && check("[::ffff:127.0.0.1]:2379", false));
-    for address in [
-        "0.0.0.0:2379",
-        "[::]:2379",
-        "10.0.0.1:2379",
-        "[fd00::1]:2379",
-    ] {
+    for address in ["0.0.0.0:2379", "[::]:2379", "10.0.0.1:2379", "[fd00::1]:2379"] {
         assert!(!check(address, false), "{address}");
         assert!(check(address, true), "{address}");
     }
@@ -59,26 +54,13 @@ fn flags_are_given_together() {
             .unwrap()
             .is_none()
     );
-    assert!(
-        load_tls_from_flags(TlsListenerKind::Client, pki, &complete)
-            .unwrap()
-            .is_some()
-    );
+    assert!(load_tls_from_flags(TlsListenerKind::Client, pki, &complete).unwrap().is_some());
 
     type FlagsMutation = fn(&mut MemberTlsConfig);
     let changes: [(FlagsMutation, &str); 7] = [
-        (
-            |flags| flags.cert = None,
-            "--peer-key-file needs --peer-cert-file",
-        ),
-        (
-            |flags| flags.key = None,
-            "--peer-cert-file needs --peer-key-file",
-        ),
-        (
-            |flags| flags.ca = None,
-            "--peer-client-cert-auth needs --peer-trusted-ca-file",
-        ),
+        (|flags| flags.cert = None, "--peer-key-file needs --peer-cert-file"),
+        (|flags| flags.key = None, "--peer-cert-file needs --peer-key-file"),
+        (|flags| flags.ca = None, "--peer-client-cert-auth needs --peer-trusted-ca-file"),
         (
             |flags| (flags.cert, flags.key) = (None, None),
             "--peer-client-cert-auth needs --peer-cert-file",
@@ -104,10 +86,7 @@ fn flags_are_given_together() {
         let mut flags = complete.clone();
         change(&mut flags);
         let error = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags).unwrap_err();
-        assert_eq!(
-            (error.to_string().as_str(), error.exit_code()),
-            (message, 2)
-        );
+        assert_eq!((error.to_string().as_str(), error.exit_code()), (message, 2));
     }
 }
 
@@ -122,9 +101,7 @@ fn a_member_may_dial_with_another_certificate() {
     };
 
     block_on_with_timeout(async {
-        let tls = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags)
-            .unwrap()
-            .unwrap();
+        let tls = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags).unwrap().unwrap();
         let mut server = TestTlsServer::start(&tls).await;
         let info = server.try_connect_client(tls.files.clone()).await.unwrap();
         assert_eq!(info.common_name.as_deref(), Some("root"));
@@ -135,10 +112,7 @@ fn a_member_may_dial_with_another_certificate() {
 fn members_without_certificates_make_their_own() {
     let directory = tempfile::tempdir().unwrap();
     let self_signed_tls = |name: &str| {
-        let flags = MemberTlsConfig {
-            self_signed_days: Some(365),
-            ..MemberTlsConfig::default()
-        };
+        let flags = MemberTlsConfig { self_signed_days: Some(365), ..MemberTlsConfig::default() };
         load_tls_from_flags(TlsListenerKind::Peer, &directory.path().join(name), &flags)
             .unwrap()
             .unwrap()
@@ -146,10 +120,7 @@ fn members_without_certificates_make_their_own() {
 
     block_on_with_timeout(async {
         let mut server = TestTlsServer::start(&self_signed_tls("one")).await;
-        let info = server
-            .try_connect_client(self_signed_tls("two").files.clone())
-            .await
-            .unwrap();
+        let info = server.try_connect_client(self_signed_tls("two").files.clone()).await.unwrap();
         assert!(info.encrypted && info.common_name.is_none());
     });
 }
@@ -166,11 +137,7 @@ fn a_listener_has_the_tls_that_its_url_asks_for() {
 
     assert!(listen(true, wildcard, Some(&tls), false).unwrap().is_some());
     assert!(listen(true, loopback, None, true).is_err());
-    assert!(
-        listen(false, loopback, Some(&tls), false)
-            .unwrap()
-            .is_none()
-    );
+    assert!(listen(false, loopback, Some(&tls), false).unwrap().is_none());
     assert!(listen(false, wildcard, Some(&tls), false).is_err());
     assert!(listen(false, wildcard, None, true).unwrap().is_none());
 }

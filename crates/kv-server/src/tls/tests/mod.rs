@@ -21,10 +21,7 @@ use super::*;
 use crate::certs::{self, CertGenerationOptions};
 
 fn block_on_with_timeout<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let timeout = std::time::Duration::from_secs(60);
         tokio::time::timeout(timeout, work).await.unwrap()
@@ -125,10 +122,8 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
         assert_eq!(alice.common_name.as_deref(), Some("alice"));
         assert!(alice.encrypted && alice.address.unwrap().ip().is_loopback());
 
-        let root = server
-            .try_connect_client(build_tls_options(trusted_pki, "client"))
-            .await
-            .unwrap();
+        let root =
+            server.try_connect_client(build_tls_options(trusted_pki, "client")).await.unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
 
         let only_13 = TlsPathsAndPolicy {
@@ -149,18 +144,10 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
             trusted_ca: Some(foreign_pki.join("ca.crt")),
             ..build_tls_options(trusted_pki, "client")
         };
-        assert!(
-            server
-                .try_connect_client(distrusting_client.clone())
-                .await
-                .is_none()
-        );
+        assert!(server.try_connect_client(distrusting_client.clone()).await.is_none());
 
         // The distrusting client connects if it skips server verification.
-        let unverified_client = TlsPathsAndPolicy {
-            skip_verification: true,
-            ..distrusting_client
-        };
+        let unverified_client = TlsPathsAndPolicy { skip_verification: true, ..distrusting_client };
         assert!(server.try_connect_client(unverified_client).await.is_some());
     });
 }
@@ -173,10 +160,7 @@ fn plain_text_and_no_certificate_are_refused() {
 
         let address = (Ipv4Addr::LOCALHOST, server.port);
         let mut plain = TcpStream::connect(address).await.unwrap();
-        plain
-            .write_all(b"GET /health HTTP/1.1\r\n\r\n")
-            .await
-            .unwrap();
+        plain.write_all(b"GET /health HTTP/1.1\r\n\r\n").await.unwrap();
         let mut response = Vec::new();
         plain.read_to_end(&mut response).await.unwrap();
         // The server sends only a TLS alert: a record of type 21 and 7 bytes (RFC 8446, section 6).
@@ -194,16 +178,13 @@ fn plain_text_and_no_certificate_are_refused() {
             .with_no_client_auth();
         let stream = TcpStream::connect(address).await.unwrap();
         let name = "db1.example.net".try_into().unwrap();
-        let handshake = TlsConnector::from(Arc::new(without_certificate))
-            .connect(name, stream)
-            .await;
+        let handshake =
+            TlsConnector::from(Arc::new(without_certificate)).connect(name, stream).await;
         assert!(handshake.unwrap().read_u8().await.is_err());
 
         // Neither attempt was accepted: the first accepted connection is this valid client's.
-        let root = server
-            .try_connect_client(build_tls_options(pki.path(), "client"))
-            .await
-            .unwrap();
+        let root =
+            server.try_connect_client(build_tls_options(pki.path(), "client")).await.unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
     });
 }
@@ -217,9 +198,7 @@ fn write_ca_signed_cert(
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     customize(&mut params);
-    let cert = params
-        .signed_by(&key, &load_ca_issuer(directory, &read("ca.key")))
-        .unwrap();
+    let cert = params.signed_by(&key, &load_ca_issuer(directory, &read("ca.key"))).unwrap();
     std::fs::write(directory.join(format!("{name}.crt")), cert.pem()).unwrap();
     std::fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
 }
@@ -227,9 +206,7 @@ fn write_ca_signed_cert(
 fn load_ca_issuer(directory: &Path, key: &str) -> Issuer<'static, KeyPair> {
     let ca = CertificateDer::from_pem_file(directory.join("ca.crt")).unwrap();
     let mut params = CertificateParams::default();
-    params
-        .distinguished_name
-        .push(rcgen::DnType::CommonName, parse_common_name(&ca).unwrap());
+    params.distinguished_name.push(rcgen::DnType::CommonName, parse_common_name(&ca).unwrap());
     params.key_usages.push(rcgen::KeyUsagePurpose::CrlSign);
     Issuer::new(params, KeyPair::from_pem(key).unwrap())
 }
@@ -341,15 +318,12 @@ fn revoked_certificates_are_refused() {
     let crl = crl.signed_by(&load_ca_issuer(pki, &key)).unwrap();
 
     block_on_with_timeout(async {
-        for (file, bytes) in [
-            ("list.pem", crl.pem().unwrap().into()),
-            ("list.der", crl.der().to_vec()),
-        ] {
+        for (file, bytes) in
+            [("list.pem", crl.pem().unwrap().into()), ("list.der", crl.der().to_vec())]
+        {
             std::fs::write(pki.join(file), bytes).unwrap();
-            let with_crl = TlsPathsAndPolicy {
-                crl: Some(pki.join(file)),
-                ..build_tls_options(pki, "server")
-            };
+            let with_crl =
+                TlsPathsAndPolicy { crl: Some(pki.join(file)), ..build_tls_options(pki, "server") };
             let mut server = TestTlsServer::start(&ReloadingTls::load(with_crl).unwrap()).await;
             assert!(server.connects_with(pki, "good").await, "{file}");
             assert!(!server.connects_with(pki, "bad").await, "{file}");
@@ -365,10 +339,7 @@ fn certificates_are_read_again_when_they_change() {
     let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
     block_on_with_timeout(async {
         let mut server = TestTlsServer::start(&tls).await;
-        let connection = server
-            .try_connect_client(build_tls_options(pki, "client"))
-            .await
-            .unwrap();
+        let connection = server.try_connect_client(build_tls_options(pki, "client")).await.unwrap();
         assert!(connection.encrypted);
 
         // With a mismatched key, a broken file or a missing file, the old configuration stays in
@@ -409,9 +380,8 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
     let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
     block_on_with_timeout(async {
         let mut server = TestTlsServer::start(&tls).await;
-        let connector = PeerConnector::new(Some(
-            ReloadingTls::load(build_tls_options(pki, "client")).unwrap(),
-        ));
+        let connector =
+            PeerConnector::new(Some(ReloadingTls::load(build_tls_options(pki, "client")).unwrap()));
         let _opened = connector.connect("127.0.0.1", server.port).await.unwrap();
         let mut connection = server.accepted.next().await.unwrap().unwrap();
 
@@ -453,10 +423,8 @@ fn names_can_be_asked_for() {
 
             // The connecting side applies the name checks to the server's certificate too.
             let mut server = TestTlsServer::start_with_cert(pki, "peer").await;
-            let connected_out = server
-                .try_connect_client(with_allowed_names("peer", cn, hosts))
-                .await
-                .is_some();
+            let connected_out =
+                server.try_connect_client(with_allowed_names("peer", cn, hosts)).await.is_some();
             assert_eq!(connected_out, peer_allowed, "{cn:?} {hosts:?}");
         }
     });
@@ -481,10 +449,8 @@ fn broken_files_are_named_at_the_start() {
     let pki = pki.path();
     let load_error = |files| ReloadingTls::load(files).unwrap_err().to_string();
 
-    let mismatched_key = TlsPathsAndPolicy {
-        key: pki.join("peer.key"),
-        ..build_tls_options(pki, "server")
-    };
+    let mismatched_key =
+        TlsPathsAndPolicy { key: pki.join("peer.key"), ..build_tls_options(pki, "server") };
     assert!(load_error(mismatched_key).contains("server.crt"));
     assert!(load_error(build_tls_options(pki, "missing")).contains("missing.crt"));
 
@@ -497,16 +463,8 @@ fn broken_files_are_named_at_the_start() {
     };
     assert!(load_error(empty_ca).contains("empty.crt"));
 
-    let without_ca = TlsPathsAndPolicy {
-        trusted_ca: None,
-        ..build_tls_options(pki, "server")
-    };
-    assert!(
-        ReloadingTls::load(without_ca)
-            .unwrap()
-            .reload_and_get_client_config()
-            .is_err()
-    );
+    let without_ca = TlsPathsAndPolicy { trusted_ca: None, ..build_tls_options(pki, "server") };
+    assert!(ReloadingTls::load(without_ca).unwrap().reload_and_get_client_config().is_err());
 }
 
 #[test]
@@ -519,11 +477,7 @@ fn a_url_says_whether_there_is_tls() {
         assert!(with_tls.lazy_grpc_channel("https://10.0.0.1:2380").is_ok());
         assert!(with_tls.lazy_grpc_channel("http://127.0.0.1:2380").is_ok());
         assert!(without_tls.lazy_grpc_channel("http://[::1]:2380").is_ok());
-        assert!(
-            without_tls
-                .lazy_grpc_channel("https://10.0.0.1:2380")
-                .is_err()
-        );
+        assert!(without_tls.lazy_grpc_channel("https://10.0.0.1:2380").is_err());
         assert!(with_tls.lazy_grpc_channel("10.0.0.1:2380").is_err());
         assert!(with_tls.lazy_grpc_channel("https://a b").is_err());
     });

@@ -36,10 +36,7 @@ async fn apply_until_disk_fails(
             }
         }
         if machine.write_checkpoint().await.is_err() {
-            assert!(
-                machine.with_reader(|reader| Ok(reader.revision())).is_err(),
-                "it must stop"
-            );
+            assert!(machine.with_reader(|reader| Ok(reader.revision())).is_err(), "it must stop");
             return checkpointed;
         }
         checkpointed += ENTRIES_PER_CHECKPOINT;
@@ -75,10 +72,7 @@ async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log()
     }
     let expected = format_full_state(&reference);
 
-    assert_eq!(
-        apply_until_disk_fails(&healthy_disk, &mut log, last_index).await,
-        last_index
-    );
+    assert_eq!(apply_until_disk_fails(&healthy_disk, &mut log, last_index).await, last_index);
     let operations = healthy_disk.op_count();
 
     // Cut the power at every fifth operation, and recover from each possible disk image.
@@ -102,8 +96,7 @@ async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log()
             );
             recovered_indexes.insert(recovered_index);
 
-            log.apply_range(&machine, recovered_index + 1, last_index)
-                .await;
+            log.apply_range(&machine, recovered_index + 1, last_index).await;
             assert_eq!(format_full_state(&machine), expected, "cut {cut}");
         }
     }
@@ -132,9 +125,8 @@ async fn a_full_disk_holds_the_checkpoint_up_and_nothing_else() {
     tokio::task::yield_now().await;
     log.apply_range(&machine, 41, 60).await;
 
-    let response = machine
-        .with_reader(|reader| reader.range(&RangeRequest::for_prefix("k")))
-        .unwrap();
+    let response =
+        machine.with_reader(|reader| reader.range(&RangeRequest::for_prefix("k"))).unwrap();
     assert!(!response.kvs.is_empty());
     assert!(!checkpoint.is_finished());
 
@@ -166,11 +158,7 @@ async fn a_flipped_bit_is_found_and_never_served() {
     let mut reported_as_damage = 0;
     for round in 0..300 {
         // Flip a bit in each of the first 16 bytes, and then at random offsets.
-        let offset = if round < 16 {
-            round
-        } else {
-            rng() as usize % used
-        };
+        let offset = if round < 16 { round } else { rng() as usize % used };
 
         let mut damaged = contents.clone();
         damaged[offset] ^= 1 << (rng() % 8);
@@ -182,10 +170,7 @@ async fn a_flipped_bit_is_found_and_never_served() {
             opened.and_then(|machine| machine.with_reader(|reader| reader.hash_replicated_state()));
 
         match result {
-            Ok(hash) => assert!(
-                hashes.contains(&hash),
-                "byte {offset}: something else is served"
-            ),
+            Ok(hash) => assert!(hashes.contains(&hash), "byte {offset}: something else is served"),
             Err(error) => {
                 detected += 1;
                 let error = netpipe_base::Error::from(error);

@@ -15,13 +15,9 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     let store = LocalKv::open(store_dir.path()).unwrap();
     let lease = store.lease_grant(1000, 0).unwrap().id;
     for number in 0..400 {
-        store
-            .put(format!("key/{number}").as_bytes(), &[7; 300])
-            .unwrap();
+        store.put(format!("key/{number}").as_bytes(), &[7; 300]).unwrap();
     }
-    store
-        .txn(&Txn::unconditional([Op::put_leased("leased", "x", lease)]))
-        .unwrap();
+    store.txn(&Txn::unconditional([Op::put_leased("leased", "x", lease)])).unwrap();
     store.put(b"key/1", b"again").unwrap();
     store.delete(b"key/2").unwrap();
     let expected = store.range(&RangeRequest::for_prefix("")).unwrap();
@@ -41,15 +37,10 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
             .with_reader(|reader| reader.range(&RangeRequest::for_prefix("").at_revision(revision)))
     };
     assert_eq!(read(0).unwrap(), expected);
-    let expected_history = store
-        .range(&RangeRequest::for_prefix("").at_revision(100))
-        .unwrap();
+    let expected_history = store.range(&RangeRequest::for_prefix("").at_revision(100)).unwrap();
     assert_eq!(read(100).unwrap(), expected_history, "with its history");
     let lease_ttl = machine.lease_time_to_live(lease, true).unwrap();
-    assert_eq!(
-        (lease_ttl.ttl, lease_ttl.keys),
-        (1000, vec![b"leased".to_vec()])
-    );
+    assert_eq!((lease_ttl.ttl, lease_ttl.keys), (1000, vec![b"leased".to_vec()]));
 
     let error = StateMachine::open(member_dir.path(), &QuotaAndAuthConfig::default()).unwrap_err();
     assert!(error.to_string().contains("another process"), "{error}");
@@ -64,14 +55,9 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
 
     // The exported store has the same contents, and continues at the next revision.
     let exported = LocalKv::open(export_dir.path()).unwrap();
+    assert_eq!(exported.range(&RangeRequest::for_prefix("")).unwrap(), expected);
     assert_eq!(
-        exported.range(&RangeRequest::for_prefix("")).unwrap(),
-        expected
-    );
-    assert_eq!(
-        exported
-            .range(&RangeRequest::for_prefix("").at_revision(100))
-            .unwrap(),
+        exported.range(&RangeRequest::for_prefix("").at_revision(100)).unwrap(),
         expected_history
     );
     let lease_ttl = exported.lease_time_to_live(lease, true).unwrap();

@@ -26,11 +26,7 @@ fn random_range_request(rng: &mut dyn FnMut() -> u64, current_revision: i64) -> 
     request.limit = [0, 1, 7][random_below(3) as usize];
     request.keys_only = random_below(4) == 0;
     request.count_only = random_below(6) == 0;
-    request.min_mod_revision = if random_below(4) == 0 {
-        current_revision / 2
-    } else {
-        0
-    };
+    request.min_mod_revision = if random_below(4) == 0 { current_revision / 2 } else { 0 };
     match random_below(4) {
         0 => request.sorted_by(SortTarget::Mod, SortOrder::Descend),
         1 => request.sorted_by(SortTarget::Key, SortOrder::Descend),
@@ -43,8 +39,7 @@ async fn a_read_in_pieces_is_of_one_revision_whatever_changes_between_them() {
     for seed in 1..=4 {
         let mut rng = seeded_rng(seed);
         let mut log = RandomCommandLog::with_length(seed, 4000);
-        log.changes
-            .retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
+        log.changes.retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
         let machine = open_in_memory();
         log.apply_range(&machine, 1, 200).await;
 
@@ -52,12 +47,8 @@ async fn a_read_in_pieces_is_of_one_revision_whatever_changes_between_them() {
         let mut chunks = 0;
         while next_index < 3000 {
             let request = random_range_request(&mut rng, machine.revision());
-            let expected = machine
-                .with_reader(|reader| reader.range(&request))
-                .unwrap();
-            let mut scan = machine
-                .with_reader(|reader| reader.begin_range_scan(&request))
-                .unwrap();
+            let expected = machine.with_reader(|reader| reader.range(&request)).unwrap();
+            let mut scan = machine.with_reader(|reader| reader.begin_range_scan(&request)).unwrap();
 
             // Vary the budget, so that a chunk may have rows from the `current` table, the
             // `history` table, or both.
@@ -68,8 +59,7 @@ async fn a_read_in_pieces_is_of_one_revision_whatever_changes_between_them() {
             {
                 chunks += 1;
                 let last_index = log.changes.len().min(next_index + rng() as usize % 4);
-                log.apply_range(&machine, next_index as u64, last_index as u64)
-                    .await;
+                log.apply_range(&machine, next_index as u64, last_index as u64).await;
                 next_index = last_index + 1;
                 if rng().is_multiple_of(50) {
                     machine.write_checkpoint().await.unwrap();
@@ -91,12 +81,7 @@ async fn build_large_machine() -> (StateMachine, u64) {
     for first in (0..KEY_COUNT).step_by(100) {
         let puts = (first..first + 100).map(|number| Op::put(format!("k{number:05}"), "old"));
         index += 1;
-        apply_change(
-            &machine,
-            index,
-            StateMachineOperation::Txn(Txn::unconditional(puts)),
-        )
-        .await;
+        apply_change(&machine, index, StateMachineOperation::Txn(Txn::unconditional(puts))).await;
     }
     (machine, index)
 }
@@ -125,13 +110,8 @@ async fn a_put_waits_for_no_large_read() {
         tokio::spawn(async move { reader.read_range(&RangeRequest::for_prefix("k")).await });
     let reader = machine.clone();
     let txn = tokio::spawn(async move {
-        let reads = [
-            RangeRequest::for_key("k00000"),
-            RangeRequest::for_prefix("k"),
-        ];
-        reader
-            .run_read_only_txn(&Txn::unconditional(reads.map(Op::Range)))
-            .await
+        let reads = [RangeRequest::for_key("k00000"), RangeRequest::for_prefix("k")];
+        reader.run_read_only_txn(&Txn::unconditional(reads.map(Op::Range))).await
     });
 
     tokio::task::yield_now().await;
@@ -139,12 +119,7 @@ async fn a_put_waits_for_no_large_read() {
     assert!(!range.is_finished() && !txn.is_finished());
     assert_eq!(machine.revision(), initial_revision + 1, "it is applied");
 
-    assert_range_response(
-        &range.await.unwrap().unwrap(),
-        initial_revision,
-        KEY_COUNT,
-        "old",
-    );
+    assert_range_response(&range.await.unwrap().unwrap(), initial_revision, KEY_COUNT, "old");
     let txn = txn.await.unwrap().unwrap();
     assert_eq!((txn.revision, txn.responses.len()), (initial_revision, 2));
     let OpResponse::Range(range) = &txn.responses[1] else {
@@ -168,12 +143,7 @@ async fn a_large_read_whose_revision_is_compacted_meanwhile_begins_anew() {
     tokio::task::yield_now().await;
 
     update_and_add_key(&machine, index).await;
-    apply_change(
-        &machine,
-        index + 2,
-        StateMachineOperation::Compact(initial_revision + 1),
-    )
-    .await;
+    apply_change(&machine, index + 2, StateMachineOperation::Compact(initial_revision + 1)).await;
     machine.write_checkpoint().await.unwrap();
 
     assert_range_response(

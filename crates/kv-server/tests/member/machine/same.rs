@@ -37,9 +37,7 @@ async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
             if rng().is_multiple_of(2) {
                 tokio::task::yield_now().await;
             }
-            let outcomes = log
-                .apply_range(&checkpointed, first_index, last_index)
-                .await;
+            let outcomes = log.apply_range(&checkpointed, first_index, last_index).await;
             assert_eq!(format!("{expected:?}"), format!("{outcomes:?}"));
             assert_eq!(
                 format_full_state(&reference),
@@ -59,12 +57,8 @@ async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
                 drop(checkpointed);
                 checkpointed = open_in_dir(dir.path());
                 let recovered_index = applied_index(&checkpointed);
-                assert!(
-                    recovered_index + 40 >= last_index,
-                    "the checkpoint is on the disk"
-                );
-                log.apply_range(&checkpointed, recovered_index + 1, last_index)
-                    .await;
+                assert!(recovered_index + 40 >= last_index, "the checkpoint is on the disk");
+                log.apply_range(&checkpointed, recovered_index + 1, last_index).await;
                 assert_eq!(
                     format_full_state(&reference),
                     format_full_state(&checkpointed),
@@ -151,16 +145,12 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     let observer = Arc::new(RecordingObserver::default());
     machine.set_observer(observer.clone());
     let mut log = RandomCommandLog::with_length(7, 400);
-    log.changes
-        .retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
+    log.changes.retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
     let length = log.changes.len() as u64;
     log.apply_range(&machine, 1, length).await;
 
     let recorded = observer.0.lock().unwrap();
-    let live: Vec<_> = recorded
-        .iter()
-        .flat_map(|(_, events)| events.clone())
-        .collect();
+    let live: Vec<_> = recorded.iter().flat_map(|(_, events)| events.clone()).collect();
     assert!(live.len() > 100);
 
     // Reading the history in small batches must give the events that the observer saw.
@@ -181,11 +171,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     assert_eq!(live, from_history);
 
     for (revision, events) in recorded.iter() {
-        assert!(
-            events
-                .iter()
-                .all(|event| event.kv.mod_revision == *revision)
-        );
+        assert!(events.iter().all(|event| event.kv.mod_revision == *revision));
     }
 
     // A read of one key range gives only that range's events.
@@ -203,10 +189,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
         .collect();
     let in_range = in_range.unwrap().events;
     assert!(!in_range.is_empty() && in_range.iter().all(|event| event.prev_kv.is_none()));
-    assert_eq!(
-        in_range.iter().map(|event| &event.kv).collect::<Vec<_>>(),
-        expected
-    );
+    assert_eq!(in_range.iter().map(|event| &event.kv).collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test]
@@ -214,13 +197,9 @@ async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
     let machine = open_in_memory();
     let put = |value: &str| StateMachineOperation::Txn(Txn::unconditional([Op::put("key", value)]));
     let delete = StateMachineOperation::Txn(Txn::unconditional([Op::delete("key")]));
-    for (index, change) in (1..).zip([
-        put("1"),
-        put("2"),
-        delete,
-        StateMachineOperation::Compact(4),
-        put("3"),
-    ]) {
+    for (index, change) in
+        (1..).zip([put("1"), put("2"), delete, StateMachineOperation::Compact(4), put("3")])
+    {
         apply_change(&machine, index, change).await;
     }
     machine.write_checkpoint().await.unwrap();

@@ -42,15 +42,11 @@ async fn a_member_takes_another_ones_state_over() {
     let mut log = RandomCommandLog::with_length(21, 500);
     log.apply_range(&machine, 1, 400).await;
     let target = open_in_dir(target_dir.path());
-    RandomCommandLog::with_length(22, 50)
-        .apply_range(&target, 1, 50)
-        .await;
+    RandomCommandLog::with_length(22, 50).apply_range(&target, 1, 50).await;
 
     let (meta, bytes) = build_snapshot_bytes(&machine).await;
     let expected = format_full_state(&machine);
-    install_snapshot_bytes(&target, &meta, &bytes)
-        .await
-        .unwrap();
+    install_snapshot_bytes(&target, &meta, &bytes).await.unwrap();
     assert_eq!(format_full_state(&target), expected);
     assert_eq!(target.applied_position(), machine.applied_position());
 
@@ -75,13 +71,9 @@ async fn a_member_takes_another_ones_state_over() {
 async fn a_damaged_snapshot_changes_nothing() {
     let [source_dir, target_dir] = [0; 2].map(|_| tempfile::tempdir().unwrap());
     let machine = open_in_dir(source_dir.path());
-    RandomCommandLog::with_length(23, 200)
-        .apply_range(&machine, 1, 200)
-        .await;
+    RandomCommandLog::with_length(23, 200).apply_range(&machine, 1, 200).await;
     let target = open_in_dir(target_dir.path());
-    RandomCommandLog::with_length(24, 50)
-        .apply_range(&target, 1, 50)
-        .await;
+    RandomCommandLog::with_length(24, 50).apply_range(&target, 1, 50).await;
     let (meta, bytes) = build_snapshot_bytes(&machine).await;
     let before = format_full_state(&target);
 
@@ -96,21 +88,15 @@ async fn a_damaged_snapshot_changes_nothing() {
     }
 
     for bytes in damaged {
-        install_snapshot_bytes(&target, &meta, &bytes)
-            .await
-            .unwrap_err();
+        install_snapshot_bytes(&target, &meta, &bytes).await.unwrap_err();
         assert_eq!(format_full_state(&target), before);
     }
 
     let wrong_meta = SnapshotMetaOf::<TypeConfig>::default();
-    install_snapshot_bytes(&target, &wrong_meta, &bytes)
-        .await
-        .unwrap_err();
+    install_snapshot_bytes(&target, &wrong_meta, &bytes).await.unwrap_err();
 
     target.write_checkpoint().await.unwrap();
-    install_snapshot_bytes(&target, &meta, &bytes)
-        .await
-        .unwrap();
+    install_snapshot_bytes(&target, &meta, &bytes).await.unwrap();
     assert_eq!(format_full_state(&target), format_full_state(&machine));
 }
 
@@ -118,9 +104,7 @@ async fn a_damaged_snapshot_changes_nothing() {
 async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     let [source_dir, target_dir] = [0; 2].map(|_| tempfile::tempdir().unwrap());
     let machine = open_in_dir(source_dir.path());
-    RandomCommandLog::with_length(31, 300)
-        .apply_range(&machine, 1, 300)
-        .await;
+    RandomCommandLog::with_length(31, 300).apply_range(&machine, 1, 300).await;
 
     // The saved file ends with a SHA-256 of 32 bytes.
     let mut snapshot = machine.save_etcd_snapshot().await.unwrap();
@@ -145,12 +129,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
         |dir: &std::path::Path| restore_from_snapshot(&BoltReader::open(&file)?, dir, &position);
     assert_eq!(restore(dir.path()).unwrap(), machine.revision());
     let error = restore(dir.path()).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("there is already a member state"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("there is already a member state"), "{error}");
 
     let target = open_in_dir(dir.path());
     assert_eq!(format_full_state(&target), format_full_state(&machine));
@@ -172,11 +151,8 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
         for _ in 0..8 {
             let offset = rng() as usize % damaged.len();
             // Aim half the damage at page headers, which matter most to the parser.
-            let offset = if rng().is_multiple_of(2) {
-                offset
-            } else {
-                offset / 4096 * 4096 + offset % 64
-            };
+            let offset =
+                if rng().is_multiple_of(2) { offset } else { offset / 4096 * 4096 + offset % 64 };
             damaged[offset] = rng() as u8;
         }
         std::fs::write(&file, damaged).unwrap();
@@ -194,8 +170,7 @@ async fn defragmentation_keeps_everything_but_the_room() {
 
     log.changes.truncate(2000);
     let revision = machine.revision();
-    log.changes
-        .push(netpipe_kv_server::StateMachineOperation::Compact(revision));
+    log.changes.push(netpipe_kv_server::StateMachineOperation::Compact(revision));
     let in_use = machine.db_size_in_use();
     log.apply_range(&machine, 2001, 2001).await;
     machine.delete_compacted_rows().await.unwrap();

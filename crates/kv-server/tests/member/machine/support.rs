@@ -26,11 +26,7 @@ pub struct RandomCommandLog {
 
 impl RandomCommandLog {
     pub fn new(seed: u64) -> Self {
-        Self {
-            rng: Box::new(seeded_rng(seed)),
-            changes: Vec::new(),
-            revision: 1,
-        }
+        Self { rng: Box::new(seeded_rng(seed)), changes: Vec::new(), revision: 1 }
     }
 
     pub fn with_length(seed: u64, length: usize) -> Self {
@@ -58,11 +54,7 @@ impl RandomCommandLog {
     fn random_put(&mut self) -> Op {
         let key = [&b"k"[..], &self.random_key()].concat();
         let value = vec![self.random_below(256) as u8; self.random_below(700) as usize];
-        let lease = if self.random_below(4) == 0 {
-            self.random_below(5) as i64
-        } else {
-            0
-        };
+        let lease = if self.random_below(4) == 0 { self.random_below(5) as i64 } else { 0 };
         Op::Put(PutRequest {
             key,
             value,
@@ -75,10 +67,7 @@ impl RandomCommandLog {
     /// Appends a random command. Some commands are invalid and will be rejected.
     pub fn push_random_command(&mut self) {
         let change = match self.random_below(20) {
-            0 => StateMachineOperation::LeaseGrant {
-                id: 1 + self.random_below(4) as i64,
-                ttl: 60,
-            },
+            0 => StateMachineOperation::LeaseGrant { id: 1 + self.random_below(4) as i64, ttl: 60 },
             1 => StateMachineOperation::LeaseRevoke(1 + self.random_below(4) as i64),
             2 => {
                 let max_revision = self.revision.max(2) as u64;
@@ -87,9 +76,7 @@ impl RandomCommandLog {
             3 | 4 => {
                 let put_op = self.random_put();
                 let range_end = self.random_key();
-                let Op::Put(PutRequest { key, .. }) = put_op else {
-                    unreachable!()
-                };
+                let Op::Put(PutRequest { key, .. }) = put_op else { unreachable!() };
                 StateMachineOperation::Txn(Txn::unconditional([Op::delete_range(key, range_end)]))
             }
             5 | 6 => {
@@ -156,10 +143,7 @@ pub async fn try_apply_change(
 
     // The command's real outcome is only available through openraft's responder, which is not used
     // here. Report by how much the revision advanced instead.
-    machine
-        .clone()
-        .apply(stream::iter([Ok((entry, None))]))
-        .await?;
+    machine.clone().apply(stream::iter([Ok((entry, None))])).await?;
     Ok(ApplyOutcome {
         revision: machine.revision() - revision_before,
         result: Ok(netpipe_kv_server::ApplyResponse::Done),
@@ -183,27 +167,20 @@ pub fn applied_index(machine: &StateMachine) -> u64 {
 }
 
 pub fn hash_state(machine: &StateMachine) -> StoreHash {
-    machine
-        .with_reader(|reader| reader.hash_replicated_state())
-        .unwrap()
+    machine.with_reader(|reader| reader.hash_replicated_state()).unwrap()
 }
 
 pub fn format_full_state(machine: &StateMachine) -> String {
     let lines = machine.with_reader(|reader| {
-        let mut lines = vec![format!(
-            "{:?} {:?}",
-            reader.hash_replicated_state()?,
-            reader.list_leases()?
-        )];
+        let mut lines =
+            vec![format!("{:?} {:?}", reader.hash_replicated_state()?, reader.list_leases()?)];
         for id in reader.list_leases()? {
             lines.push(format!("{:?}", reader.lease_time_to_live(id, true)?));
         }
 
-        for revision in [
-            reader.compacted_revision(),
-            (reader.compacted_revision() + reader.revision()) / 2,
-            0,
-        ] {
+        for revision in
+            [reader.compacted_revision(), (reader.compacted_revision() + reader.revision()) / 2, 0]
+        {
             let request = RangeRequest::for_prefix("").at_revision(revision);
             lines.push(format!("{:?}", reader.range(&request)?));
             lines.push(format!("{:?}", reader.hash_kv(revision)?));

@@ -29,14 +29,8 @@ fn build_closed_log() -> (DirectoryImage, LogContents) {
     let mut models = vec![LogContents::default()];
     block_on(async {
         let mut log = open_log(&files).unwrap();
-        for operation in sample_operations()
-            .iter()
-            .take(12)
-            .chain(&[LogOperation::Commit])
-        {
-            apply_to_log_and_model(&mut log, operation, &mut models)
-                .await
-                .unwrap();
+        for operation in sample_operations().iter().take(12).chain(&[LogOperation::Commit]) {
+            apply_to_log_and_model(&mut log, operation, &mut models).await.unwrap();
         }
     });
     (files.image_with_unsynced_writes(), models.pop().unwrap())
@@ -86,11 +80,7 @@ fn a_flipped_bit_is_named_and_never_served() {
         // The log's last record is the commit hint (a record with the committed index). No later
         // record proves it durable, so damage to it may go unnoticed, which is harmless.
         let (hint_start, end) = find_last_record_bounds(bytes);
-        let protected_end = if name == last_segment {
-            hint_start
-        } else {
-            end
-        };
+        let protected_end = if name == last_segment { hint_start } else { end };
         for offset in (0..bytes.len()).step_by(11) {
             let is_protected = offset < SEGMENT_HEADER_BYTES
                 || (FIRST_RECORD_OFFSET..protected_end).contains(&offset);
@@ -186,10 +176,7 @@ fn a_bit_that_flips_while_it_is_open_is_never_served() {
 
         files.corrupt_file("0000000001.log", |file| file[1000] ^= 4);
         let error = log.try_get_log_entries(0..3).await.unwrap_err();
-        assert!(
-            error.to_string().contains("`/log/0000000001.log`, byte "),
-            "{error}"
-        );
+        assert!(error.to_string().contains("`/log/0000000001.log`, byte "), "{error}");
         assert_eq!(log.try_get_log_entries(2..8).await.unwrap().len(), 6);
     });
 }
@@ -197,10 +184,7 @@ fn a_bit_that_flips_while_it_is_open_is_never_served() {
 #[test]
 fn another_members_log_is_refused() {
     let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-    let owner = ClusterAndMemberId {
-        cluster: 0xc1,
-        member: 0xa1,
-    };
+    let owner = ClusterAndMemberId { cluster: 0xc1, member: 0xa1 };
 
     block_on(async {
         let log = open_log(&files).unwrap();
@@ -214,23 +198,14 @@ fn another_members_log_is_refused() {
     assert_eq!(log.owner(), Some(owner));
 
     let others = [
-        ClusterAndMemberId {
-            cluster: 0xc2,
-            ..owner
-        },
-        ClusterAndMemberId {
-            member: 0xa2,
-            ..owner
-        },
+        ClusterAndMemberId { cluster: 0xc2, ..owner },
+        ClusterAndMemberId { member: 0xa2, ..owner },
     ];
     for other in others {
         let error = block_on(log.persist_owner(other)).unwrap_err();
         assert_eq!(error.kind(), netpipe_base::ErrorKind::Conflict);
         let text = error.to_string();
-        assert!(
-            text.contains("`/log` belongs to member a1 of cluster c1"),
-            "{text}"
-        );
+        assert!(text.contains("`/log` belongs to member a1 of cluster c1"), "{text}");
         assert!(!error.hints().is_empty());
     }
     assert_eq!(log.owner(), Some(owner));
@@ -245,16 +220,8 @@ fn a_newer_format_is_refused() {
     segment[SEGMENT_CHECKSUM_OFFSET..SEGMENT_HEADER_BYTES].copy_from_slice(&checksum);
 
     let error = open_log(&FaultyFileSystem::with_contents(&image)).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("has format 9, this netpipe knows format 1"),
-        "{error}"
-    );
-    assert!(
-        error.hints()[0].contains("a newer netpipe wrote it"),
-        "{error:?}"
-    );
+    assert!(error.to_string().contains("has format 9, this netpipe knows format 1"), "{error}");
+    assert!(error.hints()[0].contains("a newer netpipe wrote it"), "{error:?}");
 }
 
 #[test]
@@ -263,10 +230,7 @@ fn a_directory_is_one_processes() {
     let path = directory.path().join("raft");
     let log = RaftLog::open(&path).unwrap();
     let error = RaftLog::open(&path).unwrap_err();
-    assert!(
-        error.to_string().contains("is in use by another process"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("is in use by another process"), "{error}");
     drop(log);
     RaftLog::open(&path).unwrap();
 }

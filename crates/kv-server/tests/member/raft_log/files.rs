@@ -91,11 +91,7 @@ impl FaultyFileSystem {
 
     /// Returns the total size in bytes of all files ever created, including deleted files.
     pub fn total_bytes(&self) -> usize {
-        self.lock_state()
-            .files
-            .iter()
-            .map(|file| file.cached.len())
-            .sum()
+        self.lock_state().files.iter().map(|file| file.cached.len()).sum()
     }
 
     /// Modifies a file directly, without counting an operation.
@@ -110,11 +106,7 @@ impl FaultyFileSystem {
     pub fn image_with_unsynced_writes(&self) -> DirectoryImage {
         let state = self.lock_state();
         let content = |file: &usize| state.files[*file].cached.clone();
-        state
-            .names
-            .iter()
-            .map(|(name, file)| (name.clone(), content(file)))
-            .collect()
+        state.names.iter().map(|(name, file)| (name.clone(), content(file))).collect()
     }
 
     /// Returns the files as they would be after a power cut. `survives` decides whether each
@@ -122,17 +114,9 @@ impl FaultyFileSystem {
     /// order; once one of those is lost, all later ones are lost too.
     pub fn image_after_power_cut(&self, mut survives: impl FnMut() -> bool) -> DirectoryImage {
         let state = self.lock_state();
-        let surviving_changes = state
-            .name_history
-            .iter()
-            .skip(1)
-            .take_while(|_| survives())
-            .count();
-        let names = state
-            .name_history
-            .get(surviving_changes)
-            .cloned()
-            .unwrap_or_default();
+        let surviving_changes =
+            state.name_history.iter().skip(1).take_while(|_| survives()).count();
+        let names = state.name_history.get(surviving_changes).cloned().unwrap_or_default();
         names
             .into_iter()
             .map(|(name, file)| (name, state.files[file].bytes_after_power_cut(&mut survives)))
@@ -149,9 +133,7 @@ impl FileContent {
 
         for &sector in self.unsynced_sectors.keys() {
             let start = sector * SECTOR_BYTES;
-            let end = (start + SECTOR_BYTES)
-                .min(self.cached.len())
-                .min(bytes.len());
+            let end = (start + SECTOR_BYTES).min(self.cached.len()).min(bytes.len());
             if start < end && survives() {
                 bytes[start..end].copy_from_slice(&self.cached[start..end]);
             }
@@ -182,22 +164,14 @@ impl FileSystemState {
         let file = &mut self.files[file];
         file.cached[start..end].copy_from_slice(data);
         let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
-        file.unsynced_sectors
-            .extend(sectors.map(|sector| (sector, ())));
+        file.unsynced_sectors.extend(sectors.map(|sector| (sector, ())));
         Ok(())
     }
 
     fn grow_file(&mut self, file: usize, len: usize) -> Result<()> {
-        let total: usize = self
-            .names
-            .values()
-            .map(|file| self.files[*file].cached.len())
-            .sum();
+        let total: usize = self.names.values().map(|file| self.files[*file].cached.len()).sum();
         let growth = len.saturating_sub(self.files[file].cached.len());
-        if self
-            .capacity
-            .is_some_and(|capacity| growth > 0 && total + growth > capacity)
-        {
+        if self.capacity.is_some_and(|capacity| growth > 0 && total + growth > capacity) {
             return Err(ErrorKind::StorageFull.into());
         }
 
@@ -215,10 +189,7 @@ impl LogFileSystem for FaultyFileSystem {
     fn open(&self, name: &str) -> Result<Box<dyn StorageFile>> {
         let file = self.lock_state().names.get(name).copied();
         let index = file.ok_or(ErrorKind::NotFound)?;
-        Ok(Box::new(FaultyFile {
-            file_system: self.clone(),
-            index,
-        }))
+        Ok(Box::new(FaultyFile { file_system: self.clone(), index }))
     }
 
     fn create(&self, name: &str) -> Result<Box<dyn StorageFile>> {
@@ -228,10 +199,7 @@ impl LogFileSystem for FaultyFileSystem {
         state.files.push(FileContent::default());
         state.names.insert(name.to_owned(), file);
         state.record_directory_change();
-        Ok(Box::new(FaultyFile {
-            file_system: self.clone(),
-            index: file,
-        }))
+        Ok(Box::new(FaultyFile { file_system: self.clone(), index: file }))
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -277,9 +245,7 @@ impl StorageFile for FaultyFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
-        self.file_system
-            .lock_state()
-            .write(self.index, offset, data)
+        self.file_system.lock_state().write(self.index, offset, data)
     }
 
     fn set_len(&self, len: u64) -> Result<()> {

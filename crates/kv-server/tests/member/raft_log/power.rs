@@ -28,10 +28,7 @@ async fn apply_until_disk_fails(
 
     let mut acknowledged = 1;
     for operation in steps {
-        if apply_to_log_and_model(&mut log, operation, &mut models)
-            .await
-            .is_err()
-        {
+        if apply_to_log_and_model(&mut log, operation, &mut models).await.is_err() {
             break;
         }
         // Truncations and purges are not synced by themselves, so only appends and votes count as
@@ -68,12 +65,8 @@ fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryI
         files.image_after_power_cut(|| rng().is_multiple_of(one_in) != invert)
     };
     // Keep a random half of the writes (twice), one in eight, and seven in eight.
-    let mut images = vec![
-        random_cut(2, false),
-        random_cut(2, false),
-        random_cut(8, false),
-        random_cut(8, true),
-    ];
+    let mut images =
+        vec![random_cut(2, false), random_cut(2, false), random_cut(8, false), random_cut(8, true)];
 
     // Lose all writes, only the first, and none.
     images.push(files.image_after_power_cut(|| false));
@@ -95,21 +88,12 @@ async fn assert_log_recovers(
     let mut log = open_log(&files).unwrap_or_else(|error| panic!("{case}: {error}"));
     let recovered = read_log_contents(&mut log).await.unwrap();
     let expected = &models[acknowledged - 1..];
-    assert!(
-        expected.contains(&recovered),
-        "{case}: {recovered:#?}, not one of {expected:#?}"
-    );
+    assert!(expected.contains(&recovered), "{case}: {recovered:#?}, not one of {expected:#?}");
 
     // The recovered log must accept an entry and make it durable.
-    let last = recovered
-        .entries
-        .last()
-        .map(|(id, _)| *id)
-        .or(recovered.purged);
+    let last = recovered.entries.last().map(|(id, _)| *id).or(recovered.purged);
     let (term, index) = last.map_or((1, 0), |id| (id.leader_id.term, id.index + 1));
-    append_and_sync(&mut log, vec![build_entry(term + 1, index, 600)])
-        .await
-        .unwrap();
+    append_and_sync(&mut log, vec![build_entry(term + 1, index, 600)]).await.unwrap();
     let after_append = read_log_contents(&mut log).await.unwrap();
     assert_eq!(after_append.entries.len(), recovered.entries.len() + 1);
 
@@ -121,20 +105,16 @@ async fn assert_log_recovers(
 fn a_power_cut_at_any_change_loses_and_invents_nothing() {
     block_on(async {
         let healthy_files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-        let (models, acknowledged) = apply_until_disk_fails(
-            &healthy_files,
-            &sample_operations(),
-            &LogContents::default(),
-        )
-        .await;
+        let (models, acknowledged) =
+            apply_until_disk_fails(&healthy_files, &sample_operations(), &LogContents::default())
+                .await;
         assert_eq!(models.len(), acknowledged);
 
         let mut torn = 0;
         for operations in 0..healthy_files.operation_count() {
             let (files, models, acknowledged) = run_samples_until_cut(operations).await;
-            for (number, image) in build_power_cut_images(&files, operations as u64)
-                .iter()
-                .enumerate()
+            for (number, image) in
+                build_power_cut_images(&files, operations as u64).iter().enumerate()
             {
                 let case = format!("cut {number} after {operations} changes");
                 let recovered = assert_log_recovers(image, &models, acknowledged, &case).await;
@@ -152,12 +132,7 @@ fn a_power_cut_at_any_change_loses_and_invents_nothing() {
 fn what_a_killed_process_wrote_and_the_next_one_found_outlives_the_power() {
     block_on(async {
         let healthy_files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-        apply_until_disk_fails(
-            &healthy_files,
-            &sample_operations(),
-            &LogContents::default(),
-        )
-        .await;
+        apply_until_disk_fails(&healthy_files, &sample_operations(), &LogContents::default()).await;
         for operations in 0..healthy_files.operation_count() {
             let (files, ..) = run_samples_until_cut(operations).await;
 
@@ -210,10 +185,7 @@ fn a_power_cut_after_a_power_cut() {
 #[test]
 fn a_note_before_a_new_segment_is_there_with_it() {
     let files = FaultyFileSystem::default();
-    let settings = RaftLogSizeConfig {
-        run_inline: false,
-        ..SMALL_SEGMENT_SETTINGS
-    };
+    let settings = RaftLogSizeConfig { run_inline: false, ..SMALL_SEGMENT_SETTINGS };
     block_on(async {
         let mut log = RaftLog::open_with_settings(Arc::new(files.clone()), settings).unwrap();
         for index in 0..40 {

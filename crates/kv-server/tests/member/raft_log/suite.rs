@@ -22,10 +22,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StubStateMachine, TempDir> for TempStoreB
         &self,
     ) -> Result<(TempDir, RaftLog, StubStateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().unwrap();
-        let settings = RaftLogSizeConfig {
-            run_inline: false,
-            ..SMALL_SEGMENT_SETTINGS
-        };
+        let settings = RaftLogSizeConfig { run_inline: false, ..SMALL_SEGMENT_SETTINGS };
         let log = open_log_in_dir(&directory, settings);
         Ok((directory, log, StubStateMachine::default()))
     }
@@ -44,10 +41,7 @@ struct StubMachineState {
 
 impl StubMachineState {
     fn save_snapshot(&mut self) -> SnapshotOf<TypeConfig, ()> {
-        let snapshot = SnapshotOf::<TypeConfig, ()> {
-            meta: self.meta.clone(),
-            snapshot: (),
-        };
+        let snapshot = SnapshotOf::<TypeConfig, ()> { meta: self.meta.clone(), snapshot: () };
         self.snapshot.insert(snapshot).clone()
     }
 }

@@ -36,16 +36,10 @@ async fn purge_vote_and_read(log: &mut RaftLog, reader: &mut RaftLog, index: u64
     log.save_vote(&Vote::new(index, 1)).await.unwrap();
     log.save_committed(Some(id_at(index))).await.unwrap();
 
-    let entries = reader
-        .try_get_log_entries(index - 599..=index)
-        .await
-        .unwrap();
+    let entries = reader.try_get_log_entries(index - 599..=index).await.unwrap();
     assert_eq!(entries.len(), 600);
     assert_eq!(entries[0].index(), index - 599);
-    let limited = reader
-        .limited_get_log_entries(index - 9, index)
-        .await
-        .unwrap();
+    let limited = reader.limited_get_log_entries(index - 9, index).await.unwrap();
     assert_eq!(limited.len(), 9);
 }
 
@@ -68,9 +62,7 @@ fn appends_at_once_share_syncs() {
 
         for index in 0..5000 {
             let (sender, flushed) = TypeConfig::oneshot();
-            log.append([build_entry(1, index, 200)], IOFlushed::signal(sender))
-                .await
-                .unwrap();
+            log.append([build_entry(1, index, 200)], IOFlushed::signal(sender)).await.unwrap();
             flush_receivers.push(flushed);
             if index % 50 == 0 {
                 tokio::task::yield_now().await;
@@ -95,30 +87,18 @@ fn appends_at_once_share_syncs() {
     assert_eq!(expected.entries.len(), 5000 - 4101);
     let mut log = open_log_in_dir(&directory, settings);
     assert_eq!(block_on(read_log_contents(&mut log)).unwrap(), expected);
-    assert_eq!(
-        block_on(log.read_committed()).unwrap().map(|id| id.index),
-        Some(4700)
-    );
+    assert_eq!(block_on(log.read_committed()).unwrap().map(|id| id.index), Some(4700));
 
     let status = log.status();
     // The log has 899 entries of about 280 bytes, in segments of 64 KiB, plus one spare segment.
-    assert!(
-        status.segments <= 6 && status.bytes <= 7 * (64 << 10),
-        "{status:?}"
-    );
-    assert!(
-        status.syncs.count == 0 && status.entries == 899,
-        "{status:?}"
-    );
+    assert!(status.segments <= 6 && status.bytes <= 7 * (64 << 10), "{status:?}");
+    assert!(status.syncs.count == 0 && status.entries == 899, "{status:?}");
 }
 
 #[test]
 fn a_runtime_that_ends_takes_no_flush_with_it() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftLogSizeConfig {
-        run_inline: false,
-        ..SMALL_SEGMENT_SETTINGS
-    };
+    let settings = RaftLogSizeConfig { run_inline: false, ..SMALL_SEGMENT_SETTINGS };
     let mut log = open_log_in_dir(&directory, settings);
 
     block_on(log.append([build_entry(1, 0, 10)], IOFlushed::noop())).unwrap();
@@ -126,24 +106,17 @@ fn a_runtime_that_ends_takes_no_flush_with_it() {
 
     let second_append = append_and_sync(&mut log, vec![build_entry(1, 1, 10)]);
     let timeout = Duration::from_secs(30);
-    block_on(async { tokio::time::timeout(timeout, second_append).await })
-        .unwrap()
-        .unwrap();
+    block_on(async { tokio::time::timeout(timeout, second_append).await }).unwrap().unwrap();
 }
 
 #[test]
 fn what_is_committed_is_written_though_nothing_else_is() {
     let directory = tempfile::tempdir().unwrap();
-    let settings = RaftLogSizeConfig {
-        run_inline: false,
-        ..SMALL_SEGMENT_SETTINGS
-    };
+    let settings = RaftLogSizeConfig { run_inline: false, ..SMALL_SEGMENT_SETTINGS };
     let file = directory.path().join("raft/0000000001.log");
     block_on(async {
         let mut log = open_log_in_dir(&directory, settings);
-        append_and_sync(&mut log, vec![build_entry(1, 0, 10)])
-            .await
-            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 0, 10)]).await.unwrap();
 
         let bytes_before = std::fs::read(&file).unwrap();
         let committed = Some(log_id::<TypeConfig>(1, 1, 0));
@@ -178,16 +151,9 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
         let expected = read_log_contents(&mut log).await.unwrap();
         let large = vec![build_entry(1, 3, 3000)];
         let error = append_and_sync(&mut log, large.clone()).await.unwrap_err();
-        assert!(
-            error.to_string().contains("`/log`: the disk is full"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("`/log`: the disk is full"), "{error}");
 
-        assert!(
-            log.status()
-                .full
-                .is_some_and(|reason| reason.contains("the disk is full"))
-        );
+        assert!(log.status().full.is_some_and(|reason| reason.contains("the disk is full")));
         assert!(log.status().failed.is_none());
         assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
 
@@ -199,15 +165,9 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
         apply_to_log_and_model(&mut log, &LogOperation::Append(1, 1, 700), &mut models)
             .await
             .unwrap();
-        append_and_sync(&mut log, vec![build_entry(1, 6, 700)])
-            .await
-            .unwrap_err();
-        apply_to_log_and_model(&mut log, &LogOperation::Vote(4), &mut models)
-            .await
-            .unwrap();
-        apply_to_log_and_model(&mut log, &LogOperation::Purge(2), &mut models)
-            .await
-            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 6, 700)]).await.unwrap_err();
+        apply_to_log_and_model(&mut log, &LogOperation::Vote(4), &mut models).await.unwrap();
+        apply_to_log_and_model(&mut log, &LogOperation::Purge(2), &mut models).await.unwrap();
 
         let contents = read_log_contents(&mut log).await.unwrap();
         assert_eq!(Some(&contents), models.last());
@@ -216,9 +176,7 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
         assert_eq!(read_log_contents(&mut log).await.unwrap(), contents);
 
         files.set_capacity(None);
-        append_and_sync(&mut log, vec![build_entry(1, 6, 3000)])
-            .await
-            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 6, 3000)]).await.unwrap();
         assert!(log.status().full.is_none());
     });
 }
@@ -244,8 +202,7 @@ impl LogFileSystem for EmfileDirectory {
         if failures_left == 0 {
             return self.directory.create(name);
         }
-        self.failures_left
-            .store(failures_left - 1, Ordering::Relaxed);
+        self.failures_left.store(failures_left - 1, Ordering::Relaxed);
         Err(Errno::EMFILE.into())
     }
 
@@ -274,17 +231,12 @@ fn an_append_waits_while_there_are_too_many_open_files() {
         directory: LogDirectory::create_and_lock(directory.path()).unwrap(),
         failures_left: failures_left.clone(),
     };
-    let settings = RaftLogSizeConfig {
-        run_inline: false,
-        ..SMALL_SEGMENT_SETTINGS
-    };
+    let settings = RaftLogSizeConfig { run_inline: false, ..SMALL_SEGMENT_SETTINGS };
 
     block_on(async {
         let mut log = RaftLog::open_with_settings(Arc::new(files), settings).unwrap();
         failures_left.store(3, Ordering::Relaxed);
-        append_and_sync(&mut log, vec![build_entry(1, 0, 6000)])
-            .await
-            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 0, 6000)]).await.unwrap();
         assert_eq!(failures_left.load(Ordering::Relaxed), 0);
         assert!(log.status().full.is_none());
     });
@@ -295,31 +247,19 @@ fn a_disk_that_fails_ends_writing_but_not_reading() {
     block_on(async {
         let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
         let mut log = open_log(&files).unwrap();
-        append_and_sync(
-            &mut log,
-            (0..3).map(|index| build_entry(1, index, 900)).collect(),
-        )
-        .await
-        .unwrap();
+        append_and_sync(&mut log, (0..3).map(|index| build_entry(1, index, 900)).collect())
+            .await
+            .unwrap();
         let expected = read_log_contents(&mut log).await.unwrap();
 
         files.fail_next_sync();
-        append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
-            .await
-            .unwrap_err();
+        append_and_sync(&mut log, vec![build_entry(1, 3, 10)]).await.unwrap_err();
         assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
 
         // After a failed sync the kernel may have dropped the data, so the log must reject all
         // further writes.
-        let error = append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
-            .await
-            .unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .contains("cannot write the Raft log `/log`"),
-            "{error}"
-        );
+        let error = append_and_sync(&mut log, vec![build_entry(1, 3, 10)]).await.unwrap_err();
+        assert!(error.to_string().contains("cannot write the Raft log `/log`"), "{error}");
         log.save_vote(&Vote::new(9, 1)).await.unwrap_err();
         assert!(log.status().failed.is_some());
         assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
@@ -327,9 +267,7 @@ fn a_disk_that_fails_ends_writing_but_not_reading() {
         drop(log);
         let mut log = open_log(&files).unwrap();
         assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
-        append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
-            .await
-            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 3, 10)]).await.unwrap();
     });
 }
 
@@ -337,19 +275,10 @@ fn a_disk_that_fails_ends_writing_but_not_reading() {
 fn an_entry_that_leaves_a_hole_is_refused() {
     block_on(async {
         let mut log = open_log(&FaultyFileSystem::with_contents(&DirectoryImage::new())).unwrap();
-        append_and_sync(&mut log, vec![build_entry(1, 0, 10)])
-            .await
-            .unwrap();
-        let error = append_and_sync(&mut log, vec![build_entry(1, 2, 10)])
-            .await
-            .unwrap_err();
-        assert!(
-            error.to_string().contains("entry 2 does not follow"),
-            "{error}"
-        );
-        append_and_sync(&mut log, vec![build_entry(1, 1, 10)])
-            .await
-            .unwrap();
+        append_and_sync(&mut log, vec![build_entry(1, 0, 10)]).await.unwrap();
+        let error = append_and_sync(&mut log, vec![build_entry(1, 2, 10)]).await.unwrap_err();
+        assert!(error.to_string().contains("entry 2 does not follow"), "{error}");
+        append_and_sync(&mut log, vec![build_entry(1, 1, 10)]).await.unwrap();
     });
 }
 
@@ -360,9 +289,8 @@ fn a_large_log_is_opened_whole() {
     block_on(async {
         let mut log = open_log_in_dir(&directory, settings);
         for first_index in (0..100_000).step_by(1000) {
-            let entries = (first_index..first_index + 1000)
-                .map(|index| build_entry(1, index, 256))
-                .collect();
+            let entries =
+                (first_index..first_index + 1000).map(|index| build_entry(1, index, 256)).collect();
             append_and_sync(&mut log, entries).await.unwrap();
         }
     });
@@ -370,9 +298,5 @@ fn a_large_log_is_opened_whole() {
     let mut log = open_log_in_dir(&directory, settings);
     assert_eq!(log.status().entries, 100_000);
     let sample = block_on(log.try_get_log_entries(49_990..50_010)).unwrap();
-    assert!(
-        (49_990..)
-            .zip(&sample)
-            .all(|(index, entry)| entry.index() == index)
-    );
+    assert!((49_990..).zip(&sample).all(|(index, entry)| entry.index() == index));
 }

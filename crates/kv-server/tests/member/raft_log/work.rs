@@ -61,11 +61,7 @@ impl LogContents {
 }
 
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(future)
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 pub fn open_log(files: &FaultyFileSystem) -> netpipe_base::Result<RaftLog> {
@@ -80,9 +76,7 @@ pub fn build_entry(term: u64, index: u64, size: usize) -> Entry {
     let put = Txn::unconditional([Op::put("key", value)]);
     EntryOf::<TypeConfig>::new(
         log_id::<TypeConfig>(term, 1, index),
-        EntryPayload::Normal(RaftCommand::with_internal_identity(
-            StateMachineOperation::Txn(put),
-        )),
+        EntryPayload::Normal(RaftCommand::with_internal_identity(StateMachineOperation::Txn(put))),
     )
 }
 
@@ -93,9 +87,7 @@ fn hash_entry(entry: &Entry) -> u64 {
 pub async fn append_and_sync(log: &mut RaftLog, entries: Vec<Entry>) -> io::Result<()> {
     let (sender, flushed) = TypeConfig::oneshot();
     log.append(entries, IOFlushed::signal(sender)).await?;
-    flushed
-        .await
-        .unwrap_or_else(|_| Err(io::Error::other("nobody told")))
+    flushed.await.unwrap_or_else(|_| Err(io::Error::other("nobody told")))
 }
 
 /// Applies `step` to the log, and appends each expected state that the log passes through to
@@ -154,10 +146,7 @@ pub async fn read_log_contents(log: &mut RaftLog) -> io::Result<LogContents> {
     let model = LogContents {
         vote: log.read_vote().await?,
         purged: state.last_purged_log_id,
-        entries: entries
-            .iter()
-            .map(|entry| (entry.log_id(), hash_entry(entry)))
-            .collect(),
+        entries: entries.iter().map(|entry| (entry.log_id(), hash_entry(entry))).collect(),
     };
 
     assert_eq!(state.last_log_id, model.last_log_id());

@@ -15,17 +15,9 @@ use netpipe_sys::cgroup_stats::BlockDeviceIo;
 /// The space metrics of the host's file systems. The size of a container's own files is not
 /// reported, because that would need a walk over all of the container's files.
 const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
-    ("limit_bytes", "Size of the file system in bytes.", |fs| {
-        fs.total_bytes
-    }),
-    ("usage_bytes", "Bytes in use.", |fs| {
-        fs.total_bytes - fs.free_bytes
-    }),
-    (
-        "inodes_total",
-        "Number of inodes of the file system.",
-        |fs| fs.inodes,
-    ),
+    ("limit_bytes", "Size of the file system in bytes.", |fs| fs.total_bytes),
+    ("usage_bytes", "Bytes in use.", |fs| fs.total_bytes - fs.free_bytes),
+    ("inodes_total", "Number of inodes of the file system.", |fs| fs.inodes),
     ("inodes_free", "Number of free inodes.", |fs| fs.free_inodes),
 ];
 
@@ -69,37 +61,23 @@ const IO_METRICS: [IoMetricDef; 4] = [
 type WholeDiskMetricDef = (&'static str, &'static str, fn(&DiskStat) -> f64);
 
 const WHOLE_DISK_METRICS: [WholeDiskMetricDef; 9] = [
-    ("reads_merged_total", "Reads merged.", |disk| {
-        disk.merged as f64
-    }),
-    ("writes_merged_total", "Writes merged.", |disk| {
-        disk.writes_merged as f64
-    }),
-    ("sector_reads_total", "Sectors read.", |disk| {
-        disk.sectors_read as f64
-    }),
-    ("sector_writes_total", "Sectors written.", |disk| {
-        disk.sectors_written as f64
-    }),
+    ("reads_merged_total", "Reads merged.", |disk| disk.merged as f64),
+    ("writes_merged_total", "Writes merged.", |disk| disk.writes_merged as f64),
+    ("sector_reads_total", "Sectors read.", |disk| disk.sectors_read as f64),
+    ("sector_writes_total", "Sectors written.", |disk| disk.sectors_written as f64),
     ("read_seconds_total", "Time spent reading.", |disk| {
         millis_to_cadvisor_seconds(disk.time_reading)
     }),
     ("write_seconds_total", "Time spent writing.", |disk| {
         millis_to_cadvisor_seconds(disk.time_writing)
     }),
-    (
-        "io_time_seconds_total",
-        "Time with I/O in progress.",
-        |disk| millis_to_cadvisor_seconds(disk.time_in_progress),
-    ),
-    (
-        "io_time_weighted_seconds_total",
-        "The same, weighted.",
-        |disk| millis_to_cadvisor_seconds(disk.weighted_time_in_progress),
-    ),
-    ("io_current", "I/Os in progress.", |disk| {
-        disk.in_progress as f64
+    ("io_time_seconds_total", "Time with I/O in progress.", |disk| {
+        millis_to_cadvisor_seconds(disk.time_in_progress)
     }),
+    ("io_time_weighted_seconds_total", "The same, weighted.", |disk| {
+        millis_to_cadvisor_seconds(disk.weighted_time_in_progress)
+    }),
+    ("io_current", "I/Os in progress.", |disk| disk.in_progress as f64),
 ];
 
 /// Converts milliseconds to the value that cAdvisor reports as seconds. cAdvisor wrongly treats the
@@ -121,23 +99,15 @@ pub(super) fn append_space_and_io_metrics(
             "tmpfs" => &fs.mount,
             _ => &fs.device,
         };
-        mounted.push((
-            MetricLabels::from_pairs(&[("device", device), ("id", "/")]),
-            fs,
-        ));
+        mounted.push((MetricLabels::from_pairs(&[("device", device), ("id", "/")]), fs));
     }
 
     for (suffix, help, value) in FS_SPACE_METRICS {
         let name = format!("container_fs_{suffix}");
-        text.write_metric_family(MetricKind::Gauge, &name, help, &mounted, |fs| {
-            Some(value(fs))
-        });
+        text.write_metric_family(MetricKind::Gauge, &name, help, &mounted, |fs| Some(value(fs)));
     }
 
-    let host_disks = HostDisks {
-        mounted,
-        stats: procfs::diskstats().unwrap_or_default(),
-    };
+    let host_disks = HostDisks { mounted, stats: procfs::diskstats().unwrap_or_default() };
     for metric in &IO_METRICS {
         append_io_metric(metric, &host_disks, cgroups, text);
     }
@@ -186,9 +156,7 @@ struct HostDisks<'h> {
 
 impl HostDisks<'_> {
     fn find_stats(&self, number: DeviceNumber) -> Option<&DiskStat> {
-        self.stats
-            .iter()
-            .find(|disk| (disk.major, disk.minor) == number)
+        self.stats.iter().find(|disk| (disk.major, disk.minor) == number)
     }
 
     fn is_mounted(&self, number: DeviceNumber) -> bool {

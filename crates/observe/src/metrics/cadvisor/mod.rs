@@ -41,10 +41,8 @@ impl<'a> CgroupMeasurements<'a> {
         let mut labels = MetricLabels::default();
         // Collect the labels in a map to drop duplicates: Prometheus rejects the whole scrape if
         // two labels have the same sanitised name.
-        let container_labels = container
-            .labels
-            .iter()
-            .map(|(name, value)| (sanitize_label_name(name), value));
+        let container_labels =
+            container.labels.iter().map(|(name, value)| (sanitize_label_name(name), value));
         for (name, value) in container_labels.collect::<BTreeMap<_, _>>() {
             labels.add(&format!("container_label_{name}"), value);
         }
@@ -94,27 +92,17 @@ impl<'a> CgroupMeasurements<'a> {
 
 fn sanitize_label_name(name: &str) -> String {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    name.chars()
-        .map(|c| if is_valid(c) { c } else { '_' })
-        .collect()
+    name.chars().map(|c| if is_valid(c) { c } else { '_' }).collect()
 }
 
 /// A metric's name (or part of the name), its help text, and a function that extracts its value.
 type IntegerMetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);
 /// A direction's word in the metric's name, its word in the help text, and a function that selects
 /// its counters.
-type TrafficDirectionDef = (
-    &'static str,
-    &'static str,
-    fn(&InterfaceStats) -> &OneWayTrafficStats,
-);
+type TrafficDirectionDef = (&'static str, &'static str, fn(&InterfaceStats) -> &OneWayTrafficStats);
 
 /// A metric's name, its help text, and a function that extracts its value, if the cgroup has one.
-type CgroupMetricDef = (
-    &'static str,
-    &'static str,
-    fn(&CgroupMeasurements<'_>) -> Option<f64>,
-);
+type CgroupMetricDef = (&'static str, &'static str, fn(&CgroupMeasurements<'_>) -> Option<f64>);
 
 /// Returns a metric's type. The names of counters end in `_total`, except
 /// `container_memory_failcnt`.
@@ -152,89 +140,59 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
         "Cumulative user cpu time consumed in seconds.",
         |cgroup| Some(cgroup.detail.cpu_user),
     ),
-    (
-        "container_last_seen",
-        "Last time a container was seen by the exporter",
-        |_| Some(unix_now_secs() as f64),
-    ),
-    (
-        "container_memory_cache",
-        "Number of bytes of page cache memory.",
-        |cgroup| Some(cgroup.usage.memory.cache as f64),
-    ),
-    (
-        "container_memory_failcnt",
-        "Number of memory usage hits limits",
-        |cgroup| Some(cgroup.detail.limit_hits as f64),
-    ),
-    (
-        "container_memory_mapped_file",
-        "Size of memory mapped files in bytes.",
-        |cgroup| Some(cgroup.usage.memory.mapped as f64),
-    ),
-    (
-        "container_memory_max_usage_bytes",
-        "Maximum memory usage recorded in bytes",
-        |cgroup| Some(cgroup.detail.peak_memory as f64),
-    ),
+    ("container_last_seen", "Last time a container was seen by the exporter", |_| {
+        Some(unix_now_secs() as f64)
+    }),
+    ("container_memory_cache", "Number of bytes of page cache memory.", |cgroup| {
+        Some(cgroup.usage.memory.cache as f64)
+    }),
+    ("container_memory_failcnt", "Number of memory usage hits limits", |cgroup| {
+        Some(cgroup.detail.limit_hits as f64)
+    }),
+    ("container_memory_mapped_file", "Size of memory mapped files in bytes.", |cgroup| {
+        Some(cgroup.usage.memory.mapped as f64)
+    }),
+    ("container_memory_max_usage_bytes", "Maximum memory usage recorded in bytes", |cgroup| {
+        Some(cgroup.detail.peak_memory as f64)
+    }),
     ("container_memory_rss", "Size of RSS in bytes.", |cgroup| {
         Some(cgroup.usage.memory.anonymous as f64)
     }),
-    (
-        "container_memory_swap",
-        "Container swap usage in bytes.",
-        |cgroup| Some(cgroup.usage.memory.swap as f64),
-    ),
+    ("container_memory_swap", "Container swap usage in bytes.", |cgroup| {
+        Some(cgroup.usage.memory.swap as f64)
+    }),
     (
         "container_memory_usage_bytes",
         "Current memory usage in bytes, including all memory regardless of when it was accessed",
         |cgroup| Some(cgroup.usage.memory.usage as f64),
     ),
-    (
-        "container_memory_working_set_bytes",
-        "Current working set in bytes.",
-        |cgroup| Some(cgroup.usage.memory.working_set() as f64),
-    ),
-    (
-        "container_spec_cpu_period",
-        "CPU period of the container.",
-        |cgroup| cgroup.detail.cpu_period,
-    ),
-    (
-        "container_spec_cpu_quota",
-        "CPU quota of the container.",
-        |cgroup| cgroup.detail.cpu_quota,
-    ),
-    (
-        "container_spec_cpu_shares",
-        "CPU share of the container.",
-        |cgroup| cgroup.detail.cpu_shares,
-    ),
-    (
-        "container_spec_memory_limit_bytes",
-        "Memory limit for the container.",
-        |cgroup| Some(cgroup.usage.memory.limit.unwrap_or(0) as f64),
-    ),
+    ("container_memory_working_set_bytes", "Current working set in bytes.", |cgroup| {
+        Some(cgroup.usage.memory.working_set() as f64)
+    }),
+    ("container_spec_cpu_period", "CPU period of the container.", |cgroup| {
+        cgroup.detail.cpu_period
+    }),
+    ("container_spec_cpu_quota", "CPU quota of the container.", |cgroup| cgroup.detail.cpu_quota),
+    ("container_spec_cpu_shares", "CPU share of the container.", |cgroup| cgroup.detail.cpu_shares),
+    ("container_spec_memory_limit_bytes", "Memory limit for the container.", |cgroup| {
+        Some(cgroup.usage.memory.limit.unwrap_or(0) as f64)
+    }),
     (
         "container_spec_memory_reservation_limit_bytes",
         "Memory reservation limit for the container.",
         |cgroup| Some(cgroup.detail.reservation as f64),
     ),
-    (
-        "container_spec_memory_swap_limit_bytes",
-        "Memory swap limit for the container.",
-        |cgroup| Some(cgroup.detail.swap_limit as f64),
-    ),
+    ("container_spec_memory_swap_limit_bytes", "Memory swap limit for the container.", |cgroup| {
+        Some(cgroup.detail.swap_limit as f64)
+    }),
     (
         "container_start_time_seconds",
         "Start time of the container since unix epoch in seconds.",
         |cgroup| Some(procfs::boot_time_secs().ok()? as f64 + cgroup.started?),
     ),
-    (
-        "container_processes",
-        "Number of processes running inside the container.",
-        |cgroup| Some(cgroup.detail.processes as f64),
-    ),
+    ("container_processes", "Number of processes running inside the container.", |cgroup| {
+        Some(cgroup.detail.processes as f64)
+    }),
 ];
 
 pub(super) fn append_metrics(
@@ -244,27 +202,17 @@ pub(super) fn append_metrics(
 ) -> Result<()> {
     let controllers =
         CgroupControllerMounts::find().or_fail_with(|| "cannot read what is mounted".into())?;
-    let host = stats
-        .host
-        .iter()
-        .map(|host| CgroupMeasurements::read_host(host, &controllers, files));
+    let host =
+        stats.host.iter().map(|host| CgroupMeasurements::read_host(host, &controllers, files));
     let containers = stats
         .containers
         .iter()
         .filter_map(|container| CgroupMeasurements::read_container(container, &controllers, files));
-    let cgroups: Vec<(MetricLabels, CgroupMeasurements<'_>)> = host
-        .chain(containers)
-        .map(|cgroup| (cgroup.labels.clone(), cgroup))
-        .collect();
+    let cgroups: Vec<(MetricLabels, CgroupMeasurements<'_>)> =
+        host.chain(containers).map(|cgroup| (cgroup.labels.clone(), cgroup)).collect();
 
     for (name, help, read_value) in CGROUP_METRICS {
-        text.write_metric_family(
-            metric_kind_from_name(name),
-            name,
-            help,
-            &cgroups,
-            read_value,
-        );
+        text.write_metric_family(metric_kind_from_name(name), name, help, &cgroups, read_value);
     }
     append_cpu_metrics(&cgroups, text);
     append_page_fault_metrics(&cgroups, text);
@@ -315,16 +263,11 @@ fn append_page_fault_metrics(
     text.write_header(MetricKind::Counter, name, help);
     for (labels, cgroup) in cgroups {
         let memory = &cgroup.usage.memory;
-        for (kind, value) in [
-            ("pgfault", memory.faults),
-            ("pgmajfault", memory.major_faults),
-        ] {
+        for (kind, value) in [("pgfault", memory.faults), ("pgmajfault", memory.major_faults)] {
             // Report the same page fault count for both values of the `scope` label, as cAdvisor
             // does.
             for scope in ["container", "hierarchy"] {
-                let labels = labels
-                    .with_label("failure_type", kind)
-                    .with_label("scope", scope);
+                let labels = labels.with_label("failure_type", kind).with_label("scope", scope);
                 text.write_sample(name, &labels, value);
             }
         }
@@ -340,12 +283,8 @@ fn append_network_metrics(
 ) {
     let counters: [IntegerMetricDef<OneWayTrafficStats>; 4] = [
         ("bytes", "bytes", |traffic| traffic.bytes),
-        ("errors", "errors encountered while", |traffic| {
-            traffic.errors
-        }),
-        ("packets_dropped", "packets dropped while", |traffic| {
-            traffic.dropped
-        }),
+        ("errors", "errors encountered while", |traffic| traffic.errors),
+        ("packets_dropped", "packets dropped while", |traffic| traffic.dropped),
         ("packets", "packets", |traffic| traffic.packets),
     ];
     let directions: [TrafficDirectionDef; 2] = [
@@ -356,9 +295,8 @@ fn append_network_metrics(
     let mut interfaces = Vec::new();
     for (labels, cgroup) in cgroups {
         for &interface in &cgroup.interfaces {
-            let is_ignored = IGNORED_IFNAME_PREFIXES
-                .iter()
-                .any(|prefix| interface.ifname.starts_with(prefix));
+            let is_ignored =
+                IGNORED_IFNAME_PREFIXES.iter().any(|prefix| interface.ifname.starts_with(prefix));
             if !is_ignored {
                 interfaces.push((labels.with_label("interface", &interface.ifname), interface));
             }
@@ -378,10 +316,7 @@ fn append_network_metrics(
 }
 
 fn read_trimmed_file(path: &str) -> String {
-    fs::read_to_string(path)
-        .unwrap_or_default()
-        .trim()
-        .to_owned()
+    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
 /// Returns the distinct (socket, core) ID pairs of the online CPUs.
@@ -402,11 +337,7 @@ fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     let machine_id = read_trimmed_file("/etc/machine-id");
     let firmware_uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     // Some machines have no UUID in their firmware, or it is not readable.
-    let system_uuid = if firmware_uuid.is_empty() {
-        &machine_id
-    } else {
-        &firmware_uuid
-    };
+    let system_uuid = if firmware_uuid.is_empty() { &machine_id } else { &firmware_uuid };
     let labels = MetricLabels::from_pairs(&[
         ("boot_id", &boot::read_boot_id().unwrap_or_default()),
         ("machine_id", &machine_id),
@@ -432,19 +363,8 @@ fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     // Export `cadvisor_version_info`, because cAdvisor dashboards use that metric to list the
     // hosts.
     let versions = MetricLabels::from_pairs(&[
-        (
-            "cadvisorVersion",
-            concat!("netpipe ", env!("CARGO_PKG_VERSION")),
-        ),
-        (
-            "kernelVersion",
-            &read_trimmed_file("/proc/sys/kernel/osrelease"),
-        ),
+        ("cadvisorVersion", concat!("netpipe ", env!("CARGO_PKG_VERSION"))),
+        ("kernelVersion", &read_trimmed_file("/proc/sys/kernel/osrelease")),
     ]);
-    text.write_labelled_gauge(
-        "cadvisor_version_info",
-        "Versions, as labels.",
-        &versions,
-        1,
-    );
+    text.write_labelled_gauge("cadvisor_version_info", "Versions, as labels.", &versions, 1);
 }

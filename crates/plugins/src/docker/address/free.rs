@@ -61,10 +61,7 @@ impl<'a> FreeAddressChoice<'a> {
 fn restrict_network_to_pool(spec: &mut NetworkSpec, pool: &DockerPool) {
     spec.subnets = vec![pool.subnet];
     if let Some(range) = pool.range {
-        spec.ranges = vec![AddressRange {
-            first: range.network(),
-            last: range.broadcast(),
-        }];
+        spec.ranges = vec![AddressRange { first: range.network(), last: range.broadcast() }];
     }
 }
 

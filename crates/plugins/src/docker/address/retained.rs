@@ -58,11 +58,7 @@ pub(super) fn probe_retained_ip_and_free_if_taken(
         return Ok(true);
     };
 
-    let transferred_reservation = ContainerIpReservation {
-        network,
-        ip,
-        holder: new_holder,
-    };
+    let transferred_reservation = ContainerIpReservation { network, ip, holder: new_holder };
     if error.kind() != ErrorKind::Conflict || transferred_reservation.holder.fixed {
         transferred_reservation.transfer_to_owner(ctx, &old_reservation.holder)?;
         return Err(error);
@@ -89,10 +85,7 @@ pub(super) fn find_ip_retained_for_container<'a>(
         new_holder.id.clone_from(&reservation.holder.id);
         new_holder.name.clone_from(&reservation.holder.name);
     }
-    Some(ReusableReservation {
-        reservation,
-        new_holder,
-    })
+    Some(ReusableReservation { reservation, new_holder })
 }
 
 fn is_retained_for(
@@ -206,11 +199,7 @@ mod tests {
             let network = "lan".parse().unwrap();
             let holder = parse(previous);
             let new = parse(starting);
-            let reservations = [ContainerIpReservation {
-                network,
-                ip,
-                holder,
-            }];
+            let reservations = [ContainerIpReservation { network, ip, holder }];
             let name = Some(new.name.as_str()).filter(|name| !name.is_empty());
             let ip = new.fixed.then_some(ip);
             let mac = None;

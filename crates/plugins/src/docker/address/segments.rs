@@ -23,11 +23,7 @@ pub(super) fn list_vlan_segments_of_pool(
 
     let mut networks = ctx.registry()?.docker_networks()?;
     networks.retain(|network| network.subnets.contains(&pool.subnet));
-    Ok(Vec::from_iter(
-        networks
-            .iter()
-            .filter_map(DockerNetworkRecord::vlan_segment),
-    ))
+    Ok(Vec::from_iter(networks.iter().filter_map(DockerNetworkRecord::vlan_segment)))
 }
 
 /// Returns the host bridge on which to probe whether another machine uses `ip`.

@@ -94,10 +94,7 @@ fn parse_endpoint_options(
 
 /// Returns a wildcard, which stands for any free address, for each family that the endpoint needs.
 fn wildcard_addresses(network: &DockerNetworkRecord, spec: &NetworkSpec) -> Vec<IpNetwork> {
-    let has_ipv6 = network
-        .declaration
-        .as_ref()
-        .is_some_and(|declaration| declaration.ipv6);
+    let has_ipv6 = network.declaration.as_ref().is_some_and(|declaration| declaration.ipv6);
     let mut wildcards = tenant::addresses::wildcard_address_per_family(spec);
     wildcards.retain(|ip| ip.is_ipv4() || has_ipv6);
     wildcards
@@ -202,10 +199,7 @@ impl EndpointLinkRequest<'_> {
         driver_call.network.internal = self.network.internal && !self.network.is_unmanaged_mirror();
         driver_call.network.local_address = local_address;
 
-        let args_with_addresses = AttachLinkArgs {
-            addresses: to_address_args(addresses)?,
-            ..args
-        };
+        let args_with_addresses = AttachLinkArgs { addresses: to_address_args(addresses)?, ..args };
         let request = attach::build_request(ctx, driver_call.target.clone(), args_with_addresses)?;
         let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
         let wait_for_container = None;
@@ -261,9 +255,7 @@ fn require_ip_from_network(ctx: &Context, name: &NetworkName, first_ip: IpAddr) 
         "create Docker's network with {}",
         command!("--ipam-opt").joined("network=", &name)
     );
-    Err(Error::usage(message)
-        .with_hint(hint)
-        .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT))
+    Err(Error::usage(message).with_hint(hint).with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT))
 }
 
 /// Returns the network in which netpipe reserved `ip` for a Docker link, or `None` if there is no

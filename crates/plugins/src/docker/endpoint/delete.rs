@@ -16,9 +16,7 @@ use netpipe_tenants::access::container_guard;
 /// Returns false if the container is unknown. Docker also calls `Leave` for a running one, and may
 /// then `Join` the same endpoint again (`Sandbox.Refresh` in libnetwork).
 pub fn has_container_exited(driver: &DockerDriver, endpoint: &str) -> bool {
-    let pid = lock_ignoring_poison(&driver.container_pids)
-        .get(endpoint)
-        .copied();
+    let pid = lock_ignoring_poison(&driver.container_pids).get(endpoint).copied();
     pid.is_some_and(|pid| matches!(Path::new(&format!("/proc/{pid}")).try_exists(), Ok(false)))
 }
 
@@ -84,10 +82,8 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
         stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)?;
     }
 
-    let is_running = matches!(
-        target_state::query_for_record(ctx, &record),
-        Ok(TargetState::Here(_))
-    );
+    let is_running =
+        matches!(target_state::query_for_record(ctx, &record), Ok(TargetState::Here(_)));
     let sandbox = match &record.sandbox {
         // The container is not known to be running, so its recorded PID may now belong to another
         // process. A path that cannot exist keeps the detach away from that process.

@@ -39,17 +39,11 @@ pub(in crate::docker) fn find_accessible_netns_path(
     let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     // Avoid `/var/run`: it is an absolute symlink, which would resolve in this process's mount
     // namespace.
-    let via_daemon_root = format!(
-        "/proc/{daemon_pid}/root{}",
-        sandbox.replacen("/var/run/", "/run/", 1)
-    );
+    let via_daemon_root =
+        format!("/proc/{daemon_pid}/root{}", sandbox.replacen("/var/run/", "/run/", 1));
 
     let can_open = |path: &str| netpipe_sys::netns::Netns::open(path.as_ref()).is_ok();
-    if !can_open(sandbox) && can_open(&via_daemon_root) {
-        via_daemon_root
-    } else {
-        sandbox.into()
-    }
+    if !can_open(sandbox) && can_open(&via_daemon_root) { via_daemon_root } else { sandbox.into() }
 }
 
 pub fn handle_join(
@@ -58,9 +52,7 @@ pub fn handle_join(
     request: &NetworkOrEndpointRequest,
 ) -> Result<Value> {
     let sandbox = find_accessible_netns_path(driver, &request.sandbox_key);
-    driver
-        .sandboxes
-        .write_netns_path(&request.endpoint, &sandbox);
+    driver.sandboxes.write_netns_path(&request.endpoint, &sandbox);
 
     let mut network = records::load_network_record(ctx, &request.network)?;
     let no_link_error = || Error::not_found("netpipe has created no link for this container");
@@ -96,10 +88,7 @@ pub fn handle_join(
     }
 
     let requested_prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
-    let prefix = requested_prefix
-        .as_deref()
-        .or(network.prefix.as_deref())
-        .unwrap_or("eth");
+    let prefix = requested_prefix.as_deref().or(network.prefix.as_deref()).unwrap_or("eth");
     build_join_response(&request.endpoint, prefix, &network, &record, &gateways)
 }
 
@@ -203,11 +192,7 @@ fn build_join_routes(
     // An `on_link` network has default routes without a gateway.
     if network.on_link && !network.internal {
         for address in &record.addresses {
-            let destination = if address.is_ipv4() {
-                "0.0.0.0/0"
-            } else {
-                "::/0"
-            };
+            let destination = if address.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
             routes.push(connected_route_json(destination));
         }
     }
@@ -245,18 +230,9 @@ fn list_reachable_off_host_gateways(
         return Ok(Vec::new());
     }
 
-    let is_on_link = |gateway: &&IpAddr| {
-        record
-            .addresses
-            .iter()
-            .any(|address| address.contains(**gateway))
-    };
-    Ok(network
-        .gateways
-        .iter()
-        .filter(is_on_link)
-        .copied()
-        .collect())
+    let is_on_link =
+        |gateway: &&IpAddr| record.addresses.iter().any(|address| address.contains(**gateway));
+    Ok(network.gateways.iter().filter(is_on_link).copied().collect())
 }
 
 fn connected_route_json(destination: impl serde::Serialize) -> Value {
@@ -275,12 +251,7 @@ fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
         }
         None => connected_route_json(route.destination),
     };
-    record
-        .routes
-        .iter()
-        .filter(|route| route.has_no_extra_options())
-        .map(static_route)
-        .collect()
+    record.routes.iter().filter(|route| route.has_no_extra_options()).map(static_route).collect()
 }
 
 /// Handles `EndpointOperInfo`, by finishing the endpoint's setup.
@@ -345,10 +316,7 @@ fn finish_link_name_routes_and_dns(
 
     let routes_result = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
     let dns_result = dns::set_up_after_join(driver, ctx, &record, &sandbox);
-    guard_result
-        .and(rename_result)
-        .and(routes_result)
-        .and(dns_result)
+    guard_result.and(rename_result).and(routes_result).and(dns_result)
 }
 
 /// Adds the default routes for the link of an internal network, if Docker has moved the link into

@@ -38,9 +38,7 @@ impl EndpointOptions {
 
         Ok(Self {
             ifname: ifname.map_err(|error| error.with_prefix("option `interface_name`"))?,
-            lacks_ipv6: get_text(ENDPOINT_SYSCTLS_OPTION)
-                .split(',')
-                .any(disables_ipv6),
+            lacks_ipv6: get_text(ENDPOINT_SYSCTLS_OPTION).split(',').any(disables_ipv6),
         })
     }
 }
@@ -60,14 +58,7 @@ mod tests {
         let disable_ipv6 = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
 
         let options = parse(&format!("~endpoint.ifname=wan {disable_ipv6}")).unwrap();
-        assert_eq!(
-            (options.ifname, options.lacks_ipv6),
-            ("wan".parse().ok(), true)
-        );
-        assert!(
-            parse("~endpoint.ifname=a/b")
-                .unwrap_err()
-                .contains("interface_name")
-        );
+        assert_eq!((options.ifname, options.lacks_ipv6), ("wan".parse().ok(), true));
+        assert!(parse("~endpoint.ifname=a/b").unwrap_err().contains("interface_name"));
     }
 }

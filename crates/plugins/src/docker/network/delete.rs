@@ -37,9 +37,8 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
         }
     }
 
-    if let Some((name, declaration)) = network
-        .tenant_network_name()
-        .zip(network.declaration.as_ref())
+    if let Some((name, declaration)) =
+        network.tenant_network_name().zip(network.declaration.as_ref())
     {
         // Free the addresses that stopped containers have retained.
         address_owner::free_addresses_of_pools(ctx, &name, &declaration.tokens)?;

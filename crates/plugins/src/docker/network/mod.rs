@@ -235,11 +235,7 @@ struct TunnelIdentity {
 impl TunnelIdentity {
     fn of(encap: &TunnelEncapOptions) -> Self {
         match encap.vni {
-            Some(vni) => Self {
-                kind: TunnelKind::Vxlan,
-                name_prefix: "vx",
-                id: vni.0,
-            },
+            Some(vni) => Self { kind: TunnelKind::Vxlan, name_prefix: "vx", id: vni.0 },
             None => Self {
                 kind: TunnelKind::Gretap,
                 name_prefix: "gr",
@@ -255,11 +251,7 @@ fn build_tunnel_spec(
     trunk: Option<Trunk>,
     args: &AttachLinkArgs,
 ) -> Result<TunnelSpec> {
-    let TunnelIdentity {
-        kind,
-        name_prefix,
-        id: vni_or_key,
-    } = TunnelIdentity::of(&encap);
+    let TunnelIdentity { kind, name_prefix, id: vni_or_key } = TunnelIdentity::of(&encap);
     let resolved_link = resolve_attach_link_arg(ctx, args.link.clone())?;
     let spec = encap.into_spec(kind, format!("{name_prefix}{vni_or_key}").parse()?);
     let mut spec = spec.with_network_vlan(args.options.vlan.or(resolved_link.vlan), trunk)?;
@@ -269,9 +261,7 @@ fn build_tunnel_spec(
     // stays untagged on it, because other networks may share the tunnel.
     if let Some(trunk) = &args.options.trunk {
         let vlan_ids = trunk.tagged().ids().chain(trunk.native());
-        spec.vlans.added.tagged = vlan_ids
-            .filter(|vlan_id| *vlan_id != VlanId::DEFAULT)
-            .collect();
+        spec.vlans.added.tagged = vlan_ids.filter(|vlan_id| *vlan_id != VlanId::DEFAULT).collect();
     }
     tunnel::reject_tagged_only_trunk(ctx, &spec)?;
     Ok(spec)
@@ -323,9 +313,7 @@ fn record_and_create_host_links(
 
     // The record distinguishes a tunnel that this network creates from one that existed before.
     if let Some(TunnelSpec { name, .. }) = &tunnel {
-        if tunnel::list_recorded_and_foreign(ctx)?
-            .iter()
-            .any(|other| other.name() == name.as_str())
+        if tunnel::list_recorded_and_foreign(ctx)?.iter().any(|other| other.name() == name.as_str())
         {
             network.joined_tunnel = Some(name.clone());
         } else {
@@ -350,10 +338,7 @@ fn record_and_create_host_links(
 impl DockerIpamData {
     /// Returns the pool's subnet, or `None` for the empty pool of `--ipam-driver null`.
     pub fn pool_subnet(&self) -> Option<IpNetwork> {
-        self.pool
-            .parse::<IpNetwork>()
-            .ok()
-            .filter(|pool| pool.prefix() > 0)
+        self.pool.parse::<IpNetwork>().ok().filter(|pool| pool.prefix() > 0)
     }
 
     pub fn is_ipv6(&self) -> bool {
@@ -391,9 +376,7 @@ impl CreateNetworkRequest {
             return Some(TenantChoice::Named);
         }
         let internal = options::is_internal_network(&all_options);
-        DockerNetworkOptions::parse(user_options, internal)
-            .ok()?
-            .tenant_choice
+        DockerNetworkOptions::parse(user_options, internal).ok()?.tenant_choice
     }
 
     pub fn id(&self) -> &str {
@@ -442,16 +425,9 @@ impl CreateNetworkRequest {
         let mut docker_gateways = self.parse_gateways()?;
         let resolved_link = resolve_attach_link_arg(ctx, args.link.clone())?;
         let uses_netpipe_ipam = self.subnets().any(DockerIpamData::is_from_netpipe_ipam);
-        let subnets: Vec<_> = self
-            .subnets()
-            .filter_map(DockerIpamData::pool_subnet)
-            .collect();
+        let subnets: Vec<_> = self.subnets().filter_map(DockerIpamData::pool_subnet).collect();
 
-        let named_network = args
-            .options
-            .network
-            .as_ref()
-            .or(resolved_link.network.as_ref());
+        let named_network = args.options.network.as_ref().or(resolved_link.network.as_ref());
         if let Some(name) = named_network {
             let hint_prefix = "--ipam-driver netpipe ";
             builtin_driver_options::require_subnets_in_network(ctx, name, &subnets, hint_prefix)?;
@@ -469,9 +445,7 @@ impl CreateNetworkRequest {
         } else if network_options.host_is_gateway.is_none() {
             // Drop the gateways that netpipe's IPAM driver handed out merely to keep a subnet's
             // first address free.
-            driver
-                .placeholder_gateways
-                .remove_from_gateway_list(&mut docker_gateways);
+            driver.placeholder_gateways.remove_from_gateway_list(&mut docker_gateways);
         }
 
         let gateways = choose_container_gateways(
@@ -565,9 +539,7 @@ fn reject_host_subnet_overlap(ctx: &Context, bridge_addresses: &[IpNetwork]) -> 
         return Ok(());
     };
     let subnet = IpNetwork::new(address.network(), address.prefix()).unwrap_or(address);
-    Err(builtin_driver_options::subnet_used_by_host_link_error(
-        subnet, &link,
-    ))
+    Err(builtin_driver_options::subnet_used_by_host_link_error(subnet, &link))
 }
 
 /// Fails if a new Docker network's `--internal` or gateways contradict the netpipe network `name`
@@ -580,10 +552,8 @@ fn reject_internal_or_gateway_mismatch(
     gateways: &[IpNetwork],
 ) -> Result<()> {
     if network_options.internal && spec.has_outbound_nat() {
-        return Err(
-            Error::usage(format!("network `{name}` has outbound access"))
-                .with_hint("omit --internal, or use a network that was added with it"),
-        );
+        return Err(Error::usage(format!("network `{name}` has outbound access"))
+            .with_hint("omit --internal, or use a network that was added with it"));
     }
 
     let mut gateways = gateways.iter().map(IpNetwork::ip);

@@ -44,10 +44,8 @@ pub fn pick_offered_or_free_ips_with_gc(
     for offered_address in offered {
         let ip = offered_address.ip();
         let containing_subnet = spec.subnets.iter().find(|subnet| subnet.contains(ip));
-        let same_family_subnet = spec
-            .subnets
-            .iter()
-            .find(|subnet| subnet.is_ipv4() == ip.is_ipv4());
+        let same_family_subnet =
+            spec.subnets.iter().find(|subnet| subnet.is_ipv4() == ip.is_ipv4());
         let Some(subnet) = containing_subnet.or(same_family_subnet) else {
             continue;
         };
@@ -68,24 +66,14 @@ pub fn pick_offered_or_free_ips_with_gc(
         // its database was restored from a backup, because it may not yet know which low addresses
         // other hosts use.
         let from_top = is_in_network || ctx.records.is_awaiting_hosts_after_restore()?;
-        let single_subnet_spec = NetworkSpec {
-            subnets: vec![*subnet],
-            ..spec.clone()
-        };
+        let single_subnet_spec = NetworkSpec { subnets: vec![*subnet], ..spec.clone() };
         let also_used = [];
-        let pool = AddressPool {
-            from_top,
-            ..AddressPool::new(name, &single_subnet_spec, &also_used)
-        };
+        let pool =
+            AddressPool { from_top, ..AddressPool::new(name, &single_subnet_spec, &also_used) };
 
         let kept_services = [];
         let find_free = || pool.find_free_addresses(&registry, conflicts);
-        chosen.extend(retry_after_reclaiming_addresses(
-            ctx,
-            name,
-            &kept_services,
-            find_free,
-        )?);
+        chosen.extend(retry_after_reclaiming_addresses(ctx, name, &kept_services, find_free)?);
     }
     Ok(chosen)
 }
@@ -101,28 +89,18 @@ fn reject_replacing_static_ip(
     if !is_requested_static_ip(driver, ctx, name, ip) {
         return Ok(());
     }
-    let hint = format!(
-        "see `{}`, and specify another address",
-        command!("netpipe ip list", name)
-    );
+    let hint = format!("see `{}`, and specify another address", command!("netpipe ip list", name));
     Err(Error::conflict(format!("{ip} is in use in network `{name}`")).with_hint(hint))
 }
 
 /// Returns one wildcard address per address family of the network. Used in place of Docker's
 /// offered addresses, they leave the choice to netpipe.
 pub fn wildcard_address_per_family(spec: &NetworkSpec) -> Vec<IpNetwork> {
-    [
-        IpAddr::from(std::net::Ipv4Addr::UNSPECIFIED),
-        IpAddr::from(std::net::Ipv6Addr::UNSPECIFIED),
-    ]
-    .into_iter()
-    .filter(|ip| {
-        spec.subnets
-            .iter()
-            .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
-    })
-    .flat_map(|ip| IpNetwork::new(ip, 0))
-    .collect()
+    [IpAddr::from(std::net::Ipv4Addr::UNSPECIFIED), IpAddr::from(std::net::Ipv6Addr::UNSPECIFIED)]
+        .into_iter()
+        .filter(|ip| spec.subnets.iter().any(|subnet| subnet.is_ipv4() == ip.is_ipv4()))
+        .flat_map(|ip| IpNetwork::new(ip, 0))
+        .collect()
 }
 
 /// Returns whether a container has requested `ip` as its static address. Returns false if Docker
@@ -163,9 +141,7 @@ pub fn docker_address_to_keep(
     };
 
     let subnets = super::list_tenant_subnets(ctx, spec)?;
-    let overlaps_tenant = subnets
-        .iter()
-        .any(|subnet| subnets_overlap(*subnet, *docker_ip));
+    let overlaps_tenant = subnets.iter().any(|subnet| subnets_overlap(*subnet, *docker_ip));
     Ok((!overlaps_tenant).then_some(*docker_ip))
 }
 
@@ -196,19 +172,12 @@ pub fn replace_docker_ips_with_recorded(
         if link_ips.contains(recorded_ip) {
             continue;
         }
-        let Some(&docker_ip) = link_ips
-            .iter()
-            .find(|ip| ip.is_ipv4() == recorded_ip.is_ipv4())
+        let Some(&docker_ip) = link_ips.iter().find(|ip| ip.is_ipv4() == recorded_ip.is_ipv4())
         else {
             continue;
         };
         let keep_docker_ip = local_address == Some(docker_ip);
-        steps.extend(address_swap_steps(
-            &dev,
-            docker_ip,
-            *recorded_ip,
-            keep_docker_ip,
-        ));
+        steps.extend(address_swap_steps(&dev, docker_ip, *recorded_ip, keep_docker_ip));
         replacements.push((docker_ip.ip(), recorded_ip.ip()));
     }
     if steps.is_empty() {

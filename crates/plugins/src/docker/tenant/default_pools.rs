@@ -52,19 +52,11 @@ pub(super) fn is_subnet_chosen_by_docker(
         }
     }
     let name_filter = None;
-    for network in engine
-        .list_docker_networks(name_filter, &ctx.interrupt)?
-        .unwrap_or_default()
-    {
+    for network in engine.list_docker_networks(name_filter, &ctx.interrupt)?.unwrap_or_default() {
         used_subnets.extend(network.subnets);
     }
 
-    Ok(is_among_first_free_subnets(
-        subnet,
-        &pools,
-        &used_subnets,
-        other_pending + 1,
-    ))
+    Ok(is_among_first_free_subnets(subnet, &pools, &used_subnets, other_pending + 1))
 }
 
 /// Returns the host's addresses, routes and nameservers, which Docker avoids when it picks a subnet
@@ -102,10 +94,7 @@ fn pools_for_family(
     let mut pools = Vec::new();
     for (base, subnet_prefix_len) in configured {
         if base.is_ipv6() == ipv6 {
-            pools.push(DefaultPool {
-                base,
-                subnet_prefix_len,
-            });
+            pools.push(DefaultPool { base, subnet_prefix_len });
         }
     }
     // Only an IPv6 pool replaces the built-in IPv6 pool.
@@ -113,10 +102,7 @@ fn pools_for_family(
         && pools.is_empty()
         && let Ok(base) = IpNetwork::new(derive_ula_prefix(engine_id).into(), ULA_POOL_PREFIX_LEN)
     {
-        pools.push(DefaultPool {
-            base,
-            subnet_prefix_len: ULA_SUBNET_PREFIX_LEN,
-        });
+        pools.push(DefaultPool { base, subnet_prefix_len: ULA_SUBNET_PREFIX_LEN });
     }
     pools
 }
@@ -125,10 +111,7 @@ fn builtin_ipv4_pools() -> Vec<DefaultPool> {
     let mut pools = Vec::new();
     for (text, subnet_prefix_len) in BUILTIN_IPV4_POOLS {
         if let Ok(base) = text.parse() {
-            pools.push(DefaultPool {
-                base,
-                subnet_prefix_len,
-            });
+            pools.push(DefaultPool { base, subnet_prefix_len });
         }
     }
     pools

@@ -53,10 +53,7 @@ fn can_be_own_tenant(
     let mut has_pending_pool = false;
     let mut has_registered_pool = false;
     for pool in request.subnets().filter(|pool| pool.is_from_netpipe_ipam()) {
-        if pool
-            .gateway_ip()?
-            .is_some_and(|ip| driver.pending.has_gateway(ip))
-        {
+        if pool.gateway_ip()?.is_some_and(|ip| driver.pending.has_gateway(ip)) {
             has_pending_pool = true;
         } else {
             has_registered_pool = true;
@@ -91,10 +88,8 @@ fn record_declaration(
     // Docker before 28 sends no `GwAllocCheck`, so nothing is pending. Reject those versions, because
     // they make no driver call between moving a link and starting the container.
     if pending_count == 0 {
-        let hint = format!(
-            "instead, run: {}",
-            command!("netpipe network add NAME --tenant", tenant)
-        );
+        let hint =
+            format!("instead, run: {}", command!("netpipe network add NAME --tenant", tenant));
         return Err(Error::usage("the option `tenant` needs Docker 28 or later").with_hint(hint));
     }
     let other_pending = pending_count - 1;
@@ -158,9 +153,7 @@ fn build_declaration_taking_pool_tokens(
             declaration.ipv4 = true;
         }
         if ipam_data.is_from_netpipe_ipam() {
-            declaration
-                .tokens
-                .push(driver.pending.take_pool_token(gateway)?);
+            declaration.tokens.push(driver.pending.take_pool_token(gateway)?);
         } else {
             declaration.pools.extend(subnet);
         }
@@ -173,9 +166,7 @@ fn build_declaration_taking_pool_tokens(
             let auxiliary_addresses = ipam_data.parse_aux_addresses()?.into_iter();
             declaration.subnets.push(subnet);
             declaration.gateways.extend(gateway);
-            declaration
-                .exclude
-                .extend(auxiliary_addresses.map(AddressRange::from));
+            declaration.exclude.extend(auxiliary_addresses.map(AddressRange::from));
         }
     }
 
@@ -208,10 +199,8 @@ fn reject_host_subnet_overlap(
     let message = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
     let error = Error::conflict(message).with_hint("specify another subnet, or none");
     Err(match choice {
-        TenantChoice::Own => error.with_hint(format!(
-            "to join it, pass `{}`",
-            command!("-o", format!("parent={link}"))
-        )),
+        TenantChoice::Own => error
+            .with_hint(format!("to join it, pass `{}`", command!("-o", format!("parent={link}")))),
         TenantChoice::Named => error,
     })
 }
@@ -235,11 +224,7 @@ pub(super) fn create_or_join_network(
     };
 
     let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
-    if network
-        .declaration
-        .as_ref()
-        .is_some_and(has_unapplied_lists_or_exit)
-    {
+    if network.declaration.as_ref().is_some_and(has_unapplied_lists_or_exit) {
         *network = mark_lists_and_exit_applied(ctx, &network.id)?;
     }
     Ok(Some((name, spec)))
@@ -259,10 +244,7 @@ fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
     // Docker's list names the registered network only if the options name a tenant.
     let own_tenant = match listed.registered_network {
         Some(_) => None,
-        None => Some(own::choose_own_tenant(
-            &name,
-            &ctx.registry()?.readable_networks()?,
-        )?),
+        None => Some(own::choose_own_tenant(&name, &ctx.registry()?.readable_networks()?)?),
     };
     update_docker_network_record(ctx, id, |network| {
         // Another call may have been faster, and its tenant must stay.
@@ -320,17 +302,14 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
     }
 
     // The list is `None` if the engine is Podman.
-    let Some(docker_networks) = ctx
-        .connect_engine()?
-        .list_docker_networks(None, &ctx.interrupt)?
+    let Some(docker_networks) = ctx.connect_engine()?.list_docker_networks(None, &ctx.interrupt)?
     else {
         return Ok(problems);
     };
 
     for mut network in tenant_network_records {
-        let docker_network = docker_networks
-            .iter()
-            .find(|docker_network| docker_network.id == network.id);
+        let docker_network =
+            docker_networks.iter().find(|docker_network| docker_network.id == network.id);
         let has_name = network.tenant_network_name().is_some();
         if let Some(docker_network) = docker_network {
             // A network that cannot join its tenant is only reported. Docker also shows the error

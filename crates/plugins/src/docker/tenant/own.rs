@@ -27,11 +27,8 @@ pub(super) fn choose_own_tenant(
         return Ok(tenant.clone());
     }
 
-    let is_unused = |tenant: &TenantName| {
-        networks
-            .iter()
-            .all(|(_, spec)| spec.tenant.as_ref() != Some(tenant))
-    };
+    let is_unused =
+        |tenant: &TenantName| networks.iter().all(|(_, spec)| spec.tenant.as_ref() != Some(tenant));
     candidates.into_iter().find(is_unused).ok_or_else(|| {
         Error::conflict(format!("the tenant `{name}` has other networks"))
             .with_hint("give Docker's network another name, or name a tenant: -o tenant=NAME")
@@ -54,17 +51,11 @@ mod tests {
             (vec![("acme", "emca")], Some("acme")),
             (vec![("db", "acme"), ("web", "acme.docker")], None),
         ] {
-            let listed = networks
-                .iter()
-                .map(|(name, tenant)| json!([name, { "tenant": tenant }]));
+            let listed = networks.iter().map(|(name, tenant)| json!([name, { "tenant": tenant }]));
             let listed: Vec<_> = serde_json::from_value(listed.collect()).unwrap();
 
             let tenant = choose_own_tenant(&"acme".parse().unwrap(), &listed).ok();
-            assert_eq!(
-                tenant,
-                expected.map(|name| name.parse().unwrap()),
-                "{networks:?}"
-            );
+            assert_eq!(tenant, expected.map(|name| name.parse().unwrap()), "{networks:?}");
         }
     }
 }

@@ -58,10 +58,8 @@ impl PendingTenantNetworks {
         // netpipe's daemon creates Docker networks for netpipe's own networks at any time, with a
         // `net:` link. Those must not expire the pending entries, and need not: their pools name
         // their network explicitly.
-        let names_netpipe_network = options
-            .link
-            .as_ref()
-            .is_some_and(|link| link.starts_with("net:"));
+        let names_netpipe_network =
+            options.link.as_ref().is_some_and(|link| link.starts_with("net:"));
 
         if options.tenant.is_none() && !names_netpipe_network {
             start_times.retain(|(choice, since)| {
@@ -130,31 +128,21 @@ impl PendingTenantNetworks {
             let message = format!("Docker is creating another network with the gateway {gateway}");
             return Err(Error::conflict(message).with_hint("try again"));
         }
-        pools.push(PendingPool {
-            gateway: gateway.ip(),
-            token: pool.token.clone(),
-        });
+        pools.push(PendingPool { gateway: gateway.ip(), token: pool.token.clone() });
         Ok(gateway)
     }
 
     pub fn has_gateway(&self, gateway: IpAddr) -> bool {
-        lock_ignoring_poison(&self.pools)
-            .iter()
-            .any(|pending| pending.gateway == gateway)
+        lock_ignoring_poison(&self.pools).iter().any(|pending| pending.gateway == gateway)
     }
 
     pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
         let mut pools = lock_ignoring_poison(&self.pools);
-        let Some(index) = pools
-            .iter()
-            .position(|pending| Some(pending.gateway) == gateway)
-        else {
+        let Some(index) = pools.iter().position(|pending| Some(pending.gateway) == gateway) else {
             // No pool waits under this gateway if `--ipam-opt network=NAME` tied the pool to a
             // network at once.
-            return Err(
-                Error::usage("a network with the option `tenant` accepts no IPAM options")
-                    .with_hint("leave --ipam-opt out"),
-            );
+            return Err(Error::usage("a network with the option `tenant` accepts no IPAM options")
+                .with_hint("leave --ipam-opt out"));
         };
         Ok(pools.remove(index).token)
     }
@@ -176,11 +164,7 @@ fn find_docker_network_by_pool_token(
             .as_ref()
             .is_some_and(|declaration| declaration.tokens.contains(&pool.token))
     };
-    Ok(ctx
-        .registry()?
-        .docker_networks()?
-        .into_iter()
-        .find(has_pool))
+    Ok(ctx.registry()?.docker_networks()?.into_iter().find(has_pool))
 }
 
 /// Resolves a placeholder pool, which has only a token, to the matching pool of the tenant's
@@ -206,9 +190,7 @@ pub fn resolve_or_create_pool_network(
         super::create_or_join_network(ctx, &mut docker_network)?;
     }
 
-    let name = docker_network
-        .tenant_network_name()
-        .ok_or_else(no_record_error)?;
+    let name = docker_network.tenant_network_name().ok_or_else(no_record_error)?;
     let subnets = network::find(ctx, &name)?.unwrap_or_default().subnets;
     let matches_pool = |subnet: &IpNetwork| {
         if has_wildcard_subnet(pool) {
@@ -219,10 +201,7 @@ pub fn resolve_or_create_pool_network(
     };
     Ok(DockerPool {
         network: name,
-        subnet: subnets
-            .into_iter()
-            .find(matches_pool)
-            .ok_or_else(no_record_error)?,
+        subnet: subnets.into_iter().find(matches_pool).ok_or_else(no_record_error)?,
         ..pool.clone()
     })
 }

@@ -16,9 +16,7 @@ fn labels_parse_or_give_printable_error() {
 
     netpipe_fuzz::fuzz_text(200, &samples, &|text| {
         let label_map = text.split('|').filter_map(|label| label.split_once('='));
-        let label_map = label_map
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect();
+        let label_map = label_map.map(|(key, value)| (key.into(), value.into())).collect();
         let Ok(labels) = OciHookLabels::parse(&label_map).inspect_err(assert_error_printable)
         else {
             return;
@@ -26,14 +24,7 @@ fn labels_parse_or_give_printable_error() {
 
         assert!(labels.lines.len() <= super::MAX_ATTACH_LINES);
         for (number, line) in labels.lines {
-            assert_eq!(
-                label_map[ATTACH_LABEL]
-                    .lines()
-                    .nth(number - 1)
-                    .unwrap()
-                    .trim(),
-                line
-            );
+            assert_eq!(label_map[ATTACH_LABEL].lines().nth(number - 1).unwrap().trim(), line);
             if let Ok(args) = parse_label_as_attach_args(line).inspect_err(assert_error_printable) {
                 // Quoting every argument must not change the result.
                 let words = shlex::split(line).unwrap();

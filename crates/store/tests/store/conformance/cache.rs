@@ -24,11 +24,7 @@ impl ObservedCache {
 
         cache.subscribe(move |change, _| {
             let _ = sender.send(match change {
-                KvCacheEvent::Key {
-                    key,
-                    before,
-                    after: now,
-                } => {
+                KvCacheEvent::Key { key, before, after: now } => {
                     format!("{} {} {}", text(Some(key)), text(before), text(now))
                 }
                 other => format!("{other:?}"),
@@ -104,12 +100,7 @@ fn test_paged_listing(location: StoreLocation, store: &dyn Kv) {
 
     assert!(observed.cache.is_current());
     observed.assert_matches_store(store);
-    assert_eq!(
-        observed
-            .cache
-            .read_contents(|contents| contents.iter_prefix(b"a/").count()),
-        1100
-    );
+    assert_eq!(observed.cache.read_contents(|contents| contents.iter_prefix(b"a/").count()), 1100);
 }
 
 fn test_event_order(location: StoreLocation, store: &dyn Kv) {
@@ -128,12 +119,7 @@ fn test_event_order(location: StoreLocation, store: &dyn Kv) {
     observed.expect_events(&["c/1 - new", "a/1 old new", "c/1 new -"]);
     observed.expect_events(&["a/2 - leased", "a/2 leased -"]);
     observed.assert_matches_store(store);
-    assert_eq!(
-        observed
-            .cache
-            .range_from_memory(&RangeRequest::for_key("b/1")),
-        None
-    );
+    assert_eq!(observed.cache.range_from_memory(&RangeRequest::for_key("b/1")), None);
     assert_eq!(observed.cache.get(b"b/1").unwrap().unwrap().value, b"new");
 }
 
@@ -143,10 +129,7 @@ fn test_reads_own_writes(location: StoreLocation, store: &dyn Kv) {
 
     for round in 0..20_u8 {
         observed.cache.put(b"a/1", &[round]).unwrap();
-        let response = observed
-            .cache
-            .range_from_memory(&RangeRequest::for_key("a/1"))
-            .unwrap();
+        let response = observed.cache.range_from_memory(&RangeRequest::for_key("a/1")).unwrap();
         assert_eq!(response.kvs[0].value, [round]);
     }
 
@@ -179,14 +162,8 @@ fn test_ranges_match_store(location: StoreLocation, store: &dyn Kv) {
     for request in [
         prefix_request().with_limit(2),
         prefix_request().with_limit(3),
-        RangeRequest {
-            keys_only,
-            ..prefix_request()
-        },
-        RangeRequest {
-            count_only,
-            ..prefix_request()
-        },
+        RangeRequest { keys_only, ..prefix_request() },
+        RangeRequest { count_only, ..prefix_request() },
         RangeRequest::for_key("a/2"),
         RangeRequest::for_key("a/4"),
         RangeRequest::for_range("a/2", "a/3"),
@@ -196,10 +173,5 @@ fn test_ranges_match_store(location: StoreLocation, store: &dyn Kv) {
         assert_eq!(cached, Some(store.range(&request).unwrap()), "{request:?}");
     }
 
-    assert_eq!(
-        observed
-            .cache
-            .range_from_memory(&prefix_request().at_revision(1)),
-        None
-    );
+    assert_eq!(observed.cache.range_from_memory(&prefix_request().at_revision(1)), None);
 }

@@ -27,17 +27,12 @@ fn test_compare_operators(kv: &dyn Kv) {
     ];
 
     for target in targets {
-        for (offset, equal, less, greater) in [
-            (-1, false, false, true),
-            (0, true, false, false),
-            (1, false, true, false),
-        ] {
+        for (offset, equal, less, greater) in
+            [(-1, false, false, true), (0, true, false, false), (1, false, true, false)]
+        {
             let holds = |op| compare_succeeds(kv, Compare::new("a", op, target(offset)));
-            let results = (
-                holds(CompareOp::Equal),
-                holds(CompareOp::Less),
-                holds(CompareOp::Greater),
-            );
+            let results =
+                (holds(CompareOp::Equal), holds(CompareOp::Less), holds(CompareOp::Greater));
             assert_eq!(results, (equal, less, greater), "{:?}", target(offset));
             assert_eq!(holds(CompareOp::NotEqual), !equal, "{:?}", target(offset));
         }
@@ -53,14 +48,10 @@ fn test_missing_keys(kv: &dyn Kv) {
     assert!(!compare_succeeds(kv, Compare::value_equals("a", "")));
 
     let unequal = CompareTarget::Value(b"x".to_vec());
-    assert!(!compare_succeeds(
-        kv,
-        Compare::new("a", CompareOp::NotEqual, unequal)
-    ));
+    assert!(!compare_succeeds(kv, Compare::new("a", CompareOp::NotEqual, unequal)));
 
-    let response = kv
-        .txn(&Txn::when([Compare::key_exists("a")]).otherwise([Op::put("a", "")]))
-        .unwrap();
+    let response =
+        kv.txn(&Txn::when([Compare::key_exists("a")]).otherwise([Op::put("a", "")])).unwrap();
     assert_eq!((response.succeeded, response.revision), (false, 2));
 }
 
@@ -71,20 +62,11 @@ fn test_compare_over_ranges(kv: &dyn Kv) {
     );
 
     run_ops(kv, [Op::put("a", "x"), Op::put("b", "x")]).unwrap();
-    assert!(compare_succeeds(
-        kv,
-        Compare::value_equals("a", "x").with_range_end("c")
-    ));
+    assert!(compare_succeeds(kv, Compare::value_equals("a", "x").with_range_end("c")));
 
     kv.put(b"b", b"y").unwrap();
-    assert!(!compare_succeeds(
-        kv,
-        Compare::value_equals("a", "x").with_range_end("c")
-    ));
-    assert!(compare_succeeds(
-        kv,
-        Compare::value_equals("a", "x").with_range_end("b")
-    ));
+    assert!(!compare_succeeds(kv, Compare::value_equals("a", "x").with_range_end("c")));
+    assert!(compare_succeeds(kv, Compare::value_equals("a", "x").with_range_end("b")));
 }
 
 fn test_nested_compares(kv: &dyn Kv) {
@@ -94,12 +76,7 @@ fn test_nested_compares(kv: &dyn Kv) {
     let response = run_ops(kv, [Op::put("a", "1"), Op::Txn(inner)]).unwrap();
 
     assert_eq!(kv.get(b"b").unwrap().unwrap().value, b"missing");
-    let OpResponse::Txn(inner) = &response.responses[1] else {
-        panic!("{response:?}")
-    };
-    assert_eq!(
-        (inner.revision, inner.succeeded, inner.responses.len()),
-        (0, true, 1)
-    );
+    let OpResponse::Txn(inner) = &response.responses[1] else { panic!("{response:?}") };
+    assert_eq!((inner.revision, inner.succeeded, inner.responses.len()), (0, true, 1));
     assert_eq!(response.revision, 2);
 }

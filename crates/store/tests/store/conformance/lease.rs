@@ -36,35 +36,20 @@ fn test_revoke(kv: &dyn Kv) {
     }
 
     assert_eq!(kv.lease_revoke(7).unwrap(), 6);
-    let remaining_keys: Vec<_> = kv
-        .get_prefix(b"")
-        .unwrap()
-        .into_iter()
-        .map(|kv| kv.key)
-        .collect();
+    let remaining_keys: Vec<_> = kv.get_prefix(b"").unwrap().into_iter().map(|kv| kv.key).collect();
     assert_eq!(remaining_keys, [b"free"]);
     assert!(kv.list_leases().unwrap().is_empty());
 
     kv.lease_grant(60, 7).unwrap();
-    assert_eq!(
-        kv.lease_revoke(7).unwrap(),
-        6,
-        "without keys there is no revision"
-    );
+    assert_eq!(kv.lease_revoke(7).unwrap(), 6, "without keys there is no revision");
 }
 
 fn test_unknown_lease(kv: &dyn Kv) {
     assert_fails_with(kv.lease_revoke(7), &KvError::LeaseNotFound);
     assert_eq!(kv.lease_keepalive(7).unwrap(), 0);
     let status = kv.lease_time_to_live(7, true).unwrap();
-    assert_eq!(
-        (status.ttl, status.granted_ttl, status.keys.len()),
-        (-1, 0, 0)
-    );
-    assert_fails_with(
-        run_ops(kv, [Op::put_leased("a", "", 7)]),
-        &KvError::LeaseNotFound,
-    );
+    assert_eq!((status.ttl, status.granted_ttl, status.keys.len()), (-1, 0, 0));
+    assert_fails_with(run_ops(kv, [Op::put_leased("a", "", 7)]), &KvError::LeaseNotFound);
 }
 
 fn test_time_to_live(kv: &dyn Kv) {

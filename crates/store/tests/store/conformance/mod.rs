@@ -24,12 +24,7 @@ pub fn run_all_cases<S: Kv>(new_store: impl Fn() -> S) {
         }
     }
 
-    assert!(
-        failed.is_empty(),
-        "{} of {} cases fail: {failed:#?}",
-        failed.len(),
-        cases.len()
-    );
+    assert!(failed.is_empty(), "{} of {} cases fail: {failed:#?}", failed.len(), cases.len());
 }
 
 fn run_ops(kv: &dyn Kv, ops: impl IntoIterator<Item = Op>) -> KvResult<netpipe_store::TxnResponse> {
@@ -38,11 +33,7 @@ fn run_ops(kv: &dyn Kv, ops: impl IntoIterator<Item = Op>) -> KvResult<netpipe_s
 
 fn read_keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
     let response = kv.range(request).unwrap();
-    response
-        .kvs
-        .into_iter()
-        .map(|kv| String::from_utf8(kv.key).unwrap())
-        .collect()
+    response.kvs.into_iter().map(|kv| String::from_utf8(kv.key).unwrap()).collect()
 }
 
 /// Asserts that a call failed with the same message as `expected`.

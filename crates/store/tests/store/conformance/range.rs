@@ -14,10 +14,7 @@ pub const CASES: &[NamedTestCase] = &[
     ("revision filters", test_revision_filters),
     ("reads at old revisions", test_old_revisions),
     ("history of keys with zero bytes", test_keys_with_zero_bytes),
-    (
-        "a negative revision means the current one",
-        test_negative_revision,
-    ),
+    ("a negative revision means the current one", test_negative_revision),
     ("future revisions are refused", |kv| {
         assert_fails_with(
             kv.range(&RangeRequest::for_key("a").at_revision(2)),
@@ -25,10 +22,7 @@ pub const CASES: &[NamedTestCase] = &[
         );
     }),
     ("compaction", test_compaction),
-    (
-        "compaction keeps what is current",
-        test_compaction_keeps_keys,
-    ),
+    ("compaction keeps what is current", test_compaction_keeps_keys),
 ];
 
 fn test_empty_store(kv: &dyn Kv) {
@@ -38,8 +32,7 @@ fn test_empty_store(kv: &dyn Kv) {
 
 fn put_keys(kv: &dyn Kv, keys: &[&str]) {
     for key in keys {
-        kv.put(key.as_bytes(), format!("v-{key}").as_bytes())
-            .unwrap();
+        kv.put(key.as_bytes(), format!("v-{key}").as_bytes()).unwrap();
     }
 }
 
@@ -65,10 +58,7 @@ fn test_range_ends(kv: &dyn Kv) {
 fn test_prefix(kv: &dyn Kv) {
     put_keys(kv, &["a", "a/1", "a/2", "a0", "b"]);
     kv.put(&[0xff, 1], b"").unwrap();
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_prefix("a/")),
-        ["a/1", "a/2"]
-    );
+    assert_eq!(read_keys(kv, &RangeRequest::for_prefix("a/")), ["a/1", "a/2"]);
     assert_eq!(kv.get_prefix(b"").unwrap().len(), 6);
     assert_eq!(kv.get_prefix(&[0xff]).unwrap().len(), 1);
 }
@@ -76,31 +66,15 @@ fn test_prefix(kv: &dyn Kv) {
 fn test_count(kv: &dyn Kv) {
     put_keys(kv, &["a", "b", "c"]);
 
-    let response = kv
-        .range(&RangeRequest::for_prefix("").with_limit(2))
-        .unwrap();
-    assert_eq!(
-        (response.kvs.len(), response.more, response.count),
-        (2, true, 3)
-    );
+    let response = kv.range(&RangeRequest::for_prefix("").with_limit(2)).unwrap();
+    assert_eq!((response.kvs.len(), response.more, response.count), (2, true, 3));
 
-    let response = kv
-        .range(&RangeRequest::for_prefix("").with_limit(3))
-        .unwrap();
-    assert_eq!(
-        (response.kvs.len(), response.more, response.count),
-        (3, false, 3)
-    );
+    let response = kv.range(&RangeRequest::for_prefix("").with_limit(3)).unwrap();
+    assert_eq!((response.kvs.len(), response.more, response.count), (3, false, 3));
 
-    let filtered = RangeRequest {
-        min_mod_revision: 4,
-        ..RangeRequest::for_prefix("")
-    };
+    let filtered = RangeRequest { min_mod_revision: 4, ..RangeRequest::for_prefix("") };
     let response = kv.range(&filtered).unwrap();
-    assert_eq!(
-        (response.kvs.len(), response.more, response.count),
-        (1, false, 3)
-    );
+    assert_eq!((response.kvs.len(), response.more, response.count), (1, false, 3));
 }
 
 fn test_sort_before_limit(kv: &dyn Kv) {
@@ -116,50 +90,25 @@ fn test_sort_before_limit(kv: &dyn Kv) {
         (SortTarget::Mod, SortOrder::Ascend, ["c", "b", "a"], "c"),
         (SortTarget::Create, SortOrder::None, ["c", "a", "b"], "a"),
         (SortTarget::Create, SortOrder::Descend, ["b", "a", "c"], "b"),
-        (
-            SortTarget::Version,
-            SortOrder::Descend,
-            ["a", "b", "c"],
-            "a",
-        ),
+        (SortTarget::Version, SortOrder::Descend, ["a", "b", "c"], "a"),
         (SortTarget::Value, SortOrder::Ascend, ["a", "b", "c"], "a"),
     ] {
         let request = all_keys.clone().sorted_by(target, order);
         assert_eq!(read_keys(kv, &request), expected, "{target:?} {order:?}");
-        assert_eq!(
-            read_keys(kv, &request.with_limit(1)),
-            [first],
-            "{target:?} {order:?}, limited"
-        );
+        assert_eq!(read_keys(kv, &request.with_limit(1)), [first], "{target:?} {order:?}, limited");
     }
 }
 
 fn test_keys_only(kv: &dyn Kv) {
     put_keys(kv, &["a", "b"]);
-    let request = RangeRequest {
-        keys_only: true,
-        ..RangeRequest::for_prefix("")
-    };
-    let response = kv
-        .range(&request.sorted_by(SortTarget::Value, SortOrder::Descend))
-        .unwrap();
+    let request = RangeRequest { keys_only: true, ..RangeRequest::for_prefix("") };
+    let response = kv.range(&request.sorted_by(SortTarget::Value, SortOrder::Descend)).unwrap();
     assert_eq!(response.kvs[0].key, b"b");
-    assert!(
-        response
-            .kvs
-            .iter()
-            .all(|kv| kv.value.is_empty() && kv.version == 1)
-    );
+    assert!(response.kvs.iter().all(|kv| kv.value.is_empty() && kv.version == 1));
 
-    let request = RangeRequest {
-        count_only: true,
-        ..RangeRequest::for_prefix("").with_limit(1)
-    };
+    let request = RangeRequest { count_only: true, ..RangeRequest::for_prefix("").with_limit(1) };
     let response = kv.range(&request).unwrap();
-    assert_eq!(
-        (response.kvs.len(), response.more, response.count),
-        (0, false, 2)
-    );
+    assert_eq!((response.kvs.len(), response.more, response.count), (0, false, 2));
 }
 
 fn test_revision_filters(kv: &dyn Kv) {
@@ -167,41 +116,11 @@ fn test_revision_filters(kv: &dyn Kv) {
     let all_keys = RangeRequest::for_prefix("");
     let keys_for = |request: RangeRequest| read_keys(kv, &request);
 
-    assert_eq!(
-        keys_for(RangeRequest {
-            min_mod_revision: 4,
-            ..all_keys.clone()
-        }),
-        ["a", "c"]
-    );
-    assert_eq!(
-        keys_for(RangeRequest {
-            max_mod_revision: 3,
-            ..all_keys.clone()
-        }),
-        ["b"]
-    );
-    assert_eq!(
-        keys_for(RangeRequest {
-            min_create_revision: 3,
-            ..all_keys.clone()
-        }),
-        ["b", "c"]
-    );
-    assert_eq!(
-        keys_for(RangeRequest {
-            max_create_revision: 2,
-            ..all_keys.clone()
-        }),
-        ["a"]
-    );
-    assert_eq!(
-        keys_for(RangeRequest {
-            max_create_revision: 3,
-            ..all_keys.with_limit(1)
-        }),
-        ["a"]
-    );
+    assert_eq!(keys_for(RangeRequest { min_mod_revision: 4, ..all_keys.clone() }), ["a", "c"]);
+    assert_eq!(keys_for(RangeRequest { max_mod_revision: 3, ..all_keys.clone() }), ["b"]);
+    assert_eq!(keys_for(RangeRequest { min_create_revision: 3, ..all_keys.clone() }), ["b", "c"]);
+    assert_eq!(keys_for(RangeRequest { max_create_revision: 2, ..all_keys.clone() }), ["a"]);
+    assert_eq!(keys_for(RangeRequest { max_create_revision: 3, ..all_keys.with_limit(1) }), ["a"]);
 }
 
 fn test_old_revisions(kv: &dyn Kv) {
@@ -211,29 +130,13 @@ fn test_old_revisions(kv: &dyn Kv) {
     kv.put(b"b", b"again").unwrap();
 
     let contents_at = |revision| {
-        let response = kv
-            .range(&RangeRequest::for_prefix("").at_revision(revision))
-            .unwrap();
-        assert_eq!(
-            response.revision, 6,
-            "the header tells the current revision"
-        );
+        let response = kv.range(&RangeRequest::for_prefix("").at_revision(revision)).unwrap();
+        assert_eq!(response.revision, 6, "the header tells the current revision");
         let format_entry = |kv: netpipe_store::KeyValue| {
             let text = |bytes| String::from_utf8(bytes).unwrap();
-            format!(
-                "{}={}@{}#{}",
-                text(kv.key),
-                text(kv.value),
-                kv.mod_revision,
-                kv.version
-            )
+            format!("{}={}@{}#{}", text(kv.key), text(kv.value), kv.mod_revision, kv.version)
         };
-        response
-            .kvs
-            .into_iter()
-            .map(format_entry)
-            .collect::<Vec<_>>()
-            .join(" ")
+        response.kvs.into_iter().map(format_entry).collect::<Vec<_>>().join(" ")
     };
 
     assert_eq!(contents_at(1), "");
@@ -243,18 +146,9 @@ fn test_old_revisions(kv: &dyn Kv) {
     assert_eq!(contents_at(5), "a=new@4#2");
     assert_eq!(contents_at(6), "a=new@4#2 b=again@6#1");
 
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_key("b").at_revision(4)),
-        ["b"]
-    );
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_range("b", "\0").at_revision(3)),
-        ["b"]
-    );
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_range("a", "b").at_revision(3)),
-        ["a"]
-    );
+    assert_eq!(read_keys(kv, &RangeRequest::for_key("b").at_revision(4)), ["b"]);
+    assert_eq!(read_keys(kv, &RangeRequest::for_range("b", "\0").at_revision(3)), ["b"]);
+    assert_eq!(read_keys(kv, &RangeRequest::for_range("a", "b").at_revision(3)), ["a"]);
     assert_eq!(
         read_keys(kv, &RangeRequest::for_range("b", "a").at_revision(3)),
         Vec::<String>::new()
@@ -274,28 +168,19 @@ fn test_keys_with_zero_bytes(kv: &dyn Kv) {
     assert_eq!(kv.get_prefix(b"").unwrap(), []);
 
     let old_values = |request: RangeRequest| {
-        let kvs = kv
-            .range(&request.at_revision(revision_before_delete))
-            .unwrap()
-            .kvs;
+        let kvs = kv.range(&request.at_revision(revision_before_delete)).unwrap().kvs;
         kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>()
     };
     assert_eq!(old_values(RangeRequest::for_prefix("")), names);
     for name in names {
         assert_eq!(old_values(RangeRequest::for_key(name)), [name]);
     }
-    assert_eq!(
-        old_values(RangeRequest::for_range("k\0", "k\0\x01")),
-        names[1..3]
-    );
+    assert_eq!(old_values(RangeRequest::for_range("k\0", "k\0\x01")), names[1..3]);
 }
 
 fn test_negative_revision(kv: &dyn Kv) {
     put_keys(kv, &["a"]);
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_key("a").at_revision(-1)),
-        ["a"]
-    );
+    assert_eq!(read_keys(kv, &RangeRequest::for_key("a").at_revision(-1)), ["a"]);
 }
 
 fn test_compaction(kv: &dyn Kv) {
@@ -307,17 +192,9 @@ fn test_compaction(kv: &dyn Kv) {
     assert_fails_with(kv.compact(3), &KvError::Compacted);
     assert_fails_with(kv.compact(2), &KvError::Compacted);
 
-    assert_fails_with(
-        kv.range(&RangeRequest::for_key("a").at_revision(2)),
-        &KvError::Compacted,
-    );
-    let response = kv
-        .range(&RangeRequest::for_key("a").at_revision(3))
-        .unwrap();
-    assert_eq!(
-        response.kvs[0].mod_revision, 3,
-        "the compacted revision itself can be read"
-    );
+    assert_fails_with(kv.range(&RangeRequest::for_key("a").at_revision(2)), &KvError::Compacted);
+    let response = kv.range(&RangeRequest::for_key("a").at_revision(3)).unwrap();
+    assert_eq!(response.kvs[0].mod_revision, 3, "the compacted revision itself can be read");
     assert_eq!(current_revision(kv), 4);
 }
 
@@ -332,8 +209,5 @@ fn test_compaction_keeps_keys(kv: &dyn Kv) {
     kv.put(b"b", b"3").unwrap();
     let b = kv.get(b"b").unwrap().unwrap();
     assert_eq!((b.create_revision, b.mod_revision, b.version), (7, 7, 1));
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_prefix("").at_revision(6)),
-        ["a", "c"]
-    );
+    assert_eq!(read_keys(kv, &RangeRequest::for_prefix("").at_revision(6)), ["a", "c"]);
 }

@@ -25,22 +25,14 @@ fn test_version_counting(kv: &dyn Kv) {
     assert_eq!(kv.put(b"a", b"1").unwrap(), 2);
     assert_eq!(kv.put(b"a", b"2").unwrap(), 3);
     let a = kv.get(b"a").unwrap().unwrap();
-    assert_eq!(
-        (a.create_revision, a.mod_revision, a.version, a.lease),
-        (2, 3, 2, 0)
-    );
+    assert_eq!((a.create_revision, a.mod_revision, a.version, a.lease), (2, 3, 2, 0));
     assert_eq!(a.value, b"2");
 }
 
 fn test_one_revision_per_txn(kv: &dyn Kv) {
     let response = run_ops(kv, [Op::put("a", "1"), Op::put("b", "1"), Op::delete("x")]).unwrap();
     assert_eq!((response.revision, response.succeeded), (2, true));
-    assert!(
-        kv.get_prefix(b"")
-            .unwrap()
-            .iter()
-            .all(|kv| kv.mod_revision == 2)
-    );
+    assert!(kv.get_prefix(b"").unwrap().iter().all(|kv| kv.mod_revision == 2));
 
     let result = run_ops(kv, [Op::delete_prefix(""), Op::put("\u{1}", "")]);
     assert_fails_with(result, &KvError::DuplicateKey);
@@ -49,12 +41,7 @@ fn test_one_revision_per_txn(kv: &dyn Kv) {
 
 fn test_noop_keeps_revision(kv: &dyn Kv) {
     assert!(!kv.delete(b"a").unwrap());
-    assert_eq!(
-        run_ops(kv, [Op::get("a"), Op::delete("a")])
-            .unwrap()
-            .revision,
-        1
-    );
+    assert_eq!(run_ops(kv, [Op::get("a"), Op::delete("a")]).unwrap().revision, 1);
     assert_eq!(run_ops(kv, []).unwrap().revision, 1);
     assert_eq!(current_revision(kv), 1);
 }
@@ -89,35 +76,19 @@ fn test_prev_kv(kv: &dyn Kv) {
     let put = |value: &str| {
         let key = b"a".to_vec();
         let value = value.into();
-        Op::Put(PutRequest {
-            key,
-            value,
-            prev_kv: true,
-            ..PutRequest::default()
-        })
+        Op::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
     };
 
     let response = run_ops(kv, [put("1")]).unwrap();
-    let [OpResponse::Put(put_response)] = &response.responses[..] else {
-        panic!("{response:?}")
-    };
+    let [OpResponse::Put(put_response)] = &response.responses[..] else { panic!("{response:?}") };
     assert!(put_response.prev_kv.is_none());
 
     let response = run_ops(kv, [put("2")]).unwrap();
-    let [OpResponse::Put(put_response)] = &response.responses[..] else {
-        panic!("{response:?}")
-    };
+    let [OpResponse::Put(put_response)] = &response.responses[..] else { panic!("{response:?}") };
     let previous = put_response.prev_kv.as_ref().unwrap();
-    assert_eq!(
-        (put_response.revision, previous.value.as_slice()),
-        (3, &b"1"[..])
-    );
+    assert_eq!((put_response.revision, previous.value.as_slice()), (3, &b"1"[..]));
 
-    let delete = DeleteRequest {
-        key: b"a".to_vec(),
-        range_end: b"\0".to_vec(),
-        prev_kv: true,
-    };
+    let delete = DeleteRequest { key: b"a".to_vec(), range_end: b"\0".to_vec(), prev_kv: true };
     let response = run_ops(kv, [Op::DeleteRange(delete)]).unwrap();
     let [OpResponse::Delete(delete_response)] = &response.responses[..] else {
         panic!("{response:?}")
@@ -157,22 +128,10 @@ fn test_duplicate_keys(kv: &dyn Kv) {
     assert_eq!(current_revision(kv), 1);
 
     let opposite_branches = Txn::when([]).then([put()]).otherwise([put()]);
-    assert!(
-        kv.txn(&opposite_branches).is_ok(),
-        "one key in opposite branches"
-    );
-    assert!(
-        run_ops(kv, [split(put(), put())]).is_ok(),
-        "in opposite branches within"
-    );
-    assert!(
-        run_ops(kv, [Op::delete("a"), Op::delete_prefix("a")]).is_ok(),
-        "two deletes"
-    );
-    assert!(
-        run_ops(kv, [put(), Op::delete_range("b", "a")]).is_ok(),
-        "an empty range"
-    );
+    assert!(kv.txn(&opposite_branches).is_ok(), "one key in opposite branches");
+    assert!(run_ops(kv, [split(put(), put())]).is_ok(), "in opposite branches within");
+    assert!(run_ops(kv, [Op::delete("a"), Op::delete_prefix("a")]).is_ok(), "two deletes");
+    assert!(run_ops(kv, [put(), Op::delete_range("b", "a")]).is_ok(), "an empty range");
 }
 
 fn test_too_many_ops(kv: &dyn Kv) {
@@ -180,26 +139,18 @@ fn test_too_many_ops(kv: &dyn Kv) {
     assert!(run_ops(kv, gets(128)).is_ok());
     assert_fails_with(run_ops(kv, gets(129)), &KvError::TooManyOps);
 
-    let full = Txn::when(vec![Compare::key_missing("a"); 128])
-        .then(gets(128))
-        .otherwise(gets(128));
+    let full = Txn::when(vec![Compare::key_missing("a"); 128]).then(gets(128)).otherwise(gets(128));
     assert!(kv.txn(&full).is_ok(), "the limit is for each list");
     let compares = Txn::when(vec![Compare::key_missing("a"); 129]);
     assert_fails_with(kv.txn(&compares), &KvError::TooManyOps);
 
     // A nested transaction's limit is reduced by the length of its parent's list.
     assert!(run_ops(kv, [Op::Txn(Txn::unconditional(gets(127)))]).is_ok());
-    assert_fails_with(
-        run_ops(kv, [Op::Txn(Txn::unconditional(gets(128)))]),
-        &KvError::TooManyOps,
-    );
+    assert_fails_with(run_ops(kv, [Op::Txn(Txn::unconditional(gets(128)))]), &KvError::TooManyOps);
 }
 
 fn test_request_too_large(kv: &dyn Kv) {
-    assert_fails_with(
-        kv.put(b"a", &vec![0; 1536 * 1024]),
-        &KvError::RequestTooLarge,
-    );
+    assert_fails_with(kv.put(b"a", &vec![0; 1536 * 1024]), &KvError::RequestTooLarge);
 
     let half = vec![1; 700 << 10];
     assert!(run_ops(kv, [Op::put("a", half.clone()), Op::put("b", half.clone())]).is_ok());
@@ -210,48 +161,25 @@ fn test_request_too_large(kv: &dyn Kv) {
 }
 
 fn test_empty_keys(kv: &dyn Kv) {
-    for op in [
-        Op::put("", ""),
-        Op::delete(""),
-        Op::get(""),
-        Op::delete_range("", "\0"),
-    ] {
+    for op in [Op::put("", ""), Op::delete(""), Op::get(""), Op::delete_range("", "\0")] {
         assert_fails_with(run_ops(kv, [op.clone()]), &KvError::EmptyKey);
         assert_fails_with(kv.txn(&Txn::when([]).otherwise([op])), &KvError::EmptyKey);
     }
-    assert_fails_with(
-        kv.txn(&Txn::when([Compare::key_missing("")])),
-        &KvError::EmptyKey,
-    );
+    assert_fails_with(kv.txn(&Txn::when([Compare::key_missing("")])), &KvError::EmptyKey);
 }
 
 fn test_atomicity(kv: &dyn Kv) {
     let future = Op::Range(RangeRequest::for_key("a").at_revision(9));
-    assert_fails_with(
-        run_ops(kv, [Op::put("a", "1"), future]),
-        &KvError::FutureRevision,
-    );
+    assert_fails_with(run_ops(kv, [Op::put("a", "1"), future]), &KvError::FutureRevision);
 
     let leased = Op::put_leased("b", "1", 7);
+    assert_fails_with(run_ops(kv, [Op::put("a", "1"), leased.clone()]), &KvError::LeaseNotFound);
     assert_fails_with(
-        run_ops(kv, [Op::put("a", "1"), leased.clone()]),
-        &KvError::LeaseNotFound,
-    );
-    assert_fails_with(
-        run_ops(
-            kv,
-            [
-                Op::put("a", "1"),
-                Op::Txn(Txn::unconditional([leased.clone()])),
-            ],
-        ),
+        run_ops(kv, [Op::put("a", "1"), Op::Txn(Txn::unconditional([leased.clone()]))]),
         &KvError::LeaseNotFound,
     );
 
-    assert_eq!(
-        read_keys(kv, &RangeRequest::for_prefix("")),
-        Vec::<String>::new()
-    );
+    assert_eq!(read_keys(kv, &RangeRequest::for_prefix("")), Vec::<String>::new());
     assert_eq!(current_revision(kv), 1);
 
     let untaken = Txn::when([]).then([Op::put("a", "1")]).otherwise([leased]);
@@ -261,66 +189,33 @@ fn test_atomicity(kv: &dyn Kv) {
 fn test_ignore_value_and_lease(kv: &dyn Kv) {
     kv.lease_grant(60, 5).unwrap();
     run_ops(kv, [Op::put_leased("a", "1", 5)]).unwrap();
-    let put = PutRequest {
-        key: b"a".to_vec(),
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: b"a".to_vec(), ..PutRequest::default() };
 
     // `ignore_lease` keeps the lease, and changes the value.
-    let keep_lease = PutRequest {
-        value: b"2".to_vec(),
-        ignore_lease: true,
-        ..put.clone()
-    };
+    let keep_lease = PutRequest { value: b"2".to_vec(), ignore_lease: true, ..put.clone() };
     run_ops(kv, [Op::Put(keep_lease)]).unwrap();
     let a = kv.get(b"a").unwrap().unwrap();
     assert_eq!((a.value.as_slice(), a.lease), (&b"2"[..], 5));
 
     // `ignore_value` keeps the value, and here removes the lease.
-    run_ops(
-        kv,
-        [Op::Put(PutRequest {
-            ignore_value: true,
-            ..put.clone()
-        })],
-    )
-    .unwrap();
+    run_ops(kv, [Op::Put(PutRequest { ignore_value: true, ..put.clone() })]).unwrap();
     let a = kv.get(b"a").unwrap().unwrap();
     assert_eq!((a.value.as_slice(), a.lease, a.version), (&b"2"[..], 0, 3));
 
     let invalid_puts = [
         (
-            PutRequest {
-                key: b"x".to_vec(),
-                ignore_value: true,
-                ..put.clone()
-            },
+            PutRequest { key: b"x".to_vec(), ignore_value: true, ..put.clone() },
             KvError::KeyNotFound,
         ),
         (
-            PutRequest {
-                key: b"x".to_vec(),
-                ignore_lease: true,
-                ..put.clone()
-            },
+            PutRequest { key: b"x".to_vec(), ignore_lease: true, ..put.clone() },
             KvError::KeyNotFound,
         ),
         (
-            PutRequest {
-                value: b"v".to_vec(),
-                ignore_value: true,
-                ..put.clone()
-            },
+            PutRequest { value: b"v".to_vec(), ignore_value: true, ..put.clone() },
             KvError::ValueProvided,
         ),
-        (
-            PutRequest {
-                lease: 5,
-                ignore_lease: true,
-                ..put
-            },
-            KvError::LeaseProvided,
-        ),
+        (PutRequest { lease: 5, ignore_lease: true, ..put }, KvError::LeaseProvided),
     ];
 
     for (put, error) in invalid_puts {

@@ -13,10 +13,7 @@ const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 2);
 
 const DISCOVER: Purpose = Purpose::Discover;
 const REBOOT: Purpose = Purpose::Reboot { address: ADDRESS };
-const SELECT: Purpose = Purpose::Select {
-    address: ADDRESS,
-    server: SERVER,
-};
+const SELECT: Purpose = Purpose::Select { address: ADDRESS, server: SERVER };
 
 fn lease_from(server: Ipv4Addr) -> Dhcp4Lease {
     Dhcp4Lease {
@@ -86,11 +83,7 @@ fn run(request: LeaseRequest, mut answer: impl FnMut(ClientMessage) -> Vec<Answe
             end => break Err(end),
         }
     };
-    Run {
-        sent,
-        ended_at: now.as_secs(),
-        outcome,
-    }
+    Run { sent, ended_at: now.as_secs(), outcome }
 }
 
 #[test]
@@ -103,10 +96,7 @@ fn a_lease_takes_two_messages_and_no_wait() {
 #[test]
 fn retransmissions_double_up_to_64_seconds() {
     let run = run(request_for(200, None), |_| Vec::new());
-    assert_eq!(
-        run.sent,
-        [0, 1, 3, 7, 15, 31, 63, 127, 191].map(|second| (second, DISCOVER))
-    );
+    assert_eq!(run.sent, [0, 1, 3, 7, 15, 31, 63, 127, 191].map(|second| (second, DISCOVER)));
     let failure = AcquisitionStep::Fail { last_problem: None };
     assert_eq!((run.ended_at, run.outcome), (200, Err(failure)));
 
@@ -125,10 +115,7 @@ fn an_unconfirmed_offer_is_left_and_its_request_keeps_secs_and_xid() {
         }
         Vec::new()
     });
-    assert_eq!(
-        run.sent[3..],
-        [(3, SELECT), (4, SELECT), (6, SELECT), (8, DISCOVER)]
-    );
+    assert_eq!(run.sent[3..], [(3, SELECT), (4, SELECT), (6, SELECT), (8, DISCOVER)]);
     assert_eq!(headers[2..], [(7, 3), (7, 3), (7, 3), (7, 3), (8, 8)]);
     let last_problem = Some("server 10.9.0.1 offered 10.9.0.70, and did not confirm it".into());
     assert_eq!(run.outcome, Err(AcquisitionStep::Fail { last_problem }));
@@ -148,31 +135,17 @@ fn a_previous_address_is_confirmed_or_given_up() {
 
 #[test]
 fn only_the_first_refusal_is_retried_at_once() {
-    let run = run(request_for(5, Some(ADDRESS)), |message| {
-        match message.purpose {
-            DISCOVER => grant(message),
-            _ => vec![nak_from(SERVER)],
-        }
+    let run = run(request_for(5, Some(ADDRESS)), |message| match message.purpose {
+        DISCOVER => grant(message),
+        _ => vec![nak_from(SERVER)],
     });
-    assert_eq!(
-        run.sent,
-        [
-            (0, REBOOT),
-            (0, DISCOVER),
-            (0, SELECT),
-            (3, DISCOVER),
-            (3, SELECT)
-        ]
-    );
+    assert_eq!(run.sent, [(0, REBOOT), (0, DISCOVER), (0, SELECT), (3, DISCOVER), (3, SELECT)]);
 }
 
 #[test]
 fn a_second_server_does_not_disturb_the_choice() {
     let run = run(request_for(30, None), |message| match message.purpose {
-        DISCOVER => [SERVER, OTHER_SERVER]
-            .map(lease_from)
-            .map(Answer::Offer)
-            .into(),
+        DISCOVER => [SERVER, OTHER_SERVER].map(lease_from).map(Answer::Offer).into(),
         _ => vec![nak_from(OTHER_SERVER), Answer::Ack(lease_from(SERVER))],
     });
     assert_eq!(run.sent, [(0, DISCOVER), (0, SELECT)]);
@@ -181,24 +154,15 @@ fn a_second_server_does_not_disturb_the_choice() {
 
 #[test]
 fn only_complete_silence_lets_the_client_keep_its_lease() {
-    let request = LeaseRequest {
-        stop_on_silence: true,
-        ..request_for(30, Some(ADDRESS))
-    };
+    let request = LeaseRequest { stop_on_silence: true, ..request_for(30, Some(ADDRESS)) };
     let silent = run(request, |_| Vec::new());
     assert_eq!(silent.sent[..3], [(0, REBOOT), (1, REBOOT), (2, DISCOVER)]);
-    assert_eq!(
-        (silent.ended_at, silent.outcome),
-        (6, Err(AcquisitionStep::StopAfterSilence))
-    );
+    assert_eq!((silent.ended_at, silent.outcome), (6, Err(AcquisitionStep::StopAfterSilence)));
 
     let refused = run(request, |_| vec![nak_from(SERVER)]);
     let last_problem = Some("it refused the address".into());
     assert_eq!(refused.outcome, Err(AcquisitionStep::Fail { last_problem }));
-    assert_eq!(
-        refused.sent[..3],
-        [(0, REBOOT), (0, DISCOVER), (3, DISCOVER)]
-    );
+    assert_eq!(refused.sent[..3], [(0, REBOOT), (0, DISCOVER), (3, DISCOVER)]);
     assert_eq!(refused.ended_at, 30);
 }
 

@@ -153,12 +153,7 @@ pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFa
 /// Loads the port that the connection's client or server really uses, whatever NAT makes of it.
 /// That is the source port of the direction in which that end sends.
 pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, side: PacketSide, register: u32) {
-    emit_ct_load(
-        attrs,
-        NFT_CT_PROTO_SRC,
-        Some(side_to_ct_direction(side)),
-        register,
-    );
+    emit_ct_load(attrs, NFT_CT_PROTO_SRC, Some(side_to_ct_direction(side)), register);
 }
 
 /// Compares the address of the connection's client or server with `subnet`. `operation` is

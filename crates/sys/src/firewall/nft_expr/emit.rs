@@ -113,12 +113,7 @@ pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
 pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
     // The kernel's `bitwise` computes `(value & mask) ^ xor`, so the bits are first cleared and
     // then flipped.
-    emit_bitwise(
-        attrs,
-        NFT_REG_1,
-        &(!bits).to_ne_bytes(),
-        &bits.to_ne_bytes(),
-    );
+    emit_bitwise(attrs, NFT_REG_1, &(!bits).to_ne_bytes(), &bits.to_ne_bytes());
 }
 
 fn put_payload_base_offset_len(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
@@ -225,12 +220,7 @@ fn emit_constant_load_via_bitwise(
 ) {
     emit_meta_load(attrs, NFT_META_MARK, register);
     // The mask of zeros clears the register, and the `xor` operand then supplies the number.
-    emit_bitwise(
-        attrs,
-        NFT_REG32_00 + register,
-        &[0; 4],
-        &number.to_ne_bytes(),
-    );
+    emit_bitwise(attrs, NFT_REG32_00 + register, &[0; 4], &number.to_ne_bytes());
 }
 
 /// Loads the fields of `key` into consecutive registers. A key with a MAC also restricts the rule
@@ -355,24 +345,14 @@ pub(super) fn emit_ttl_range_match(
 ) {
     NftExpr::IsFamily(family).encode(attrs);
     for (operation, bound) in [(NFT_CMP_GTE, min), (NFT_CMP_LTE, max)] {
-        emit_payload_load(
-            attrs,
-            NFT_PAYLOAD_NETWORK_HEADER,
-            ttl_header_offset(family),
-            TTL_BYTES,
-        );
+        emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, ttl_header_offset(family), TTL_BYTES);
         emit_cmp(attrs, operation, &[bound]);
     }
 }
 
 /// Matches ARP packets whose sender's address is in the subnet `ip`/`prefix`.
 pub(super) fn emit_arp_sender_match(attrs: &mut AttributeWriter, ip: Ipv4Addr, prefix: u8) {
-    emit_payload_load(
-        attrs,
-        NFT_PAYLOAD_NETWORK_HEADER,
-        ARP_SENDER_IP_OFFSET,
-        IPV4_BYTES,
-    );
+    emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, ARP_SENDER_IP_OFFSET, IPV4_BYTES);
     // A /32 has no host bits, and a shift by 32 would overflow.
     let host_bits = u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
     let mask = !host_bits;

@@ -155,13 +155,7 @@ impl NftExpr {
                 // The empty closure attaches no counter or limit to the set's element.
                 emit_dynset_update(attrs, set, seconds, |_| {});
             }
-            Self::OverKeyRateLimit {
-                ref set,
-                ref key,
-                seconds,
-                per_minute,
-                burst,
-            } => {
+            Self::OverKeyRateLimit { ref set, ref key, seconds, per_minute, burst } => {
                 emit_set_key_load(attrs, key);
                 emit_dynset_update(attrs, set, seconds, |data| {
                     put_element_rate_limit(data, per_minute, burst);

@@ -212,10 +212,7 @@ impl NftExpr {
 
     /// Returns whether this expression needs the kernel module `nft_reject_inet`.
     pub(super) fn is_reject(&self) -> bool {
-        matches!(
-            self,
-            Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse
-        )
+        matches!(self, Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse)
     }
 
     /// Returns whether this expression is an optional header rewrite, which may be left out because
@@ -278,9 +275,7 @@ pub enum L4Protocol {
 
 impl L4Protocol {
     pub fn from_number(protocol: u8) -> Option<Self> {
-        [Self::Tcp, Self::Udp]
-            .into_iter()
-            .find(|transport| *transport as u8 == protocol)
+        [Self::Tcp, Self::Udp].into_iter().find(|transport| *transport as u8 == protocol)
     }
 }
 

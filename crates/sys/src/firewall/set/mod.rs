@@ -76,10 +76,7 @@ impl NftSet {
     /// Defines a set that a single rule fills, which nft calls a meter. netpipe neither reads nor
     /// compares such a set, and ruleset listings omit its elements.
     pub fn new_dynamic(name: impl Into<String>, key: NftDataType) -> Self {
-        Self {
-            is_dynamic: true,
-            ..Self::new(name, &[key], &[])
-        }
+        Self { is_dynamic: true, ..Self::new(name, &[key], &[]) }
     }
 
     /// Defines a set whose elements expire. If `size` is `None`, rules may add up to 65,535
@@ -89,20 +86,13 @@ impl NftSet {
         key: &[NftDataType],
         size: Option<u32>,
     ) -> Self {
-        Self {
-            expires: true,
-            size,
-            ..Self::new(name, key, &[])
-        }
+        Self { expires: true, size, ..Self::new(name, key, &[]) }
     }
 
     /// Defines a set of address ranges. Each range has two elements: its first address, and the
     /// address after its last, marked with [`NftValue::RangeEnd`].
     pub fn new_interval(name: impl Into<String>, family: IpFamily) -> Self {
-        Self {
-            has_ranges: true,
-            ..Self::new(name, &[NftDataType::Address(family)], &[])
-        }
+        Self { has_ranges: true, ..Self::new(name, &[NftDataType::Address(family)], &[]) }
     }
 
     /// Returns whether `kernel_set`, the attributes of a set in the kernel, match this definition.
@@ -413,11 +403,7 @@ fn decode_value_at(
     offset: usize,
 ) -> Option<NftValue> {
     // The bytes are fetched on demand, because a verdict has no `NFTA_DATA_VALUE`.
-    let bytes = || {
-        attrs
-            .find(NFTA_DATA_VALUE)?
-            .get(offset..offset + part.byte_count())
-    };
+    let bytes = || attrs.find(NFTA_DATA_VALUE)?.get(offset..offset + part.byte_count());
     Some(match part {
         NftDataType::Address(_) => NftValue::Address(parse_ip(bytes()?)?),
         NftDataType::Protocol => NftValue::Protocol(*bytes()?.first()?),
@@ -444,11 +430,7 @@ pub struct SetElement {
 
 impl SetElement {
     pub fn new(set: impl Into<String>, key: &[NftValue], value: &[NftValue]) -> Self {
-        Self {
-            set: set.into(),
-            key: key.to_vec(),
-            value: value.to_vec(),
-        }
+        Self { set: set.into(), key: key.to_vec(), value: value.to_vec() }
     }
 
     /// Encodes the element's key, and the first of these that applies: its `timeout`, its range end
@@ -493,29 +475,19 @@ mod tests {
     /// releases used.
     #[test]
     fn each_part_of_a_concatenation_fills_whole_registers() {
-        let parts = [
-            NftDataType::Address(IpFamily::V4),
-            NftDataType::Protocol,
-            NftDataType::Port,
-        ];
+        let parts = [NftDataType::Address(IpFamily::V4), NftDataType::Protocol, NftDataType::Port];
         let type_id = 7 << 12 | 12 << 6 | 13;
         assert_eq!(concat_type_id_and_len(&parts), (type_id, 12));
         assert_eq!(concat_type_id_and_len(&[NftDataType::Port]), (13, 2));
         assert_eq!(decode_concat_type_id(type_id), Some(parts.into()));
-        assert_eq!(
-            decode_concat_type_id(type_id << BITS_PER_CONCAT_TYPE | 10),
-            None
-        );
+        assert_eq!(decode_concat_type_id(type_id << BITS_PER_CONCAT_TYPE | 10), None);
 
         let address = NftValue::Address([10, 0, 0, 2].into());
         let values = [address, NftValue::Protocol(17), NftValue::Port(0x1f90)];
         let mut data = AttributeWriter::default();
         encode_concatenated_values(&values, &mut data);
         let bytes = [10, 0, 0, 2, 17, 0, 0, 0, 0x1f, 0x90, 0, 0];
-        assert_eq!(
-            AttributeReader(&data.0).find(NFTA_DATA_VALUE),
-            Some(&bytes[..])
-        );
+        assert_eq!(AttributeReader(&data.0).find(NFTA_DATA_VALUE), Some(&bytes[..]));
         let decoded = decode_concatenated_values(&parts, AttributeReader(&data.0));
         assert_eq!(decoded, Some(values.into()));
     }

@@ -123,10 +123,7 @@ fn encode_tlv(entry_type: u8, bytes: &[u8]) -> Vec<u8> {
 
 /// Encodes a list of TLV entries, using each entry's position as its type.
 fn encode_tlv_list(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
-    (0..)
-        .zip(values)
-        .flat_map(|(index, value)| encode_tlv(index, value.as_ref()))
-        .collect()
+    (0..).zip(values).flat_map(|(index, value)| encode_tlv(index, value.as_ref())).collect()
 }
 
 fn encode_expr_kind_and_data(kind: u32, details: &[u8]) -> Vec<u8> {

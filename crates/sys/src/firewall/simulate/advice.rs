@@ -77,11 +77,7 @@ impl FirewallBlockerAdvice {
 
         let blocker = firewall.describe_blocker(base, dropping_chain);
         let cause = drop_location.cause;
-        let by_policy = if cause == DropCause::Policy {
-            " by its policy"
-        } else {
-            ""
-        };
+        let by_policy = if cause == DropCause::Policy { " by its policy" } else { "" };
         Self {
             cause,
             detail: format!("{blocker} drops {}{by_policy}", flow.description),
@@ -178,9 +174,7 @@ impl Firewall {
     ) -> Self {
         // Detect an active ufw by its `-user-` chains. Its top-level chains prove nothing, because
         // a disabled ufw leaves them in place, empty.
-        let is_ufw_active = visited_chains
-            .iter()
-            .any(|visited| is_ufw_user_chain(visited));
+        let is_ufw_active = visited_chains.iter().any(|visited| is_ufw_user_chain(visited));
         // The drop is ufw's if it happens in the base chain, whose policy ufw sets, or in one of
         // ufw's own chains.
         let is_ufws_chain = chain == base.name || chain.starts_with("ufw");
@@ -212,11 +206,7 @@ impl Firewall {
             Self::Ufw => format!("ufw (chain `{}`)", base.name),
             Self::NftBridgeFamily => format!("chain `{chain}` of `table {table}`"),
             Self::IptablesLegacy | Self::IptablesNft | Self::Nft => {
-                let legacy = if self == Self::IptablesLegacy {
-                    "the legacy "
-                } else {
-                    ""
-                };
+                let legacy = if self == Self::IptablesLegacy { "the legacy " } else { "" };
                 format!("chain `{chain}` of {legacy}`table {table}`")
             }
         }
@@ -233,10 +223,7 @@ impl Firewall {
     ) -> String {
         let dropping_chain = drop_location.chain.as_str();
         let (accept_chain, after_rule) = &drop_location.accept_position;
-        let position = InsertPosition {
-            chain: accept_chain,
-            after_rule: *after_rule,
-        };
+        let position = InsertPosition { chain: accept_chain, after_rule: *after_rule };
 
         match self {
             Self::NftBridgeFamily => {

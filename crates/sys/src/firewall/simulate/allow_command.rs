@@ -64,10 +64,7 @@ fn list_match_conditions<'a>(
         (keywords.input, scope.input.as_deref().map(format_link)),
         (keywords.output, scope.output.as_deref().map(format_link)),
         (keywords.source, scope.source.map(format_ip_or_subnet)),
-        (
-            keywords.destination,
-            scope.destination.map(format_ip_or_subnet),
-        ),
+        (keywords.destination, scope.destination.map(format_ip_or_subnet)),
     ]
 }
 
@@ -98,12 +95,8 @@ pub(super) fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) ->
     // below.
     let needs_out = flow.hook == FilterHook::Output && flow.scope.output.is_none();
 
-    let keywords = MatchKeywords {
-        input: "in on",
-        output: "out on",
-        source: "from",
-        destination: "to",
-    };
+    let keywords =
+        MatchKeywords { input: "in on", output: "out on", source: "from", destination: "to" };
     let scope = build_match_arguments(&flow.scope, keywords);
     // In ufw's syntax, a port follows a destination, so `to any` stands in for a missing one.
     let to = ShellCommand::default().literal_if(flow.scope.destination.is_none(), "to any");
@@ -115,20 +108,13 @@ pub(super) fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) ->
         FlowProtocol::Gre => to.literal("proto gre"),
     };
 
-    let rule = command!("allow")
-        .literal_if(needs_out, "out")
-        .append(&scope)
-        .append(&service);
+    let rule = command!("allow").literal_if(needs_out, "out").append(&scope).append(&service);
     let mut commands = ufw.clone().append(&rule);
     if is_denied {
         // ufw refuses to prepend a rule if it already has any rule for the same traffic, and only a
         // plain `allow` replaces such a rule. So allow, delete, and then prepend.
         for verb in ["delete", "prepend"] {
-            commands = commands
-                .literal(";")
-                .append(&ufw)
-                .literal(verb)
-                .append(&rule);
+            commands = commands.literal(";").append(&ufw).literal(verb).append(&rule);
         }
     }
     commands.into()
@@ -143,12 +129,7 @@ pub(super) fn format_iptables_allow_command(
     flavour: &str,
     InsertPosition { chain, after_rule }: InsertPosition<'_>,
 ) -> String {
-    let keywords = MatchKeywords {
-        input: "-i",
-        output: "-o",
-        source: "-s",
-        destination: "-d",
-    };
+    let keywords = MatchKeywords { input: "-i", output: "-o", source: "-s", destination: "-d" };
     let scope = build_match_arguments(&flow.scope, keywords);
     // DNS takes two commands, because `-p` names a single protocol.
     let services = match flow.service {
@@ -171,9 +152,7 @@ pub(super) fn format_iptables_allow_command(
     for service in services {
         commands = commands.and_then(&command!(..insert.clone(), ..service, "-j ACCEPT"));
     }
-    commands
-        .literal("# and save it with your other rules")
-        .into()
+    commands.literal("# and save it with your other rules").into()
 }
 
 // ---- nft ----
@@ -278,9 +257,7 @@ pub(super) fn format_nft_allow_command(
     // whole file fail to load.
     match file {
         Some(file) if !needs_index => command!(..nft_command, "&& sed -i", sed_script, file).into(),
-        _ => nft_command
-            .literal("# and add it to the file that defines the chain")
-            .into(),
+        _ => nft_command.literal("# and add it to the file that defines the chain").into(),
     }
 }
 
@@ -336,10 +313,7 @@ pub(super) fn format_firewalld_allow_command(
         (FilterHook::Output, _, Some(_)) => "# this opens it on every interface",
         _ => "",
     };
-    commands
-        .literal("&& firewall-cmd --reload")
-        .literal(scope_warning)
-        .into()
+    commands.literal("&& firewall-cmd --reload").literal(scope_warning).into()
 }
 
 /// Adds the bridge to the zone that already handles it by default, and allows forwarding within
@@ -360,30 +334,17 @@ struct FirewalldPolicy {
     priority: i32,
 }
 
-const OUTPUT_POLICY: FirewalldPolicy = FirewalldPolicy {
-    name: "netpipe-out",
-    ingress_zone: "HOST",
-    priority: -1,
-};
-const EARLY_FORWARD_POLICY: FirewalldPolicy = FirewalldPolicy {
-    name: "netpipe",
-    ingress_zone: "ANY",
-    priority: -1,
-};
-const LAST_FORWARD_POLICY: FirewalldPolicy = FirewalldPolicy {
-    name: "netpipe-last",
-    ingress_zone: "ANY",
-    priority: 32767,
-};
+const OUTPUT_POLICY: FirewalldPolicy =
+    FirewalldPolicy { name: "netpipe-out", ingress_zone: "HOST", priority: -1 };
+const EARLY_FORWARD_POLICY: FirewalldPolicy =
+    FirewalldPolicy { name: "netpipe", ingress_zone: "ANY", priority: -1 };
+const LAST_FORWARD_POLICY: FirewalldPolicy =
+    FirewalldPolicy { name: "netpipe-last", ingress_zone: "ANY", priority: 32767 };
 
 impl FirewalldPolicy {
     /// Creates the policy, which may already exist, and adds `rich_rule` to it.
     fn build_commands(self, rich_rule: &str) -> ShellCommand {
-        let Self {
-            name,
-            ingress_zone,
-            priority,
-        } = self;
+        let Self { name, ingress_zone, priority } = self;
         let firewall_cmd = || ShellCommand::default().literal(FIREWALL_CMD_PERMANENT);
         let policy = || firewall_cmd().joined("--policy=", name);
         firewall_cmd()
@@ -424,11 +385,7 @@ fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
         FlowProtocol::Dns => " service name=dns".to_owned(),
     };
 
-    let family = if flow.source.is_ipv4() {
-        "ipv4"
-    } else {
-        "ipv6"
-    };
+    let family = if flow.source.is_ipv4() { "ipv4" } else { "ipv6" };
     // Without an explicit priority, firewalld evaluates deny rules before allow rules.
     let priority = if is_denied { " priority=-1" } else { "" };
     format!("rule{priority} family={family}{source}{destination}{service} accept")
@@ -460,10 +417,7 @@ mod tests {
                 .map(|start| format!("{start} allow in on 'br$0' to 10.0.0.1 port 53"))
                 .join("; ")
         );
-        let third = InsertPosition {
-            chain: "a;b",
-            after_rule: 2,
-        };
+        let third = InsertPosition { chain: "a;b", after_rule: 2 };
         assert_eq!(
             format_iptables_allow_command(&flow, "-legacy", third),
             "iptables-legacy -I 'a;b' 3 -i 'br$0' -d 10.0.0.1 -p udp --dport 53 -j ACCEPT && \
@@ -490,10 +444,7 @@ mod tests {
 
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
-        let top = InsertPosition {
-            chain: "in",
-            after_rule: 0,
-        };
+        let top = InsertPosition { chain: "in", after_rule: 0 };
         assert_eq!(
             format_nft_allow_command(&flow, "inet f", top, DropCause::Policy, Some("/f")),
             format!("nft '{rule}' && sed -i '$a {rule}' /f")

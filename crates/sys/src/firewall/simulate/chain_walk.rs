@@ -16,15 +16,8 @@ use crate::firewall::NftVerdict;
 use netpipe_base::Result;
 
 /// The iptables match modules that depend on connection tracking (iptables-extensions(8)).
-pub(super) const STATEFUL_MATCHES: [&str; 7] = [
-    "conntrack",
-    "state",
-    "connbytes",
-    "connlabel",
-    "connlimit",
-    "connmark",
-    "helper",
-];
+pub(super) const STATEFUL_MATCHES: [&str; 7] =
+    ["conntrack", "state", "connbytes", "connlabel", "connlimit", "connmark", "helper"];
 
 /// The iptables match modules that read the transport header, which only a datagram's first
 /// fragment has.
@@ -82,10 +75,7 @@ impl RuleVerdictWithCertainty {
 
         for ((matched, may_drop), number) in rules.chain([final_return]).zip(1..) {
             if let Some(matched) = matched {
-                matching_rules.push(Self {
-                    last_drop_rule,
-                    ..matched
-                });
+                matching_rules.push(Self { last_drop_rule, ..matched });
             }
             if may_drop {
                 last_drop_rule = number;
@@ -134,11 +124,7 @@ pub(super) struct DropLocation {
 
 impl DropLocation {
     fn new(chain: &str, cause: DropCause, last_drop_rule: RuleNumber) -> Self {
-        Self {
-            chain: chain.to_owned(),
-            cause,
-            accept_position: (chain.to_owned(), last_drop_rule),
-        }
+        Self { chain: chain.to_owned(), cause, accept_position: (chain.to_owned(), last_drop_rule) }
     }
 
     /// Returns whether the drop is unconditional, and no earlier rule of its chain may drop a packet.
@@ -274,10 +260,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             return Ok(cached.clone());
         }
 
-        let mut outcome = ChainOutcome {
-            may_pass: depth > MAX_JUMP_DEPTH,
-            ..ChainOutcome::default()
-        };
+        let mut outcome =
+            ChainOutcome { may_pass: depth > MAX_JUMP_DEPTH, ..ChainOutcome::default() };
         for rule in (self.read_rules)(chain)? {
             if outcome.may_pass {
                 break;
@@ -286,9 +270,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             // Keep the earliest return. In a base chain, a suggested accept rule has to come before
             // that return.
             if continuation == Continuation::CallingChain && outcome.first_return.is_none() {
-                outcome.first_return = Some(ReturnPoint {
-                    last_drop_rule: rule.last_drop_rule,
-                });
+                outcome.first_return = Some(ReturnPoint { last_drop_rule: rule.last_drop_rule });
             }
             // The later rules are out of reach if the packet matches for sure and does not come
             // back. If the match is uncertain, the packet may also skip the rule.
@@ -316,11 +298,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                 return Ok(Continuation::Nowhere);
             }
             NftVerdict::Drop => {
-                let cause = if rule.has_condition {
-                    DropCause::Rule
-                } else {
-                    DropCause::LastRule
-                };
+                let cause = if rule.has_condition { DropCause::Rule } else { DropCause::LastRule };
                 outcome.drop_location = Some(DropLocation::new(chain, cause, rule.last_drop_rule));
                 return Ok(Continuation::Nowhere);
             }
@@ -368,9 +346,8 @@ mod tests {
             )
         };
         let rules = |chain: &str| Ok(collect_chain(if chain == "base" { base } else { inner }));
-        let drop_location = ChainWalker::new(rules)
-            .find_drop_location("base", policy_drops)
-            .unwrap()?;
+        let drop_location =
+            ChainWalker::new(rules).find_drop_location("base", policy_drops).unwrap()?;
         Some((drop_location.chain, drop_location.cause))
     }
 
@@ -385,9 +362,7 @@ mod tests {
         let rules = |chain: &str| Ok(if chain == "base" { &base[..] } else { &inner }.to_vec());
 
         let find_dropping = |past_accepts: bool| {
-            ChainWalker::new(rules)
-                .find_chains_that_may_drop("base", past_accepts)
-                .unwrap()
+            ChainWalker::new(rules).find_chains_that_may_drop("base", past_accepts).unwrap()
         };
         let before_accept = find_dropping(false);
         let also_past_accept = find_dropping(true);

@@ -52,10 +52,7 @@ pub(super) fn drops_depend_on_conntrack(
     policy_drops: bool,
 ) -> Result<bool> {
     // A rule without a verdict is represented as a jump to a placeholder, which is an empty chain.
-    let empty_chain = StatefulDropSummary {
-        may_return: true,
-        ..StatefulDropSummary::default()
-    };
+    let empty_chain = StatefulDropSummary { may_return: true, ..StatefulDropSummary::default() };
     let mut summaries = BTreeMap::from([(NO_VERDICT_JUMP_TARGET.to_owned(), empty_chain)]);
     let summary = summarize_chain(&mut read_rules, base, &mut summaries)?;
 

@@ -65,11 +65,7 @@ fn parse_options(words: &[String]) -> Vec<RuleOption<'_>> {
         };
         // A word that looks like an option counts as a value only after `--comment`.
         let value = words.next_if(|word| name == "--comment" || !word.starts_with(['-', '!']));
-        options.push(RuleOption {
-            is_negated,
-            name,
-            value: value.unwrap_or_default(),
-        });
+        options.push(RuleOption { is_negated, name, value: value.unwrap_or_default() });
     }
 }
 
@@ -137,9 +133,7 @@ fn list_contains(list: &str, word: &str) -> bool {
 
 /// Returns whether a list such as `7,50:60` includes `port`.
 fn port_list_contains(list: &str, port: u16) -> bool {
-    list.split(',')
-        .filter_map(parse_port_range)
-        .any(|range| range.contains(&port))
+    list.split(',').filter_map(parse_port_range).any(|range| range.contains(&port))
 }
 
 fn parse_port_range(range: &str) -> Option<RangeInclusive<u16>> {
@@ -169,17 +163,11 @@ mod tests {
         let never = None;
         for (rule, is_certain) in [
             ("-m comment --comment \"-j DROP\" -j ACCEPT", certainly),
-            (
-                "-s 10.0.0.0/24 -i br+ -p udp -m multiport --dports 7,50:60 -j ACCEPT",
-                certainly,
-            ),
+            ("-s 10.0.0.0/24 -i br+ -p udp -m multiport --dports 7,50:60 -j ACCEPT", certainly),
             ("! -i lo -m addrtype --dst-type LOCAL -j ACCEPT", certainly),
             ("-m limit --limit 3/min -j ACCEPT", possibly),
             ("-m limit --limit 3/min ! -i br0 -j ACCEPT", never),
-            (
-                "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
-                never,
-            ),
+            ("-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", never),
             ("-p tcp -m tcp --dport 53 -j ACCEPT", never),
             ("-i br0", never),
         ] {

@@ -240,10 +240,7 @@ impl FirewallSimulator {
     /// to learn the chain's policy.
     fn open_entry_point(&mut self, entry_point: EntryPoint, flow: &SimulatedFlow) -> EntryChain {
         match entry_point {
-            EntryPoint::Nft(base) => EntryChain {
-                backend: FirewallBackend::Nft,
-                base,
-            },
+            EntryPoint::Nft(base) => EntryChain { backend: FirewallBackend::Nft, base },
             EntryPoint::Legacy => EntryChain {
                 backend: FirewallBackend::Legacy,
                 base: parse_legacy_base_chain(self.legacy_listing(flow.family()), flow),
@@ -260,11 +257,9 @@ impl FirewallSimulator {
     ) -> Result<Vec<RuleVerdictWithCertainty>> {
         match entry.backend {
             FirewallBackend::Nft => self.evaluate_nft_chain(&entry.base, chain, flow),
-            FirewallBackend::Legacy => Ok(evaluate_legacy_chain(
-                self.legacy_listing(flow.family()),
-                chain,
-                flow,
-            )),
+            FirewallBackend::Legacy => {
+                Ok(evaluate_legacy_chain(self.legacy_listing(flow.family()), chain, flow))
+            }
         }
     }
 
@@ -275,16 +270,9 @@ impl FirewallSimulator {
         flow: &SimulatedFlow,
     ) -> Result<Vec<RuleVerdictWithCertainty>> {
         // Borrow the fields separately: the rules stay in the cache while set lookups use `nft`.
-        let Self {
-            nft,
-            nft_rule_cache,
-            ..
-        } = self;
-        let chain_key = NftChainKey {
-            family: base.family,
-            table: base.table.clone(),
-            chain: chain.to_owned(),
-        };
+        let Self { nft, nft_rule_cache, .. } = self;
+        let chain_key =
+            NftChainKey { family: base.family, table: base.table.clone(), chain: chain.to_owned() };
         let rules = match nft_rule_cache.entry(chain_key) {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(slot) => slot.insert(read_raw_rules(nft, base, chain)?),
@@ -307,10 +295,7 @@ impl FirewallSimulator {
     fn legacy_listing(&mut self, family: IpFamily) -> &str {
         self.legacy_listings.entry(family).or_insert_with(|| {
             // Treat an unreadable table as empty; `netpipe doctor` reports it separately.
-            iptables_legacy::dump_filter_table(family)
-                .ok()
-                .flatten()
-                .unwrap_or_default()
+            iptables_legacy::dump_filter_table(family).ok().flatten().unwrap_or_default()
         })
     }
 }
@@ -326,10 +311,7 @@ fn flows_in_each_conntrack_state(bridge: &str, family: IpFamily) -> [SimulatedFl
         is_any_packet: true,
         ..SimulatedFlow::new_routed(bridge, any_address, bridge, any_address)
     };
-    let untracked = SimulatedFlow {
-        is_untracked: true,
-        ..new_flow.clone()
-    };
+    let untracked = SimulatedFlow { is_untracked: true, ..new_flow.clone() };
     [new_flow.reply_flow(), new_flow, untracked]
 }
 
@@ -341,9 +323,7 @@ fn evaluate_legacy_chain(
     flow: &SimulatedFlow,
 ) -> Vec<RuleVerdictWithCertainty> {
     let prefix = format!("-A {chain} ");
-    let rules = listing
-        .lines()
-        .filter_map(|line| line.strip_prefix(&prefix));
+    let rules = listing.lines().filter_map(|line| line.strip_prefix(&prefix));
     let evaluated = rules.map(|rule| {
         let verdict = legacy_rule::evaluate_rule(rule, flow);
         let may_drop = legacy_rule::rule_may_drop_packets(rule);
@@ -396,9 +376,8 @@ fn lookup_key_in_kernel_set(
     set: &str,
     key: &[Option<u8>],
 ) -> SetLookupResult {
-    let result = nft.query_or_default("cannot read an nf_tables set", |nf| {
-        query_set(nf, base, set, key)
-    });
+    let result =
+        nft.query_or_default("cannot read an nf_tables set", |nf| query_set(nf, base, set, key));
     match result {
         Ok(Some(answer)) => answer,
         Ok(None) | Err(_) => SetLookupResult::Unknown,
@@ -426,9 +405,7 @@ fn query_set(
     // An element of a verdict map comes with its verdict, and one of a plain set without.
     let lookup = table.get_set_element(set, write_key, &|element| {
         let data = element.find_nested(NFTA_SET_ELEM_DATA);
-        Some(SetLookupResult::Present(
-            data.and_then(nft_rule::parse_verdict),
-        ))
+        Some(SetLookupResult::Present(data.and_then(nft_rule::parse_verdict)))
     })?;
     Ok(Some(lookup.unwrap_or(SetLookupResult::Absent)))
 }

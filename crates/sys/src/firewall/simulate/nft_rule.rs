@@ -51,9 +51,7 @@ pub(super) type SetLookupFn<'a> = &'a mut dyn FnMut(&str, &[Option<u8>]) -> SetL
 /// Parses a verdict. Returns `None` for `continue` and `break`, which do not end the chain. Other
 /// verdicts that netpipe does not model, such as `queue`, count as `accept`.
 pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
-    let code = attrs
-        .find_nested(NFTA_DATA_VERDICT)?
-        .find_be32(NFTA_VERDICT_CODE)?;
+    let code = attrs.find_nested(NFTA_DATA_VERDICT)?.find_be32(NFTA_VERDICT_CODE)?;
     match code.cast_signed() {
         libc::NF_DROP | libc::NFT_JUMP | libc::NFT_GOTO | libc::NFT_RETURN => {
             NftVerdict::parse(attrs)
@@ -85,10 +83,7 @@ pub(super) fn evaluate_rule(
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
         let step = evaluation.run_expression(AttributeReader(element), lookup_set)?;
         if let Step::Verdict(verdict) = step {
-            return Some(RuleVerdictWithCertainty {
-                verdict,
-                ..evaluation.matched
-            });
+            return Some(RuleVerdictWithCertainty { verdict, ..evaluation.matched });
         }
     }
 
@@ -96,10 +91,8 @@ pub(super) fn evaluate_rule(
     // state: it may set a firewall mark that a later rule tests.
     let rule_so_far = evaluation.matched;
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
-    (flow.is_any_packet && rule_so_far.is_stateful).then_some(RuleVerdictWithCertainty {
-        verdict,
-        ..rule_so_far
-    })
+    (flow.is_any_packet && rule_so_far.is_stateful)
+        .then_some(RuleVerdictWithCertainty { verdict, ..rule_so_far })
 }
 
 enum Step {
@@ -137,32 +130,20 @@ impl RuleEvaluation<'_> {
         match element.find_str(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
 
-            "meta" => self.store(
-                data,
-                NFTA_META_DREG,
-                simulate_meta_load(data, flow, self.sees_ports),
-            ),
+            "meta" => {
+                self.store(data, NFTA_META_DREG, simulate_meta_load(data, flow, self.sees_ports))
+            }
             "payload" => self.store(data, NFTA_PAYLOAD_DREG, simulate_payload_load(data, flow)),
             "ct" => self.store(data, NFTA_CT_DREG, simulate_ct_load(data, flow)),
             "fib" => self.store(data, NFTA_FIB_DREG, simulate_fib_addrtype_load(data, flow)),
-            "bitwise" => self.store(
-                data,
-                NFTA_BITWISE_DREG,
-                self.registers.evaluate_bitwise(data),
-            ),
+            "bitwise" => self.store(data, NFTA_BITWISE_DREG, self.registers.evaluate_bitwise(data)),
 
-            "cmp" => self
-                .matched
-                .add_condition(self.registers.evaluate_cmp(data))?,
-            "range" => self
-                .matched
-                .add_condition(self.registers.evaluate_range(data))?,
+            "cmp" => self.matched.add_condition(self.registers.evaluate_cmp(data))?,
+            "range" => self.matched.add_condition(self.registers.evaluate_range(data))?,
             // `match` wraps an iptables module (`-m`). A comment is stored as one, but tests
             // nothing.
             "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
-            "match" => self
-                .matched
-                .add_condition(xt_match::evaluate_match(data, flow))?,
+            "match" => self.matched.add_condition(xt_match::evaluate_match(data, flow))?,
             "lookup" => return self.run_lookup(data, lookup_set),
 
             name => return self.run_verdict_or_unknown(name, data),
@@ -177,8 +158,7 @@ impl RuleEvaluation<'_> {
         destination: u16,
         value: Option<PartlyKnownBytes>,
     ) {
-        self.registers
-            .set_register(data.find_be32(destination), value);
+        self.registers.set_register(data.find_be32(destination), value);
     }
 
     /// Runs a lookup in a set or map. The lookup is a condition on the key, and in a verdict map it
@@ -188,9 +168,7 @@ impl RuleEvaluation<'_> {
         data: AttributeReader<'_>,
         lookup_set: SetLookupFn<'_>,
     ) -> Option<Step> {
-        let key = self
-            .registers
-            .bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
+        let key = self.registers.bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
         let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
 
         let is_inverted = data.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
@@ -238,9 +216,7 @@ impl RuleEvaluation<'_> {
 }
 
 fn expression_data(expression: AttributeReader<'_>) -> AttributeReader<'_> {
-    expression
-        .find_nested(NFTA_EXPR_DATA)
-        .unwrap_or(AttributeReader(&[]))
+    expression.find_nested(NFTA_EXPR_DATA).unwrap_or(AttributeReader(&[]))
 }
 
 fn is_verdict_map_lookup(lookup: AttributeReader<'_>) -> bool {
@@ -251,11 +227,7 @@ fn is_verdict_map_lookup(lookup: AttributeReader<'_>) -> bool {
 /// flow represents all packets, the map presumably drops some of them. A single packet gets the
 /// benefit of the doubt, which avoids a false warning.
 fn assumed_map_verdict(flow: &SimulatedFlow) -> NftVerdict {
-    if flow.is_any_packet {
-        NftVerdict::Drop
-    } else {
-        NftVerdict::Accept
-    }
+    if flow.is_any_packet { NftVerdict::Drop } else { NftVerdict::Accept }
 }
 
 fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
@@ -272,13 +244,11 @@ fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
 fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
     let data = expression_data(expression);
     match expression.find_str(NFTA_EXPR_NAME) {
-        Some("match") => data
-            .find_str(NFTA_MATCH_NAME)
-            .is_some_and(|name| STATEFUL_MATCHES.contains(&name)),
+        Some("match") => {
+            data.find_str(NFTA_MATCH_NAME).is_some_and(|name| STATEFUL_MATCHES.contains(&name))
+        }
         // A `dynset` can attach an expression to each set element, such as a `connlimit`.
-        Some("dynset") => data
-            .find_nested(NFTA_DYNSET_EXPR)
-            .is_some_and(reads_conntrack_state),
+        Some("dynset") => data.find_nested(NFTA_DYNSET_EXPR).is_some_and(reads_conntrack_state),
         name => matches!(name, Some("ct" | "connlimit")),
     }
 }
@@ -297,9 +267,7 @@ fn expression_may_drop_packets(expression: AttributeReader<'_>) -> bool {
     let data = expression_data(expression);
     match expression.find_str(NFTA_EXPR_NAME) {
         Some("immediate") => {
-            let verdict = data
-                .find_nested(NFTA_IMMEDIATE_DATA)
-                .and_then(parse_verdict);
+            let verdict = data.find_nested(NFTA_IMMEDIATE_DATA).and_then(parse_verdict);
             verdict != Some(NftVerdict::Accept)
         }
         Some("lookup") => is_verdict_map_lookup(data),
@@ -423,11 +391,7 @@ fn known(bytes: &[u8]) -> PartlyKnownBytes {
 }
 
 fn flow_ether_type(flow: &SimulatedFlow) -> [u8; 2] {
-    let ether_type = if flow.source.is_ipv4() {
-        libc::ETH_P_IP
-    } else {
-        libc::ETH_P_IPV6
-    };
+    let ether_type = if flow.source.is_ipv4() { libc::ETH_P_IP } else { libc::ETH_P_IPV6 };
     (ether_type as u16).to_be_bytes()
 }
 
@@ -508,9 +472,7 @@ impl SampleHeader {
     fn unknown() -> Self {
         /// The size of an IPv6 header, the longest that is simulated.
         const MAX_HEADER_BYTES: usize = 40;
-        Self {
-            bytes: vec![None; MAX_HEADER_BYTES],
-        }
+        Self { bytes: vec![None; MAX_HEADER_BYTES] }
     }
 
     fn with(mut self, offset: usize, field: &[u8]) -> Self {

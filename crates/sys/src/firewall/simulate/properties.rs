@@ -98,10 +98,7 @@ struct LoadedCondition {
 fn nft_and_legacy_rules_evaluate_alike() {
     netpipe_fuzz::fuzz_generated(500, &|generator| {
         let flow = gen_flow(generator);
-        let RulePair {
-            encoded: rule,
-            listed: listed_rule,
-        } = gen_foreign_rule(&flow, generator);
+        let RulePair { encoded: rule, listed: listed_rule } = gen_foreign_rule(&flow, generator);
         assert_eq!(
             evaluate_nft_rule(&rule, &flow),
             legacy_rule::evaluate_rule(&listed_rule, &flow),
@@ -111,14 +108,8 @@ fn nft_and_legacy_rules_evaluate_alike() {
         let dropped_packets =
             drop_counters::parse_drop_rule(wire::FAMILY_IPV4, AttributeReader(&rule))
                 .map(|rule| rule.packets);
-        assert_eq!(
-            dropped_packets,
-            listed_rule.ends_with("DROP").then_some(SAMPLE_PACKET_COUNT)
-        );
-        assert_eq!(
-            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
-            None
-        );
+        assert_eq!(dropped_packets, listed_rule.ends_with("DROP").then_some(SAMPLE_PACKET_COUNT));
+        assert_eq!(accept_rule_codec::parse_own_rule(AttributeReader(&rule)), None);
 
         let entries = iptables_legacy::parse_forward_policy_and_rules(
             flow.family(),
@@ -126,30 +117,18 @@ fn nft_and_legacy_rules_evaluate_alike() {
         )
         .entries;
         let foreign_entry = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
-        assert_eq!(
-            foreign_entry.is_some(),
-            !entries.is_empty(),
-            "{listed_rule}"
-        );
+        assert_eq!(foreign_entry.is_some(), !entries.is_empty(), "{listed_rule}");
     });
 }
 
 #[test]
 fn own_rules_accept_and_are_recognised() {
     netpipe_fuzz::fuzz_generated(300, &|generator| {
-        let OwnRule {
-            rule,
-            subject,
-            flow,
-        } = gen_own_rule(generator);
-        let RulePair {
-            encoded: rule,
-            listed: listed_rule,
-        } = rule;
-        for matched in [
-            evaluate_nft_rule(&rule, &flow),
-            legacy_rule::evaluate_rule(&listed_rule, &flow),
-        ] {
+        let OwnRule { rule, subject, flow } = gen_own_rule(generator);
+        let RulePair { encoded: rule, listed: listed_rule } = rule;
+        for matched in
+            [evaluate_nft_rule(&rule, &flow), legacy_rule::evaluate_rule(&listed_rule, &flow)]
+        {
             let matched = matched.map(|matched| (matched.verdict, matched.is_certain));
             assert_eq!(matched, Some((NftVerdict::Accept, true)), "{listed_rule}");
         }
@@ -159,10 +138,7 @@ fn own_rules_accept_and_are_recognised() {
             &format!("-A FORWARD {listed_rule}"),
         )
         .entries;
-        assert!(
-            foreign_rules::is_own_rule_after_blockers(&entries, &subject),
-            "{listed_rule}"
-        );
+        assert!(foreign_rules::is_own_rule_after_blockers(&entries, &subject), "{listed_rule}");
         assert_eq!(
             accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
             Some((SAMPLE_HANDLE, subject))
@@ -189,10 +165,7 @@ fn nft_rule_is_own_only_with_owner_comment() {
         }
         foreign_rules::parse_rule_if_it_may_block(AttributeReader(rule));
         drop_counters::parse_drop_rule(wire::FAMILY_IPV4, AttributeReader(rule));
-        for matched in flows
-            .iter()
-            .filter_map(|flow| evaluate_nft_rule(rule, flow))
-        {
+        for matched in flows.iter().filter_map(|flow| evaluate_nft_rule(rule, flow)) {
             assert!(matched.is_certain || matched.has_condition);
         }
     });
@@ -221,14 +194,8 @@ fn legacy_rule_is_own_only_with_owner_comment() {
                 assert!(listing.replace('\\', "").contains(&mark));
             }
         }
-        for rule in listing
-            .lines()
-            .filter_map(|line| line.splitn(3, ' ').nth(2))
-        {
-            for matched in flows
-                .iter()
-                .filter_map(|flow| legacy_rule::evaluate_rule(rule, flow))
-            {
+        for rule in listing.lines().filter_map(|line| line.splitn(3, ' ').nth(2)) {
+            for matched in flows.iter().filter_map(|flow| legacy_rule::evaluate_rule(rule, flow)) {
                 assert!(matched.is_certain || matched.has_condition);
             }
         }
@@ -307,10 +274,7 @@ fn append_random_match(
     flow: &SimulatedFlow,
     generator: &mut ValueGenerator<'_>,
 ) -> String {
-    let LoadedCondition {
-        listed: condition,
-        compared_bytes,
-    } = match generator.gen_below(4) {
+    let LoadedCondition { listed: condition, compared_bytes } = match generator.gen_below(4) {
         0 => load_random_interface(attrs, generator),
         1 => load_random_subnet(attrs, flow, generator),
         2 => load_random_protocol(attrs, generator),
@@ -345,25 +309,15 @@ fn load_random_subnet(
     generator: &mut ValueGenerator<'_>,
 ) -> LoadedCondition {
     let direction = generator.pick_one(&MatchDirection::BOTH);
-    let address = if generator.gen_bool() {
-        flow.source
-    } else {
-        flow.destination
-    };
+    let address = if generator.gen_bool() { flow.source } else { flow.destination };
     let subnet = generator.gen_subnet_around(address);
 
     let mask = ip_to_bytes(subnet.mask());
     let offset = direction.packet_side().ip_header_offset(flow.family());
     encode_payload_load(attrs, wire::NETWORK_HEADER, offset, mask.len() as u32);
     let zeros = vec![0_u8; mask.len()];
-    let registers = [
-        (wire::BITWISE_SREG, wire::REG_1),
-        (wire::BITWISE_DREG, wire::REG_1),
-    ];
-    let values = [
-        (wire::BITWISE_MASK, &mask[..]),
-        (wire::BITWISE_XOR, &zeros[..]),
-    ];
+    let registers = [(wire::BITWISE_SREG, wire::REG_1), (wire::BITWISE_DREG, wire::REG_1)];
+    let values = [(wire::BITWISE_MASK, &mask[..]), (wire::BITWISE_XOR, &zeros[..])];
     encode_expression(attrs, "bitwise", &registers, &values);
     LoadedCondition {
         listed: format!("{} {subnet}", direction.iptables_address_flag()),
@@ -377,10 +331,7 @@ fn load_random_protocol(
 ) -> LoadedCondition {
     let (name, number) = generator.pick_one(&[("tcp", 6), ("udp", 17)]);
     encode_meta_load(attrs, wire::META_L4PROTO);
-    LoadedCondition {
-        listed: format!("-p {name}"),
-        compared_bytes: vec![number],
-    }
+    LoadedCondition { listed: format!("-p {name}"), compared_bytes: vec![number] }
 }
 
 fn load_random_port(
@@ -392,12 +343,7 @@ fn load_random_port(
 
     let port: u16 = generator.pick_one(&[53, 67, 80]);
     let protocol = generator.pick_one(&["tcp", "udp"]);
-    encode_payload_load(
-        attrs,
-        wire::TRANSPORT_HEADER,
-        DESTINATION_PORT_OFFSET,
-        PORT_BYTES,
-    );
+    encode_payload_load(attrs, wire::TRANSPORT_HEADER, DESTINATION_PORT_OFFSET, PORT_BYTES);
     LoadedCondition {
         listed: format!("--dport {port} -m {protocol}"),
         compared_bytes: port.to_be_bytes().into(),
@@ -440,15 +386,11 @@ fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) ->
 
     let mut listed = String::new();
     rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
-        listed = generator
-            .gen_vec(3, |generator| append_random_match(list, flow, generator))
-            .concat();
+        listed =
+            generator.gen_vec(3, |generator| append_random_match(list, flow, generator)).concat();
         listed += append_random_target(list, generator);
     });
-    RulePair {
-        encoded: rule.0,
-        listed,
-    }
+    RulePair { encoded: rule.0, listed }
 }
 
 /// Generates an accept rule's match for traffic from or to a subnet, with or without its link, and
@@ -470,10 +412,7 @@ fn gen_subnet_match(
         return (AcceptRuleMatch::Route(subnet, direction), condition);
     };
     let nat = LinkAndSubnetMatch::try_new(&format!("{link}{star}"), subnet.get(), direction);
-    let condition = format!(
-        "{condition} {} {link}{plus}",
-        direction.iptables_interface_flag()
-    );
+    let condition = format!("{condition} {} {link}{plus}", direction.iptables_interface_flag());
     (AcceptRuleMatch::Nat(nat.unwrap()), condition)
 }
 
@@ -488,10 +427,7 @@ fn gen_own_rule(generator: &mut ValueGenerator<'_>) -> OwnRule {
     } else {
         flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
         let bridge = IptablesSafeBridgeName::new(&name).unwrap();
-        (
-            AcceptRuleMatch::Bridge(bridge),
-            format!("-i {name} -o {name}"),
-        )
+        (AcceptRuleMatch::Bridge(bridge), format!("-i {name} -o {name}"))
     };
 
     let mut rule = AttributeWriter::default();
@@ -499,14 +435,7 @@ fn gen_own_rule(generator: &mut ValueGenerator<'_>) -> OwnRule {
     accept_rule_codec::encode_nft_accept_rule(&mut rule, &subject);
     let mark = subject.owner_comment();
     let listed = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
-    OwnRule {
-        rule: RulePair {
-            encoded: rule.0,
-            listed,
-        },
-        subject,
-        flow,
-    }
+    OwnRule { rule: RulePair { encoded: rule.0, listed }, subject, flow }
 }
 
 /// Returns seeds for the fuzzer with the expressions and xtables matches that the generated rules
@@ -523,10 +452,7 @@ fn uncommon_rule_samples() -> Vec<Vec<u8>> {
         add_rule(&|list| {
             // The attribute types 1 to 3 have a different meaning in each of these expressions.
             encode_expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
-            let numbers = [
-                (wire::RANGE_SREG, wire::REG_1),
-                (wire::RANGE_OP, wire::OP_EQ),
-            ];
+            let numbers = [(wire::RANGE_SREG, wire::REG_1), (wire::RANGE_OP, wire::OP_EQ)];
             encode_expression(
                 list,
                 "range",
@@ -537,14 +463,8 @@ fn uncommon_rule_samples() -> Vec<Vec<u8>> {
     }
 
     let zeroed_match_info = [0; 164];
-    let matches = [
-        ("conntrack", 3),
-        ("addrtype", 1),
-        ("multiport", 1),
-        ("tcp", 0),
-        ("udp", 0),
-        ("icmp", 0),
-    ];
+    let matches =
+        [("conntrack", 3), ("addrtype", 1), ("multiport", 1), ("tcp", 0), ("udp", 0), ("icmp", 0)];
     for (name, revision) in matches {
         add_rule(&|list| {
             put_expression(list, "match", |data| {
@@ -565,7 +485,5 @@ fn sample_flows() -> [SimulatedFlow; 2] {
 }
 
 fn bytes_contain_str(bytes: &[u8], text: &str) -> bool {
-    bytes
-        .windows(text.len())
-        .any(|part| part == text.as_bytes())
+    bytes.windows(text.len()).any(|part| part == text.as_bytes())
 }

@@ -33,11 +33,7 @@ enum ElementChange {
 fn non_nat_chain_type(hook: NfHook, priority: i32) -> &'static str {
     // Use type `route`, so that a packet whose mark changes here is rerouted, as in the iptables
     // mangle table.
-    if hook == NfHook::Output && priority == libc::NF_IP_PRI_MANGLE {
-        "route"
-    } else {
-        "filter"
-    }
+    if hook == NfHook::Output && priority == libc::NF_IP_PRI_MANGLE { "route" } else { "filter" }
 }
 
 /// Returns a hook's number. The ARP family numbers its hooks differently (linux/netfilter_arp.h).
@@ -61,11 +57,7 @@ pub(super) struct TableBatch<'a> {
 
 impl<'a> TableBatch<'a> {
     pub(super) fn new(family: NftFamily, table: &'a str) -> Self {
-        Self {
-            family,
-            table,
-            requests: Vec::new(),
-        }
+        Self { family, table, requests: Vec::new() }
     }
 
     /// Commits the batch even if the ruleset has changed since it was read, because other programs
@@ -155,11 +147,7 @@ impl<'a> TableBatch<'a> {
             };
 
             let is_nat = template.is_some_and(|chain| chain.is_nat);
-            let kind = if is_nat {
-                "nat"
-            } else {
-                non_nat_chain_type(hook_point, priority)
-            };
+            let kind = if is_nat { "nat" } else { non_nat_chain_type(hook_point, priority) };
             let hook_number = kernel_hook_number(family, hook_point);
 
             body.put_str(NFTA_CHAIN_TYPE, kind);

@@ -40,12 +40,8 @@ impl NftTableSnapshot {
         };
         // Sets that the rules fill at run time are not in the snapshot, so they are left out of the
         // comparison.
-        let desired_sets: BTreeSet<_> = desired
-            .sets
-            .iter()
-            .filter(|set| !set.is_dynamic && !set.expires)
-            .cloned()
-            .collect();
+        let desired_sets: BTreeSet<_> =
+            desired.sets.iter().filter(|set| !set.is_dynamic && !set.expires).cloned().collect();
         if *actual_sets != desired_sets {
             return Some(NftTableDiff::Definition);
         }
@@ -57,12 +53,7 @@ impl NftTableSnapshot {
 
     /// Compares only the chains that have rules, because the snapshot omits empty chains.
     fn has_same_rules_as(&self, desired: &NftTable) -> bool {
-        let desired_chains = || {
-            desired
-                .chains
-                .iter()
-                .filter(|chain| !chain.rules.is_empty())
-        };
+        let desired_chains = || desired.chains.iter().filter(|chain| !chain.rules.is_empty());
         // If the counts are equal and each desired chain is there, the kernel has no extra chain
         // either.
         desired_chains().count() == self.chains.len()
@@ -157,9 +148,7 @@ impl NftTablePatch {
             // An interval set with any change is emptied and filled again. Such a set needs no
             // single removals, but all of its desired elements, even those that it had before.
             let is_refilled = |element: &SetElement| refilled_sets.contains(&element.set);
-            element_changes
-                .removed
-                .retain(|element| !is_refilled(element));
+            element_changes.removed.retain(|element| !is_refilled(element));
             let must_add =
                 |element: &SetElement| is_refilled(element) || !snapshot.elements.contains(element);
             element_changes.added = desired.elements.into_iter().filter(must_add).collect();
@@ -186,10 +175,7 @@ impl NftTablePatch {
     }
 
     pub fn changed_chain_names(&self) -> impl Iterator<Item = &String> {
-        self.written
-            .iter()
-            .map(|(name, _)| name)
-            .chain(&self.deleted)
+        self.written.iter().map(|(name, _)| name).chain(&self.deleted)
     }
 
     /// Returns whether the patch removes any rule or element. Deleted chains count as flushed.
@@ -212,10 +198,8 @@ fn diff_chains(
     desired: BTreeMap<String, Vec<NftRule>>,
 ) -> ChainChanges {
     let existing_names = snapshot.chains.keys();
-    let deleted: BTreeSet<String> = existing_names
-        .filter(|name| !desired.contains_key(*name))
-        .cloned()
-        .collect();
+    let deleted: BTreeSet<String> =
+        existing_names.filter(|name| !desired.contains_key(*name)).cloned().collect();
 
     let mut written = Vec::new();
     let mut flushed = deleted.clone();
@@ -228,11 +212,7 @@ fn diff_chains(
         }
         written.push((name, rules));
     }
-    ChainChanges {
-        written,
-        deleted,
-        flushed,
-    }
+    ChainChanges { written, deleted, flushed }
 }
 
 fn find_changed_interval_sets(layout: &NftTable, changes: &SetElementChanges) -> BTreeSet<String> {
@@ -248,21 +228,14 @@ fn find_changed_interval_sets(layout: &NftTable, changes: &SetElementChanges) ->
 
 impl fmt::Display for NftTablePatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let table = format!(
-            "the nftables table {} {}",
-            self.table.family,
-            self.table_name()
-        );
+        let table = format!("the nftables table {} {}", self.table.family, self.table_name());
         if self.recreates_table {
             return write!(f, "write {table}");
         }
 
         let chain_count = self.changed_chain_names().count();
         let element_count = self.element_changes.added.len() + self.element_changes.removed.len();
-        write!(
-            f,
-            "change {chain_count} chains and {element_count} elements of {table}"
-        )
+        write!(f, "change {chain_count} chains and {element_count} elements of {table}")
     }
 }
 
@@ -273,11 +246,7 @@ mod tests {
 
     fn port_to_link_elements(pairs: &[(u16, &str)]) -> Vec<SetElement> {
         let element = |&(port, link): &(u16, &str)| {
-            SetElement::new(
-                "links",
-                &[NftValue::Port(port)],
-                &[NftValue::Link(link.into())],
-            )
+            SetElement::new("links", &[NftValue::Port(port)], &[NftValue::Link(link.into())])
         };
         pairs.iter().map(element).collect()
     }
@@ -285,11 +254,7 @@ mod tests {
     fn sample_table(term: NftExpr, elements: &[(u16, &str)]) -> NftTable {
         let chain = NftChain::new_base("only", NfHook::Forward, 10, vec![vec![term]]);
         NftTable {
-            sets: vec![NftSet::new(
-                "links",
-                &[NftDataType::Port],
-                &[NftDataType::Link],
-            )],
+            sets: vec![NftSet::new("links", &[NftDataType::Port], &[NftDataType::Link])],
             elements: port_to_link_elements(elements).into_iter().collect(),
             ..NftTable::new("test", String::new(), vec![chain])
         }
@@ -324,29 +289,17 @@ mod tests {
     fn other_rules_or_sets_need_a_new_table() {
         let desired = sample_table(NftExpr::Accept, &[]);
         let other_rule = table_to_snapshot(&sample_table(NftExpr::Drop, &[]));
-        let dormant = NftTableSnapshot {
-            is_dormant: true,
-            ..table_to_snapshot(&desired)
-        };
-        let no_sets = NftTableSnapshot {
-            sets: Some([].into()),
-            ..table_to_snapshot(&desired)
-        };
+        let dormant = NftTableSnapshot { is_dormant: true, ..table_to_snapshot(&desired) };
+        let no_sets = NftTableSnapshot { sets: Some([].into()), ..table_to_snapshot(&desired) };
         let set_instead_of_map = NftTableSnapshot {
             sets: Some([NftSet::new("links", &[NftDataType::Port], &[])].into()),
             ..table_to_snapshot(&desired)
         };
-        let no_chains = NftTableSnapshot {
-            sets: None,
-            chains: BTreeMap::new(),
-            ..table_to_snapshot(&desired)
-        };
+        let no_chains =
+            NftTableSnapshot { sets: None, chains: BTreeMap::new(), ..table_to_snapshot(&desired) };
 
         for snapshot in [other_rule, dormant, no_sets, set_instead_of_map, no_chains] {
-            assert_eq!(
-                snapshot.diff_against_desired(&desired),
-                Some(NftTableDiff::Definition)
-            );
+            assert_eq!(snapshot.diff_against_desired(&desired), Some(NftTableDiff::Definition));
         }
     }
 

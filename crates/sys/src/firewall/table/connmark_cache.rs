@@ -58,15 +58,10 @@ pub fn build_skip_if_allowed_nft_rules(
             vec![is_allowed, is_answered, condition, NftExpr::Accept],
         ),
         ("all others", vec![NftExpr::Jump(filter_chain)]),
-        (
-            "its mark has another use",
-            vec![has_reserved_bits, NftExpr::Accept],
-        ),
+        ("its mark has another use", vec![has_reserved_bits, NftExpr::Accept]),
         ("allowed until the next change", vec![mark_as_allowed]),
     ];
-    rules
-        .map(|(description, terms)| NftRule { description, terms })
-        .into()
+    rules.map(|(description, terms)| NftRule { description, terms }).into()
 }
 
 impl NftTablePatch {
@@ -104,16 +99,11 @@ impl NftTablePatch {
             // Do not rewrite the base chain if the kernel's table lacks the rules that let marked
             // connections skip the filter. Such a table may also lack the chain that those rules
             // jump to.
-            if !self
-                .table
-                .has_rule_in_kernel(nf, base_chain.name, &base_chain.rules[0])?
-            {
+            if !self.table.has_rule_in_kernel(nf, base_chain.name, &base_chain.rules[0])? {
                 return Ok(None);
             }
             patch.flushed.insert(base_chain.name.into());
-            patch
-                .written
-                .push((base_chain.name.into(), base_chain.rules.clone()));
+            patch.written.push((base_chain.name.into(), base_chain.rules.clone()));
         }
 
         // Derive the table's generation from the kernel's own counter of ruleset changes. The table

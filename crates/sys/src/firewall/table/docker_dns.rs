@@ -42,10 +42,8 @@ const NF_NAT_RANGE_MAP_IPS: u32 = 1;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
 
 /// The base chains that jump to Docker's DNS chains, each with its hook and priority.
-const NAT_BASE_CHAINS: [(&str, NfHook, i32); 2] = [
-    ("OUTPUT", NfHook::Output, -100),
-    ("POSTROUTING", NfHook::Postrouting, 100),
-];
+const NAT_BASE_CHAINS: [(&str, NfHook, i32); 2] =
+    [("OUTPUT", NfHook::Output, -100), ("POSTROUTING", NfHook::Postrouting, 100)];
 
 /// The name of an empty table that records that netpipe has deleted Docker's DNS rules.
 const RULES_REMOVED_MARKER_TABLE: &str = "netpipe-docker-dns";
@@ -99,9 +97,8 @@ fn read_nat_removal_state_on_socket(
 /// Returns whether the `nat` table has Docker's DNS rules and no others.
 fn has_only_docker_dns_rules(nf: &mut NfnetlinkSocket) -> KernelResult<bool> {
     let parse_chain = |rule: AttributeReader<'_>| rule.find_str(NFTA_RULE_CHAIN).map(str::to_owned);
-    let chain_of_each_rule = nf
-        .table_reader(NFPROTO_IPV4, "nat")
-        .list_objects(NFT_MSG_GETRULE, &parse_chain)?;
+    let chain_of_each_rule =
+        nf.table_reader(NFPROTO_IPV4, "nat").list_objects(NFT_MSG_GETRULE, &parse_chain)?;
 
     let dns_rule_count = chain_of_each_rule
         .iter()
@@ -142,10 +139,7 @@ pub fn remove_nat_rules(guard_table: &str) -> KernelResult<()> {
     let result = if changes.is_empty() {
         Ok(())
     } else {
-        changes.push(build_add_table_request(
-            NFPROTO_INET,
-            RULES_REMOVED_MARKER_TABLE,
-        ));
+        changes.push(build_add_table_request(NFPROTO_INET, RULES_REMOVED_MARKER_TABLE));
         nf.commit_batch(generation, changes.into_iter())
     };
     nf.close_in_background();
@@ -160,15 +154,10 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
         return Ok(());
     }
 
-    let mut changes = vec![build_delete_table_request(
-        NFPROTO_INET,
-        RULES_REMOVED_MARKER_TABLE,
-    )];
+    let mut changes = vec![build_delete_table_request(NFPROTO_INET, RULES_REMOVED_MARKER_TABLE)];
     // Docker recreates the rules when it restarts, so add them only if they are still missing.
     let mut nat_table = nf.table_reader(NFPROTO_IPV4, "nat");
-    let has_docker_chain = nat_table
-        .get_chain(DOCKER_OUTPUT_CHAIN, &|_| Some(()))?
-        .is_some();
+    let has_docker_chain = nat_table.get_chain(DOCKER_OUTPUT_CHAIN, &|_| Some(()))?.is_some();
     if !has_docker_chain {
         let [udp_port, tcp_port] = ports;
         changes.push(build_add_table_request(NFPROTO_IPV4, "nat"));
@@ -189,10 +178,8 @@ fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
     for (docker_chain, (base_chain, hook, priority)) in
         DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS)
     {
-        let template = NftChain {
-            is_nat: true,
-            ..NftChain::new_base(base_chain, hook, priority, Vec::new())
-        };
+        let template =
+            NftChain { is_nat: true, ..NftChain::new_base(base_chain, hook, priority, Vec::new()) };
         let no_hook = None;
         let no_device = None;
         batch.add_chain(docker_chain, no_hook, no_device);
@@ -200,11 +187,7 @@ fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
 
         let offset = PacketSide::Destination.ip_header_offset(IpFamily::V4);
         let to_server = NftExpr::Header(offset, server.octets().into());
-        batch.add_rule(
-            base_chain,
-            &[to_server, NftExpr::Count, NftExpr::Jump(docker_chain)],
-            None,
-        );
+        batch.add_rule(base_chain, &[to_server, NftExpr::Count, NftExpr::Jump(docker_chain)], None);
     }
     batch.requests
 }
@@ -270,11 +253,7 @@ fn build_dnat_target(address: Ipv4Addr, port: u16) -> XtTarget {
     info.extend(port.to_be_bytes()); // min_proto
     info.extend(port.to_be_bytes()); // max_proto
     info.extend([0; 8]); // base_proto, and padding to a multiple of 8 bytes
-    XtTarget {
-        name: "DNAT",
-        revision: 2,
-        info,
-    }
+    XtTarget { name: "DNAT", revision: 2, info }
 }
 
 /// Builds an SNAT target, whose data is a `struct nf_nat_ipv4_multi_range_compat` with one range
@@ -287,11 +266,7 @@ fn build_snat_target(port: u16) -> XtTarget {
     info.extend(port.to_be_bytes()); // min
     info.extend(port.to_be_bytes()); // max
     info.extend([0; 4]); // padding to a multiple of 8 bytes
-    XtTarget {
-        name: "SNAT",
-        revision: 0,
-        info,
-    }
+    XtTarget { name: "SNAT", revision: 0, info }
 }
 
 fn build_add_table_request(family: u8, name: &str) -> NetlinkRequest {
@@ -307,8 +282,5 @@ fn build_delete_table_request(family: u8, name: &str) -> NetlinkRequest {
 }
 
 fn has_inet_table_named(nf: &mut NfnetlinkSocket, name: &str) -> KernelResult<bool> {
-    Ok(nf
-        .table_reader(NFPROTO_INET, name)
-        .get_table(&|_| Some(()))?
-        .is_some())
+    Ok(nf.table_reader(NFPROTO_INET, name).get_table(&|_| Some(()))?.is_some())
 }

@@ -64,8 +64,7 @@ impl OpenNftTable {
 
     pub fn time_until_expiry(&mut self, element: &SetElement) -> KernelResult<Option<Duration>> {
         let key = |attrs: &mut AttributeWriter| encode_concatenated_values(&element.key, attrs);
-        self.reader()
-            .get_set_element(&element.set, key, &parse_time_to_expiry)
+        self.reader().get_set_element(&element.set, key, &parse_time_to_expiry)
     }
 
     /// Returns whether `element` would outlast a renewal for `lifetime`, which

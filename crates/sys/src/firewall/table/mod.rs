@@ -120,12 +120,7 @@ impl NftChain {
     /// Creates a regular chain, which is reached by a jump. Its rules have no descriptions, as in a
     /// [`SocketOwnedTable`].
     pub fn new_regular(name: &'static str, rules: Vec<Vec<NftExpr>>) -> Self {
-        Self {
-            name,
-            hook: None,
-            is_nat: false,
-            rules: rules_without_descriptions(rules),
-        }
+        Self { name, hook: None, is_nat: false, rules: rules_without_descriptions(rules) }
     }
 
     /// Creates a base chain of type `filter`. Its rules have no descriptions, as in a
@@ -156,10 +151,7 @@ impl NftChain {
 }
 
 fn rules_without_descriptions(rules: Vec<Vec<NftExpr>>) -> Vec<NftRule> {
-    let to_rule = |terms| NftRule {
-        description: "",
-        terms,
-    };
+    let to_rule = |terms| NftRule { description: "", terms };
     rules.into_iter().map(to_rule).collect()
 }
 
@@ -209,10 +201,7 @@ impl NftTable {
             Some(chain) if !self.is_patched => chain.hook_digest_bytes(),
             _ => Vec::new(),
         };
-        rules
-            .iter()
-            .map(|rule| format_comment_with_digest(rule, &hook_bytes))
-            .collect()
+        rules.iter().map(|rule| format_comment_with_digest(rule, &hook_bytes)).collect()
     }
 }
 
@@ -226,8 +215,5 @@ fn format_comment_with_digest(rule: &NftRule, hook_bytes: &[u8]) -> String {
 
     let hash = Sha256::digest(&bytes);
     let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
-    format!(
-        "{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}",
-        rule.description
-    )
+    format!("{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}", rule.description)
 }

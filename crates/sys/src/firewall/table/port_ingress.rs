@@ -76,8 +76,7 @@ impl PortIngressTable<'_> {
     fn get_table_handle(&self) -> KernelResult<Option<u64>> {
         let parse_handle = |table: AttributeReader<'_>| table.find_be64(NFTA_TABLE_HANDLE);
         query_or_default_if_no_nftables(|mut nf| {
-            nf.table_reader(NFPROTO_NETDEV, &self.table_name())
-                .get_table(&parse_handle)
+            nf.table_reader(NFPROTO_NETDEV, &self.table_name()).get_table(&parse_handle)
         })
     }
 
@@ -92,9 +91,8 @@ impl PortIngressTable<'_> {
             chains.iter().flat_map(rule_comments_with_digest).collect();
         query_or_default_if_no_nftables(|mut nf| {
             let mut table = nf.table_reader(NFPROTO_NETDEV, &name);
-            let comments = table.list_objects(NFT_MSG_GETRULE, &|rule| {
-                Some(read::parse_rule_comment(rule))
-            })?;
+            let comments = table
+                .list_objects(NFT_MSG_GETRULE, &|rule| Some(read::parse_rule_comment(rule)))?;
             if comments != expected_comments {
                 return Ok(false);
             }
@@ -137,8 +135,7 @@ impl PortIngressTable<'_> {
     }
 
     pub fn delete(&self) -> KernelResult<()> {
-        self.get_table_handle()?
-            .map_or(Ok(()), |handle| self.delete_by_handle(handle))
+        self.get_table_handle()?.map_or(Ok(()), |handle| self.delete_by_handle(handle))
     }
 
     fn delete_by_handle(&self, handle: u64) -> KernelResult<()> {

@@ -58,10 +58,7 @@ impl NftTableSnapshot {
 
         let mut snapshot = Self::default();
         let parse_rule = |rule: AttributeReader<'_>| {
-            Some((
-                rule.find_str(NFTA_RULE_CHAIN)?.into(),
-                parse_rule_comment(rule),
-            ))
+            Some((rule.find_str(NFTA_RULE_CHAIN)?.into(), parse_rule_comment(rule)))
         };
         if scope != NftReadScope::Table {
             for (chain, comment) in table.reader().list_objects(NFT_MSG_GETRULE, &parse_rule)? {
@@ -70,9 +67,7 @@ impl NftTableSnapshot {
         }
 
         if scope == NftReadScope::ChainsAndSets {
-            let sets = table
-                .reader()
-                .list_objects(NFT_MSG_GETSET, &NftSet::parse)?;
+            let sets = table.reader().list_objects(NFT_MSG_GETSET, &NftSet::parse)?;
             for set in &sets {
                 snapshot.elements.extend(table.read_set_elements(set)?);
             }
@@ -87,9 +82,7 @@ impl NftTableSnapshot {
     /// Returns whether the table's comment names an owner other than `owner`. A table without a
     /// comment does not count.
     pub fn has_other_owner(&self, owner: &str) -> bool {
-        self.owner
-            .as_ref()
-            .is_some_and(|table_owner| table_owner != owner)
+        self.owner.as_ref().is_some_and(|table_owner| table_owner != owner)
     }
 }
 
@@ -131,9 +124,7 @@ impl OpenNftTable {
         family: NftFamily,
         name: &'static str,
     ) -> KernelResult<Option<Self>> {
-        let Some(header) = nf
-            .table_reader(family as u8, name)
-            .get_table(&TableHeader::parse)?
+        let Some(header) = nf.table_reader(family as u8, name).get_table(&TableHeader::parse)?
         else {
             return Ok(None);
         };
@@ -158,14 +149,9 @@ impl OpenNftTable {
         // A kernel set that `layout` does not define in the same way is skipped, so a missing or
         // altered set makes the list too short.
         let find_in_layout = |kernel_set: AttributeReader<'_>| {
-            layout
-                .sets
-                .iter()
-                .find(|set| set.matches_kernel_set(kernel_set))
+            layout.sets.iter().find(|set| set.matches_kernel_set(kernel_set))
         };
-        let matching_sets = self
-            .reader()
-            .list_objects(NFT_MSG_GETSET, &find_in_layout)?;
+        let matching_sets = self.reader().list_objects(NFT_MSG_GETSET, &find_in_layout)?;
         let chains = self
             .reader()
             .list_objects(NFT_MSG_GETCHAIN, &|chain| KernelChain::parse(chain, layout))?;
@@ -204,8 +190,7 @@ impl OpenNftTable {
     /// Lists the comments of a chain's rules. Unlike `read_rule_comments`, this treats a missing
     /// chain as empty.
     fn list_rule_comments(&mut self, chain: &str) -> KernelResult<Vec<String>> {
-        self.reader()
-            .list_rules(chain, &|rule| Some(parse_rule_comment(rule)))
+        self.reader().list_rules(chain, &|rule| Some(parse_rule_comment(rule)))
     }
 
     fn has_chain(&mut self, chain: &str) -> KernelResult<bool> {
@@ -249,9 +234,7 @@ struct TableHeader {
 
 impl TableHeader {
     fn parse(table: AttributeReader<'_>) -> Option<Self> {
-        let owner = table
-            .find(NFTA_TABLE_USERDATA)
-            .and_then(parse_userdata_comment);
+        let owner = table.find(NFTA_TABLE_USERDATA).and_then(parse_userdata_comment);
         Some(Self {
             owner: owner.map(str::to_owned),
             flags: table.find_be32(NFTA_TABLE_FLAGS)?,
@@ -294,9 +277,7 @@ fn has_hook_of_layout(chain: AttributeReader<'_>, name: &str, layout: &NftTable)
 
 /// Returns a rule's comment, or an empty string if it has none.
 pub(super) fn parse_rule_comment(rule: AttributeReader<'_>) -> String {
-    let comment = rule
-        .find(NFTA_RULE_USERDATA)
-        .and_then(parse_userdata_comment);
+    let comment = rule.find(NFTA_RULE_USERDATA).and_then(parse_userdata_comment);
     comment.unwrap_or_default().to_owned()
 }
 
@@ -305,7 +286,5 @@ pub(super) fn parse_counter_packets(expression: AttributeReader<'_>) -> Option<u
     if expression.find_str(NFTA_EXPR_NAME) != Some("counter") {
         return None;
     }
-    expression
-        .find_nested(NFTA_EXPR_DATA)?
-        .find_be64(NFTA_COUNTER_PACKETS)
+    expression.find_nested(NFTA_EXPR_DATA)?.find_be64(NFTA_COUNTER_PACKETS)
 }

@@ -54,18 +54,14 @@ impl SocketOwnedTable {
             }
         }
 
-        batch
-            .commit(&mut nf)
-            .and_then(|()| nf.netlink.duplicate_fd())
+        batch.commit(&mut nf).and_then(|()| nf.netlink.duplicate_fd())
     }
 
     /// Wraps the socket that `create` returned for this `purpose`.
     pub fn from_socket(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
         let name = table_name(purpose);
-        NetlinkSocket::from_fd(socket).map(|netlink| Self {
-            nf: NfnetlinkSocket::for_table_owner(netlink),
-            name,
-        })
+        NetlinkSocket::from_fd(socket)
+            .map(|netlink| Self { nf: NfnetlinkSocket::for_table_owner(netlink), name })
     }
 
     /// Replaces the elements of these sets in one batch.

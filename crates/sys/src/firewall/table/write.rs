@@ -60,11 +60,7 @@ impl NftTablePatch {
     }
 
     fn apply_without_features(&self, omitted_features: &[OptionalFeature]) -> KernelResult<()> {
-        let recheck = if self.recreates_table {
-            AgentRecheck::Trigger
-        } else {
-            AgentRecheck::Skip
-        };
+        let recheck = if self.recreates_table { AgentRecheck::Trigger } else { AgentRecheck::Skip };
         let mut nf = NfnetlinkSocket::open_with(recheck)?;
         // A patch that may forbid traffic is extended, so that allowed connections are filtered
         // again (see `connmark_cache`).
@@ -145,12 +141,7 @@ impl NftTablePatch {
                 .iter()
                 .any(|term| matches!(term, NftExpr::OverConnLimit(name, ..) if *name == set.name))
         };
-        batch.add_sets(
-            self.table
-                .sets
-                .iter()
-                .filter(|set| !set.is_dynamic || is_filled(set)),
-        );
+        batch.add_sets(self.table.sets.iter().filter(|set| !set.is_dynamic || is_filled(set)));
     }
 
     /// Creates all new chains first, because a rule may jump to any of them, and then adds the rules.
@@ -175,10 +166,7 @@ impl NftTablePatch {
                 let terms = if needs_any_feature(rule, omitted_features) {
                     vec![NftExpr::Count]
                 } else {
-                    rule.terms
-                        .iter()
-                        .map(|term| self.expr_with_generation_mark(term))
-                        .collect()
+                    rule.terms.iter().map(|term| self.expr_with_generation_mark(term)).collect()
                 };
                 batch.add_rule(name, &terms, Some(&comment));
             }
@@ -199,12 +187,7 @@ enum OptionalFeature {
 }
 
 impl OptionalFeature {
-    const ALL: [Self; 4] = [
-        Self::Limits,
-        Self::HeaderRewrite,
-        Self::ConntrackHelper,
-        Self::Reject,
-    ];
+    const ALL: [Self; 4] = [Self::Limits, Self::HeaderRewrite, Self::ConntrackHelper, Self::Reject];
 
     fn is_needed_by(self, rule: &NftRule) -> bool {
         rule.terms.iter().any(|term| match self {
@@ -277,11 +260,7 @@ impl SetElementChanges {
     /// fails with ENOENT and changes nothing. With `ignored_by_agent`, the agent is not notified of
     /// the change.
     pub fn apply(&self, table: &str, ignored_by_agent: bool) -> KernelResult<()> {
-        let recheck = if ignored_by_agent {
-            AgentRecheck::Skip
-        } else {
-            AgentRecheck::Trigger
-        };
+        let recheck = if ignored_by_agent { AgentRecheck::Skip } else { AgentRecheck::Trigger };
         self.apply_in_family(NftFamily::Inet, table, recheck)
     }
 

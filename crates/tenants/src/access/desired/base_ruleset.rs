@@ -70,10 +70,7 @@ fn all_set_definitions() -> Vec<NftSet> {
     let mut sets = Vec::from_iter(lan_and_host_sets().chain(deny_log_sets()));
     for family in IpFamily::ALL {
         sets.extend(AccessDirection::BOTH.map(|direction| address_to_chain_map(direction, family)));
-        sets.extend([
-            name_hash_and_ip_pairs_set(family),
-            ip_to_owner_and_names_nft_map(family),
-        ]);
+        sets.extend([name_hash_and_ip_pairs_set(family), ip_to_owner_and_names_nft_map(family)]);
         sets.extend([
             resolved_ips_set(family),
             log_rate_limit_set(family),
@@ -113,28 +110,15 @@ pub fn build_base_ruleset(
         elements: lan.build_set_elements().into_iter().collect(),
     };
     let mut default_lists = add_default_list_chains(&mut ruleset, managed_networks, tenant);
-    default_lists.extend(
-        kept_defaults
-            .iter()
-            .map(|&(direction, subnet)| DefaultList { direction, subnet }),
-    );
+    default_lists
+        .extend(kept_defaults.iter().map(|&(direction, subnet)| DefaultList { direction, subnet }));
 
     let subnets_with_inbound_list = subnets_with_list(&default_lists, AccessDirection::In);
-    ruleset
-        .chains
-        .extend(simultaneous_open::build_reverse_check_chains(
-            subnets_with_inbound_list,
-        ));
+    ruleset.chains.extend(simultaneous_open::build_reverse_check_chains(subnets_with_inbound_list));
     ruleset.chains.extend([
         (FORWARD_CHAIN.into(), build_forward_chain_nft_rules()),
-        (
-            DISPATCH_CHAIN.into(),
-            build_dispatch_chain_rules(&default_lists),
-        ),
-        (
-            OUTBOUND_CHAIN.into(),
-            build_outbound_chain_rules(&default_lists),
-        ),
+        (DISPATCH_CHAIN.into(), build_dispatch_chain_rules(&default_lists)),
+        (OUTBOUND_CHAIN.into(), build_outbound_chain_rules(&default_lists)),
     ]);
     ruleset
 }
@@ -158,9 +142,7 @@ fn add_default_list_chains(
                 access_lists_to_nft_rules(managed_networks.for_tenant(tenant), lists, family);
             for (direction, rules) in chains {
                 defaults.push(DefaultList { direction, subnet });
-                ruleset
-                    .chains
-                    .insert(chain_name_for_ip_or_subnet(direction, subnet), rules);
+                ruleset.chains.insert(chain_name_for_ip_or_subnet(direction, subnet), rules);
             }
         }
     }
@@ -171,10 +153,7 @@ fn subnets_with_list(
     defaults: &[DefaultList],
     direction: AccessDirection,
 ) -> impl Iterator<Item = IpNetwork> {
-    defaults
-        .iter()
-        .filter(move |list| list.direction == direction)
-        .map(|list| list.subnet)
+    defaults.iter().filter(move |list| list.direction == direction).map(|list| list.subnet)
 }
 
 /// A container's own list takes precedence over its network's default.

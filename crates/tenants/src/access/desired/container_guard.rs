@@ -70,12 +70,7 @@ pub fn build_guard_table(links: &[GuardedLink], host_subnets: &[IpNetwork]) -> O
     }
     if links.iter().any(|link| link.has_exit) {
         let rules = build_exit_rules(links);
-        chains.push(base_chain(
-            GUARD_EXIT_CHAIN,
-            NfHook::Output,
-            FILTER_PRIORITY,
-            rules,
-        ));
+        chains.push(base_chain(GUARD_EXIT_CHAIN, NfHook::Output, FILTER_PRIORITY, rules));
     }
     (!chains.is_empty()).then(|| NftTable::new(GUARD_TABLE, "netpipe".into(), chains))
 }
@@ -86,11 +81,8 @@ pub fn build_label_guard_table(
     labels: &AccessLists,
     host_subnets: &[IpNetwork],
 ) -> Option<NftTable> {
-    let without_link = GuardedLink {
-        lists: labels.clone(),
-        own_lists: labels.clone(),
-        ..GuardedLink::default()
-    };
+    let without_link =
+        GuardedLink { lists: labels.clone(), own_lists: labels.clone(), ..GuardedLink::default() };
     let mut table = build_guard_table(&[links, &[without_link]].concat(), host_subnets)?;
     let mark = vec![rule!("kept until the container stops" => NftExpr::Drop)];
     table.chains.push(regular_chain(LABELS_MARK_CHAIN, mark));
@@ -113,10 +105,7 @@ fn intersect_lists<'l, E: AccessEntryGrammar + 'l>(
 ) -> Option<AccessList<E>> {
     let mut intersection = None;
     for list in lists.flatten().filter(|list| !list.watch) {
-        let narrowing = AccessList {
-            only_narrows: true,
-            ..list.clone()
-        };
+        let narrowing = AccessList { only_narrows: true, ..list.clone() };
         intersection = AccessList::effective_list(Some(&narrowing), intersection.as_ref());
     }
     intersection
@@ -139,11 +128,7 @@ fn build_hook_rules(
     lists: &AccessLists,
     remote: PacketSide,
 ) -> Vec<NftRule> {
-    let local = if remote == Source {
-        Destination
-    } else {
-        Source
-    };
+    let local = if remote == Source { Destination } else { Source };
     let is_inbound = || Connection(SentBy(remote));
     let is_outbound = || Connection(SentBy(local));
 
@@ -206,12 +191,7 @@ fn build_hook_rules(
 fn build_own_link_rules(remote: PacketSide) -> Vec<NftRule> {
     let mut rules =
         vec![rule!("loopback" => NftExpr::LinkType(remote, libc::ARPHRD_LOOPBACK), Accept)];
-    for kind in [
-        libc::ARPHRD_NONE,
-        libc::ARPHRD_PPP,
-        libc::ARPHRD_TUNNEL,
-        libc::ARPHRD_TUNNEL6,
-    ] {
+    for kind in [libc::ARPHRD_NONE, libc::ARPHRD_PPP, libc::ARPHRD_TUNNEL, libc::ARPHRD_TUNNEL6] {
         rules.push(rule!("its own VPN" => NftExpr::LinkType(remote, kind), Accept));
     }
     rules.extend([
@@ -244,10 +224,7 @@ fn build_exit_rules(links: &[GuardedLink]) -> Vec<NftRule> {
     for is_public in destination_conditions(&OutboundDestination::Internet, &[]) {
         let bypasses = [SentBy(Source)].into_iter().chain(is_public);
         let bypasses = Vec::from_iter(bypasses.map(Connection));
-        let refusals = [
-            vec![Protocol(L4Protocol::Tcp as u8), NftExpr::Reset],
-            vec![NftExpr::Drop],
-        ];
+        let refusals = [vec![Protocol(L4Protocol::Tcp as u8), NftExpr::Reset], vec![NftExpr::Drop]];
         rules.extend(refusals.map(|refusal| NftRule {
             description: "bypasses the exit",
             terms: [bypasses.clone(), refusal].concat(),
@@ -268,12 +245,8 @@ fn build_inbound_rules(list: Option<&InboundList>) -> Vec<NftRule> {
         if entry.ports.is_empty() {
             services.push(Vec::new());
         } else {
-            services.extend(
-                entry
-                    .ports
-                    .iter()
-                    .map(|range| match_server_ports(*range, Destination)),
-            );
+            services
+                .extend(entry.ports.iter().map(|range| match_server_ports(*range, Destination)));
             services
                 .extend(IpFamily::ALL.map(|family| vec![Protocol(icmp_protocol_number(family))]));
         }
@@ -300,9 +273,7 @@ fn build_outbound_rules(list: Option<&OutboundList>, host_subnets: &[IpNetwork])
 
     let mut rules = Vec::new();
     for entry in &list.entries {
-        let ports = entry
-            .ports
-            .map(|range| match_server_ports(range, Destination));
+        let ports = entry.ports.map(|range| match_server_ports(range, Destination));
         let ports = ports.unwrap_or_default();
         for destination in destination_conditions(&entry.to, host_subnets) {
             let destination = Vec::from_iter(destination.into_iter().map(Connection));

@@ -39,12 +39,7 @@ const VIA_PUBLISHED_PORT_FLAG: u32 = 4;
 
 pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
     all_unmatched_packet_actions()
-        .map(|(action, family)| {
-            (
-                action.chain_name(family),
-                action.build_verdict_rules(family),
-            )
-        })
+        .map(|(action, family)| (action.chain_name(family), action.build_verdict_rules(family)))
         .collect()
 }
 
@@ -93,13 +88,8 @@ impl DeniedFlowLogEntry {
     pub fn from_set_element(element: &ExpiringSetElement) -> Option<Self> {
         use NftValue::{Address, Number, Port, Protocol};
         // The key is that of `deny_log_key_fields`.
-        let [
-            Number(flags),
-            Address(from),
-            Address(to),
-            Protocol(protocol),
-            ref optional_port @ ..,
-        ] = element.key[..]
+        let [Number(flags), Address(from), Address(to), Protocol(protocol), ref optional_port @ ..] =
+            element.key[..]
         else {
             return None;
         };
@@ -115,11 +105,7 @@ impl DeniedFlowLogEntry {
             from,
             to,
             protocol,
-            port: if let [Port(port)] = optional_port {
-                *port
-            } else {
-                0
-            },
+            port: if let [Port(port)] = optional_port { *port } else { 0 },
             packets: element.packets,
             // Each packet resets the element's timeout, so the time that has run off is the time
             // since the last packet.
@@ -173,10 +159,7 @@ fn all_unmatched_packet_actions() -> impl Iterator<Item = (UnmatchedPacketAction
     let mut actions = Vec::new();
     for direction in AccessDirection::BOTH {
         for is_watched in [false, true] {
-            let action = UnmatchedPacketAction {
-                direction,
-                is_watched,
-            };
+            let action = UnmatchedPacketAction { direction, is_watched };
             actions.extend(IpFamily::ALL.map(|family| (action, family)));
         }
     }
@@ -220,10 +203,7 @@ impl UnmatchedPacketAction {
                 // may not have learned the name from the client's host yet. The retransmitted SYN
                 // then passes. Any other TCP segment gets the reset.
                 let [is_tcp, is_syn] = match_initial_syn();
-                rules.extend([
-                    rule!("new connections" => is_tcp, is_syn, drop_verdict()),
-                    reset,
-                ]);
+                rules.extend([rule!("new connections" => is_tcp, is_syn, drop_verdict()), reset]);
             }
             AccessDirection::Out => {
                 // The client is the container itself, so let it fail at once: with a reset for TCP,
@@ -344,9 +324,5 @@ pub fn deny_log_sets() -> impl Iterator<Item = NftSet> {
 /// Returns the set in which the kernel tracks how quickly each container's list logs new flows.
 pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
     let key = [NftDataType::Number, NftDataType::Address(family)];
-    NftSet::new_with_timeouts(
-        NftSet::name_with_family_suffix("noting", family),
-        &key,
-        None,
-    )
+    NftSet::new_with_timeouts(NftSet::name_with_family_suffix("noting", family), &key, None)
 }

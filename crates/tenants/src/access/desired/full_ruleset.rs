@@ -33,9 +33,7 @@ pub fn has_access_lists<'r>(
 ) -> bool {
     let mut networks = managed_networks.networks_of_tenant(tenant);
     networks.any(|(_, spec)| spec.inbound.is_some() || spec.outbound.is_some())
-        || records
-            .into_iter()
-            .any(|record| record.inbound.is_some() || record.outbound.is_some())
+        || records.into_iter().any(|record| record.inbound.is_some() || record.outbound.is_some())
 }
 
 pub struct AccessTableInputs<'f> {
@@ -98,12 +96,8 @@ impl AccessTableInputs<'_> {
         }
         hide_elements_of_addresses(snapshot, &local_addresses.unrecorded);
 
-        let mut ruleset = build_base_ruleset(
-            self.managed_networks,
-            self.tenant,
-            &self.lan,
-            &kept_defaults,
-        );
+        let mut ruleset =
+            build_base_ruleset(self.managed_networks, self.tenant, &self.lan, &kept_defaults);
         ruleset.chains.extend(build_log_only_chains());
         for (&ip, record) in &local_addresses.attachments {
             add_desired_chains_for_attachment_ip(&mut ruleset, self.managed_networks, record, ip);
@@ -117,13 +111,8 @@ impl AccessTableInputs<'_> {
     fn find_local_addresses(&self) -> LocalAddresses<'_> {
         let attachments = self.local_attachments_by_address();
         let routed_ips = self.routes.keys().copied();
-        let unrecorded = routed_ips
-            .filter(|ip| !attachments.contains_key(ip))
-            .collect();
-        LocalAddresses {
-            attachments,
-            unrecorded,
-        }
+        let unrecorded = routed_ips.filter(|ip| !attachments.contains_key(ip)).collect();
+        LocalAddresses { attachments, unrecorded }
     }
 
     /// Returns the local attachment that owns each address. The record of a removed container may
@@ -140,10 +129,7 @@ impl AccessTableInputs<'_> {
 
         // The highest-ranked claim to an address is inserted last, and wins.
         claims.sort_by_key(|(rank, ..)| *rank);
-        claims
-            .into_iter()
-            .map(|(_, ip, record)| (ip, record))
-            .collect()
+        claims.into_iter().map(|(_, ip, record)| (ip, record)).collect()
     }
 
     /// Returns the rank of `record` among the records that list `ip`, or `None` if `record` cannot
@@ -218,11 +204,7 @@ impl AccessTableInputs<'_> {
         let networks = self.managed_networks.networks_of_tenant(self.tenant);
         let known_subnets = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
         let is_known = |ip: IpAddr| known_subnets.iter().any(|subnet| subnet.contains(ip));
-        self.routes
-            .keys()
-            .copied()
-            .filter(|&ip| !is_known(ip))
-            .collect()
+        self.routes.keys().copied().filter(|&ip| !is_known(ip)).collect()
     }
 
     /// Returns the owner and names of each recorded address. A local owner wins over a remote one.
@@ -296,11 +278,9 @@ fn address_in_list_element(element: &SetElement) -> Option<IpAddr> {
 
 fn describe_chain(chain: &str) -> String {
     match parse_chain_direction_and_address(chain) {
-        Some((direction, address)) => format!(
-            "the list `{}` of {}",
-            direction.as_str(),
-            escape_and_truncate(&address)
-        ),
+        Some((direction, address)) => {
+            format!("the list `{}` of {}", direction.as_str(), escape_and_truncate(&address))
+        }
         None => "the common rules".to_owned(),
     }
 }
@@ -316,15 +296,9 @@ fn describe_element(element: &SetElement) -> String {
 }
 
 pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
-    let chains = patch
-        .changed_chain_names()
-        .map(|chain| describe_chain(chain));
+    let chains = patch.changed_chain_names().map(|chain| describe_chain(chain));
     let changes = &patch.element_changes;
-    let elements = changes
-        .added
-        .iter()
-        .chain(&changes.removed)
-        .map(describe_element);
+    let elements = changes.added.iter().chain(&changes.removed).map(describe_element);
 
     let differences = BTreeSet::from_iter(chains.chain(elements));
     let first = differences.first().map_or("", String::as_str);

@@ -65,19 +65,13 @@ impl HostLanAddresses {
     }
 
     pub fn list_public_subnets(&self) -> Vec<IpNetwork> {
-        let public = self
-            .addresses
-            .iter()
-            .filter(|address| !is_private_address(address.ip()));
+        let public = self.addresses.iter().filter(|address| !is_private_address(address.ip()));
         let subnets = public.map(|address| build_ip_network(address.network(), address.prefix()));
         Vec::from_iter(BTreeSet::from_iter(subnets))
     }
 
     fn host_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses
-            .iter()
-            .map(IpNetwork::ip)
-            .chain([HOST_LOOPBACK_SNAT_ADDRESS.into()])
+        self.addresses.iter().map(IpNetwork::ip).chain([HOST_LOOPBACK_SNAT_ADDRESS.into()])
     }
 
     /// Returns whether an address is private or in a subnet of the host. Every other destination
@@ -123,9 +117,7 @@ impl HostLanAddresses {
     /// Merges the LAN subnets into ranges, and returns the ranges' bounds as interval set elements,
     /// in the form that nft writes.
     fn build_interval_elements(&self, family: IpFamily) -> Vec<SetElement> {
-        let subnets = self
-            .subnets()
-            .filter(|subnet| IpFamily::from_ip(subnet.ip()) == family);
+        let subnets = self.subnets().filter(|subnet| IpFamily::from_ip(subnet.ip()) == family);
         let ranges = merge_into_ranges(subnets);
 
         let bound_element = |bits: u128, value: &[NftValue]| {
@@ -133,11 +125,7 @@ impl HostLanAddresses {
                 IpFamily::V4 => Ipv4Addr::from_bits(bits.try_into().ok()?).into(),
                 IpFamily::V6 => Ipv6Addr::from_bits(bits).into(),
             };
-            Some(SetElement::new(
-                lan_subnets_nft_set(family).name,
-                &[NftValue::Address(ip)],
-                value,
-            ))
+            Some(SetElement::new(lan_subnets_nft_set(family).name, &[NftValue::Address(ip)], value))
         };
         let range_end = |bits: u128| bound_element(bits, &[NftValue::RangeEnd]);
 
@@ -190,8 +178,5 @@ pub(super) fn private_subnets(family: IpFamily) -> impl Iterator<Item = IpNetwor
 
 /// Matches an address that is neither private nor in a subnet of the host.
 pub(super) fn match_not_nearby(family: IpFamily, side: PacketSide) -> NftExpr {
-    NftExpr::NotIn(
-        lan_subnets_nft_set(family).name,
-        vec![SetKeyField::Peer(family, side)],
-    )
+    NftExpr::NotIn(lan_subnets_nft_set(family).name, vec![SetKeyField::Peer(family, side)])
 }

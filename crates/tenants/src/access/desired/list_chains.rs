@@ -103,10 +103,7 @@ fn select_lists_needing_chains(
     record: &AttachmentRecord,
     ip: IpAddr,
 ) -> AccessLists {
-    let network = record
-        .network
-        .as_ref()
-        .and_then(|name| managed_networks.networks.get(name));
+    let network = record.network.as_ref().and_then(|name| managed_networks.networks.get(name));
     let is_outside_subnets =
         network.is_some_and(|spec| !spec.subnets.iter().any(|subnet| subnet.contains(ip)));
     let mut lists = record.own_access_lists();
@@ -136,9 +133,7 @@ fn add_chain_and_map_element(
     let chain = chain_name_for_ip_or_subnet(direction, ip);
     let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
     let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
-    ruleset
-        .elements
-        .insert(SetElement::new(map, &[NftValue::Address(ip)], &[verdict]));
+    ruleset.elements.insert(SetElement::new(map, &[NftValue::Address(ip)], &[verdict]));
     ruleset.chains.insert(chain, rules);
 }
 
@@ -163,9 +158,8 @@ pub fn nft_set_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
 
 pub(super) fn parse_chain_direction_and_address(chain: &str) -> Option<(AccessDirection, String)> {
     let (prefix, address) = chain.split_once('-')?;
-    let direction = AccessDirection::BOTH
-        .into_iter()
-        .find(|direction| direction.as_str() == prefix)?;
+    let direction =
+        AccessDirection::BOTH.into_iter().find(|direction| direction.as_str() == prefix)?;
     // A chain's name has `_` in place of the colons of an IPv6 address.
     Some((direction, address.replace('_', ":")))
 }
@@ -199,9 +193,7 @@ pub fn preserve_lost_network_chains(
         if has_own_list {
             continue;
         }
-        let removed_chain = snapshot
-            .chains
-            .remove(&chain_name_for_ip_or_subnet(direction, ip));
+        let removed_chain = snapshot.chains.remove(&chain_name_for_ip_or_subnet(direction, ip));
         // Keep the map element that leads to the chain, too.
         if removed_chain.is_some() {
             let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
@@ -220,10 +212,7 @@ pub(super) fn access_lists_to_nft_rules(
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
     let unmatched_rule = |direction, is_watched| {
-        let action = UnmatchedPacketAction {
-            direction,
-            is_watched,
-        };
+        let action = UnmatchedPacketAction { direction, is_watched };
         rule!("all others" => goto_verdict(action.chain_name(family)))
     };
 
@@ -248,10 +237,7 @@ pub(super) fn access_lists_to_nft_rules(
 pub(super) fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Accept);
-    NftRule {
-        description: comment,
-        terms,
-    }
+    NftRule { description: comment, terms }
 }
 
 /// Builds a rule that allows the whole connection. The rule's verdict is `return`, after which the
@@ -260,10 +246,7 @@ pub(super) fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr
 fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Verdict(NftVerdict::Return));
-    NftRule {
-        description: comment,
-        terms,
-    }
+    NftRule { description: comment, terms }
 }
 
 /// Matches a connection to this protocol and port range. `server_side` is the end of the tracked
@@ -285,9 +268,7 @@ fn subnet_match_exprs(family: IpFamily, side: PacketSide, subnet: IpNetwork) -> 
     if matches_everything {
         return Some(ALWAYS);
     }
-    Some(vec![NftExpr::Connection(ConntrackExpr::Within(
-        side, subnet,
-    ))])
+    Some(vec![NftExpr::Connection(ConntrackExpr::Within(side, subnet))])
 }
 
 /// Returns the conditions under which a connection's client is from `source`. Any one of them
@@ -314,9 +295,7 @@ fn client_conditions(
             // belong to quite different containers in this tenant.
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
-            subnets
-                .filter_map(|subnet| subnet_match_exprs(family, side, *subnet))
-                .collect()
+            subnets.filter_map(|subnet| subnet_match_exprs(family, side, *subnet)).collect()
         }
         InboundSource::Name(name) => vec![vec![match_member_name(family, side, name.as_str())]],
     }
@@ -371,10 +350,8 @@ fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
     // another host's port, containers of every tenant arrive with this host's address too.
     let via_local_port =
         NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
-    let is_host_address = NftExpr::In(
-        host_address_set(family).name,
-        vec![SetKeyField::Peer(family, Source)],
-    );
+    let is_host_address =
+        NftExpr::In(host_address_set(family).name, vec![SetKeyField::Peer(family, Source)]);
     vec![vec![via_local_port, is_host_address], as_member]
 }
 
@@ -474,9 +451,7 @@ fn inbound_list_to_nft_rules(
 fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
-        let ports = entry
-            .ports
-            .map_or_default(|range| match_server_ports(range, Destination));
+        let ports = entry.ports.map_or_default(|range| match_server_ports(range, Destination));
         let match_subnet = |subnet| subnet_match_exprs(family, Destination, subnet);
         let destinations = match &entry.to {
             OutboundDestination::Any => vec![ALWAYS],

@@ -38,19 +38,12 @@ impl AddressOwnerHash {
     fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
         let port_name = member.port.as_ref().map_or("", |port| port.as_str());
         let NameHash([router_port_hash, _]) = NameHash::from_name(port_name);
-        Self {
-            router_port_hash,
-            id_hash: Self::hash_attachment_id(&member.owner, is_local),
-        }
+        Self { router_port_hash, id_hash: Self::hash_attachment_id(&member.owner, is_local) }
     }
 
     fn hash_attachment_id(owner: &AttachmentId, is_local: bool) -> u32 {
         let NameHash([_, hash]) = NameHash::from_name(&owner.to_string());
-        if is_local {
-            hash | IS_LOCAL_BIT
-        } else {
-            hash & !IS_LOCAL_BIT
-        }
+        if is_local { hash | IS_LOCAL_BIT } else { hash & !IS_LOCAL_BIT }
     }
 
     /// `is_local` says whether the attachment `owner` is on this host.
@@ -72,22 +65,14 @@ pub struct AddressOwnerAndNames {
 
 /// Returns the set of names, whose key is the two halves of a name's hash, and an address.
 pub(super) fn name_hash_and_ip_pairs_set(family: IpFamily) -> NftSet {
-    let key = [
-        NftDataType::Number,
-        NftDataType::Number,
-        NftDataType::Address(family),
-    ];
+    let key = [NftDataType::Number, NftDataType::Number, NftDataType::Address(family)];
     NftSet::new(NftSet::name_with_family_suffix("names", family), &key, &[])
 }
 
 /// Returns the owner map, from an address and a position to two numbers.
 pub(super) fn ip_to_owner_and_names_nft_map(family: IpFamily) -> NftSet {
     let key = [NftDataType::Address(family), NftDataType::Number];
-    NftSet::new(
-        NftSet::name_with_family_suffix("holders", family),
-        &key,
-        &[NftDataType::Number; 2],
-    )
+    NftSet::new(NftSet::name_with_family_suffix("holders", family), &key, &[NftDataType::Number; 2])
 }
 
 pub fn owner_map_key_at_position(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
@@ -113,11 +98,7 @@ impl AddressOwnerAndNames {
     pub fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
         Self {
             owner: AddressOwnerHash::new(member, is_local),
-            names: member
-                .names
-                .iter()
-                .map(|name| NameHash::from_name(name))
-                .collect(),
+            names: member.names.iter().map(|name| NameHash::from_name(name)).collect(),
         }
     }
 
@@ -135,10 +116,7 @@ impl AddressOwnerAndNames {
             };
 
             if position == OWNER_POSITION {
-                let owner = AddressOwnerHash {
-                    router_port_hash: high,
-                    id_hash: low,
-                };
+                let owner = AddressOwnerHash { router_port_hash: high, id_hash: low };
                 let names = Vec::new();
                 ownerships.insert(ip, Self { owner, names });
             } else if let Some(ownership) = ownerships.get_mut(&ip) {

@@ -82,12 +82,7 @@ impl NameHash {
     fn from_name(name: &str) -> Self {
         let hash = Sha256::digest(name);
         let word = |offset: usize| {
-            u32::from_be_bytes([
-                hash[offset],
-                hash[offset + 1],
-                hash[offset + 2],
-                hash[offset + 3],
-            ])
+            u32::from_be_bytes([hash[offset], hash[offset + 1], hash[offset + 2], hash[offset + 3]])
         };
         Self([word(0), word(4)])
     }
@@ -104,11 +99,7 @@ impl NameHash {
 /// Returns the verdict map from an address that has an access list to the list's chain.
 fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet {
     let name = NftSet::name_with_family_suffix(&format!("lists-{}", direction.as_str()), family);
-    NftSet::new(
-        name,
-        &[NftDataType::Address(family)],
-        &[NftDataType::Verdict],
-    )
+    NftSet::new(name, &[NftDataType::Address(family)], &[NftDataType::Verdict])
 }
 
 /// Colons are replaced, because nft cannot parse them in a name.

@@ -67,11 +67,9 @@ impl AllowedDnsAnswer {
             return None;
         }
 
-        let key = [
-            NameHash::from_name(&text).to_nft_values(),
-            [*client, address].map(NftValue::Address),
-        ]
-        .concat();
+        let key =
+            [NameHash::from_name(&text).to_nft_values(), [*client, address].map(NftValue::Address)]
+                .concat();
         Some(SetElement::new(resolved_ips_set(family).name, &key, &[]))
     }
 }
@@ -111,10 +109,7 @@ pub(super) fn build_domain_accept_rules(
         NftExpr::Connection(ConntrackExpr::SetMark(mark)),
         NftExpr::Track(set, key, USED_ENTRY_TIMEOUT_SECS),
     ];
-    let marked = [
-        NftExpr::Connection(ConntrackExpr::HasMark(mark)),
-        NftExpr::Accept,
-    ];
+    let marked = [NftExpr::Connection(ConntrackExpr::HasMark(mark)), NftExpr::Accept];
 
     let build_rule = |description, terms: &[NftExpr]| NftRule {
         description,

@@ -76,8 +76,7 @@ fn check_outgoing_requests() -> NftRule {
     ];
 
     let mut rule = rule!("both may send first" => to_other_host, is_request);
-    rule.terms
-        .extend(exempt_protocols.map(NftExpr::NotProtocol));
+    rule.terms.extend(exempt_protocols.map(NftExpr::NotProtocol));
     rule.terms.push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
     rule
 }
@@ -104,10 +103,7 @@ pub(super) fn build_reverse_check_chains(
     defaults: impl Iterator<Item = IpNetwork>,
 ) -> [(String, Vec<NftRule>); CHAIN_COUNT] {
     [
-        (
-            REVERSE_CHECK_CHAIN.into(),
-            build_reverse_check_rules(defaults),
-        ),
+        (REVERSE_CHECK_CHAIN.into(), build_reverse_check_rules(defaults)),
         (REVERSE_DENIED_CHAIN.into(), build_reverse_denied_rules()),
     ]
 }

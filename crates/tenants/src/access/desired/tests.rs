@@ -40,15 +40,11 @@ fn each_client_at_a_published_port_has_its_words() {
         ("fd6e:6574:7069:7065::2", "internet"),
         ("2001:db8:1::9", "internet"),
     ] {
-        let keywords: Vec<_> = [
-            InboundSource::Lan,
-            InboundSource::Internet,
-            InboundSource::Host,
-        ]
-        .into_iter()
-        .filter(|source| lan.client_matches_source(source, parse_ip(client)))
-        .map(|source| source.to_string())
-        .collect();
+        let keywords: Vec<_> = [InboundSource::Lan, InboundSource::Internet, InboundSource::Host]
+            .into_iter()
+            .filter(|source| lan.client_matches_source(source, parse_ip(client)))
+            .map(|source| source.to_string())
+            .collect();
         assert_eq!(keywords.join(" "), expected, "{client}");
     }
 }
@@ -57,15 +53,13 @@ fn each_client_at_a_published_port_has_its_words() {
 fn subnets_that_touch_or_overlap_are_one_range() {
     let lan = lan_from_addresses(&["11.0.0.1/8", "192.168.1.2/24", "255.255.255.1/24"]);
 
-    let bounds = lan
-        .build_set_elements()
-        .into_iter()
-        .filter(|element| element.set == "lan4")
-        .map(|element| match element.key[..] {
+    let bounds = lan.build_set_elements().into_iter().filter(|element| element.set == "lan4").map(
+        |element| match element.key[..] {
             [NftValue::Address(ip)] if element.value.is_empty() => format!("{ip}-"),
             [NftValue::Address(ip)] => format!("{ip} "),
             _ => String::new(),
-        });
+        },
+    );
 
     assert_eq!(
         String::from_iter(bounds),
@@ -101,12 +95,7 @@ fn build_sample_ruleset(
         managed_networks: &managed_networks,
         tenant: &tenant,
         lan: HostLanAddresses::default(),
-        records: vec![sample_attachment(
-            "h1",
-            "db",
-            "10.0.0.5",
-            &json!({ "in": "80 from api" }),
-        )],
+        records: vec![sample_attachment("h1", "db", "10.0.0.5", &json!({ "in": "80 from api" }))],
         links: ["db".into()].into(),
         routes: [(parse_ip("10.0.0.5"), "db".into())].into(),
         remote_members: BTreeMap::new(),
@@ -124,11 +113,7 @@ fn build_fresh_ruleset(
 
 fn ruleset_to_kernel_table(ruleset: DesiredChainsAndElements) -> NftTableSnapshot {
     NftTableSnapshot {
-        chains: ruleset
-            .chains
-            .into_keys()
-            .map(|name| (name, Vec::new()))
-            .collect(),
+        chains: ruleset.chains.into_keys().map(|name| (name, Vec::new())).collect(),
         elements: ruleset.elements,
         ..NftTableSnapshot::default()
     }
@@ -148,10 +133,7 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
     for (is_current, count) in [(false, 2), (true, 1)] {
         let after =
             build_sample_ruleset(&mut before.clone(), |inputs| inputs.is_current = is_current);
-        assert_eq!(
-            AddressOwnerAndNames::parse_map_elements(&after.unwrap().elements).len(),
-            count
-        );
+        assert_eq!(AddressOwnerAndNames::parse_map_elements(&after.unwrap().elements).len(), count);
     }
 }
 
@@ -178,10 +160,7 @@ fn a_list_stays_as_long_as_its_port() {
     assert_eq!(without_port, None);
     // Apart from the list's chain, the table consists of the base chains and sets.
     let set_count = build_nft_table_skeleton(StoreId::random()).sets.len();
-    assert_eq!(
-        before.chains.len() - 1 + set_count,
-        base_chain_and_set_count()
-    );
+    assert_eq!(before.chains.len() - 1 + set_count, base_chain_and_set_count());
 }
 
 #[test]
@@ -222,21 +201,12 @@ fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     let names = ["in-10.0.0.0/24", "out-10.0.0.5", "in-10.9.0.0/24"];
     let [used_default_list, _, unused_default_list] = names;
     let mut compared = NftTableSnapshot::default();
-    compared
-        .chains
-        .extend(names.map(|name| (name.to_owned(), Vec::new())));
+    compared.chains.extend(names.map(|name| (name.to_owned(), Vec::new())));
 
     let ruleset =
         build_sample_ruleset(&mut compared, |inputs| inputs.records[0].inbound = None).unwrap();
 
-    assert_eq!(
-        Vec::from_iter(compared.chains.keys()),
-        [unused_default_list]
-    );
+    assert_eq!(Vec::from_iter(compared.chains.keys()), [unused_default_list]);
     let jump = goto_verdict(used_default_list.into());
-    assert!(
-        ruleset.chains["judge"]
-            .iter()
-            .any(|rule| rule.terms.contains(&jump))
-    );
+    assert!(ruleset.chains["judge"].iter().any(|rule| rule.terms.contains(&jump)));
 }

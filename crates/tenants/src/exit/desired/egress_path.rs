@@ -116,9 +116,8 @@ impl HostRoutingState {
             return Err(ExitUnavailable::Down(link.name.clone()));
         }
 
-        let mut link_addresses = self
-            .usable_addresses(ipv6)
-            .filter(|address| address.link == link.index);
+        let mut link_addresses =
+            self.usable_addresses(ipv6).filter(|address| address.link == link.index);
         let is_deprecated = |address: &InterfaceAddress| {
             let (_, preferred_lifetime) = address.lifetimes;
             preferred_lifetime == 0
@@ -138,10 +137,7 @@ impl HostRoutingState {
         let required_link = self
             .build_egress_link(link, ipv6)
             .ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
-        Ok(EgressSourceIpAndLink {
-            source: source.ip.ip(),
-            required_link: Some(required_link),
-        })
+        Ok(EgressSourceIpAndLink { source: source.ip.ip(), required_link: Some(required_link) })
     }
 
     /// Resolves an exit that lists source addresses, to the first of them that is on a link that is
@@ -164,10 +160,7 @@ impl HostRoutingState {
             };
             if link.up {
                 let required_link = self.require_link_if_secondary(link, ipv6);
-                return Ok(EgressSourceIpAndLink {
-                    source,
-                    required_link,
-                });
+                return Ok(EgressSourceIpAndLink { source, required_link });
             }
             reason = ExitUnavailable::Down(link.name.clone());
         }
@@ -255,10 +248,7 @@ impl HostRoutingState {
         for route in originals.into_iter().take(MAX_COPIED_ROUTES) {
             // The same destination may appear with several metrics, or in several tables. Keep the
             // first.
-            if copies
-                .iter()
-                .all(|copy| copy.destination != route.destination)
-            {
+            if copies.iter().all(|copy| copy.destination != route.destination) {
                 copies.push(copy_next_hop(route, route.destination));
             }
         }
@@ -274,11 +264,8 @@ fn copy_next_hop(original: &Route, destination: IpNetwork) -> Route {
 }
 
 fn default_destination(ipv6: bool) -> IpNetwork {
-    let unspecified: IpAddr = if ipv6 {
-        Ipv6Addr::UNSPECIFIED.into()
-    } else {
-        Ipv4Addr::UNSPECIFIED.into()
-    };
+    let unspecified: IpAddr =
+        if ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     names::build_ip_network(unspecified, 0)
 }
 
@@ -329,17 +316,13 @@ mod tests {
     fn describe_egress_path(exit: &str, ipv6: bool) -> String {
         match sample_host_state().resolve_egress_path(&exit.parse().unwrap(), ipv6) {
             Err(reason) => reason.to_string(),
-            Ok(EgressSourceIpAndLink {
-                source,
-                required_link,
-            }) => required_link.map_or(source.to_string(), |required_link| {
-                let routes = netpipe_spec::join_with_commas(&required_link.routes);
-                let gateway_marker = if required_link.lacks_gateway { "?" } else { "" };
-                format!(
-                    "{source} by {}: {routes}{gateway_marker}",
-                    required_link.link
-                )
-            }),
+            Ok(EgressSourceIpAndLink { source, required_link }) => {
+                required_link.map_or(source.to_string(), |required_link| {
+                    let routes = netpipe_spec::join_with_commas(&required_link.routes);
+                    let gateway_marker = if required_link.lacks_gateway { "?" } else { "" };
+                    format!("{source} by {}: {routes}{gateway_marker}", required_link.link)
+                })
+            }
         }
     }
 

@@ -83,11 +83,7 @@ impl ResolvedExit {
         }
 
         let priority = self.choose_rule_priority(others);
-        let build_rule = |table| TenantExitRule {
-            priority,
-            address: self.address,
-            table,
-        };
+        let build_rule = |table| TenantExitRule { priority, address: self.address, table };
         let outbound_rule = build_rule(Some(self.routing_table_id()));
         // A rule without a table is the one for the replies.
         let reply_rule = build_rule(None);
@@ -119,10 +115,7 @@ impl ResolvedExit {
 
         let uplink = self.uplink_name();
         let matches_source = rule.from.is_none_or(|from| from.contains(self.address));
-        let matches_input = rule
-            .input
-            .as_ref()
-            .is_none_or(|input| input == uplink.as_str());
+        let matches_input = rule.input.as_ref().is_none_or(|input| input == uplink.as_str());
         matches_source && matches_input
     }
 }

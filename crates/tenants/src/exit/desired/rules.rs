@@ -54,12 +54,7 @@ pub fn build_exit_nft_table(
     let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::SetPacketTypeHost);
     let chains = vec![
         base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
-        base_chain(
-            "steer",
-            NfHook::Prerouting,
-            FWMARK_CHAIN_PRIORITY,
-            build_fwmark_rules(exits),
-        ),
+        base_chain("steer", NfHook::Prerouting, FWMARK_CHAIN_PRIORITY, build_fwmark_rules(exits)),
         base_chain(
             "forward",
             NfHook::Forward,
@@ -73,10 +68,7 @@ pub fn build_exit_nft_table(
             AFTER_SRCNAT_PRIORITY,
             build_wrong_snat_drop_rules(),
         ),
-        regular_chain(
-            LOCAL_CONTAINERS_CHAIN,
-            build_local_container_accept_rules(nat),
-        ),
+        regular_chain(LOCAL_CONTAINERS_CHAIN, build_local_container_accept_rules(nat)),
     ];
 
     let mut table = nft::build_table(TABLE_NAME, store, chains);
@@ -165,10 +157,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
             terms.push(match_ifname(Destination, egress.link.as_str()));
         }
         terms.push(Accept);
-        rules.push(NftRule {
-            description: "the exit",
-            terms,
-        });
+        rules.push(NftRule { description: "the exit", terms });
     }
 
     // A packet that gets here is not leaving through the exit. Drop it if its connection has used
@@ -185,10 +174,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
 }
 
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
-    let mut rules = vec![
-        build_non_exit_accept_rule(),
-        build_local_container_jump_rule(),
-    ];
+    let mut rules = vec![build_non_exit_accept_rule(), build_local_container_jump_rule()];
     for exit in exits {
         let Ok(egress_path) = &exit.egress_path else {
             continue;
@@ -200,12 +186,7 @@ fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
         rules.push(rule!("the exit's address" => match_from_tenant_uplink(exit), snat));
     }
 
-    base_chain(
-        "translate",
-        NfHook::Postrouting,
-        EARLY_SRCNAT_PRIORITY,
-        rules,
-    )
+    base_chain("translate", NfHook::Postrouting, EARLY_SRCNAT_PRIORITY, rules)
 }
 
 /// Builds the rules that drop a tenant's outbound packets whose source is not the exit's address,
@@ -225,14 +206,9 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
     // Accept a packet if its uplink and source address are a known pair, and the host still has
     // that address.
     rules.extend(IpFamily::ALL.map(|family| {
-        let key = vec![
-            SetKeyField::Link(Source),
-            SetKeyField::Address(family, Source),
-        ];
-        let has_exit_source = NftExpr::In(
-            NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family),
-            key,
-        );
+        let key = vec![SetKeyField::Link(Source), SetKeyField::Address(family, Source)];
+        let has_exit_source =
+            NftExpr::In(NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family), key);
         let is_still_host_address = NftExpr::FromLocal;
         rule!("the exit's address" => has_exit_source, is_still_host_address, Accept)
     }));
@@ -255,21 +231,15 @@ fn build_local_container_accept_rules(nat: &HostNatConfig) -> Vec<NftRule> {
 fn add_sets_and_elements(table: &mut NftTable, exits: &[ResolvedExit]) {
     let sources_set_name = |family| NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family);
 
-    table
-        .sets
-        .push(NftSet::new(TENANT_UPLINKS_SET, &[NftDataType::Link], &[]));
+    table.sets.push(NftSet::new(TENANT_UPLINKS_SET, &[NftDataType::Link], &[]));
     for family in IpFamily::ALL {
         let key = [NftDataType::Link, NftDataType::Address(family)];
-        table
-            .sets
-            .push(NftSet::new(sources_set_name(family), &key, &[]));
+        table.sets.push(NftSet::new(sources_set_name(family), &key, &[]));
     }
 
     for exit in exits {
         let uplink = || NftValue::Link(exit.uplink_name().to_string());
-        table
-            .elements
-            .insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
+        table.elements.insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
         // A tenant whose exit is unavailable is listed without a source address, so its packets are
         // stopped.
         if let Ok(egress_path) = &exit.egress_path {

@@ -111,16 +111,9 @@ pub(in crate::ipam) fn write_address_reservation(
     // If the address is free again by now, its former owner is unknown, so report it as a
     // reservation.
     let assume_reservation = || (name.clone(), AddressRecord::new_reservation(None));
-    let (network, existing) = registry
-        .find_owner_on_segment(name, ip)?
-        .unwrap_or_else(assume_reservation);
-    Err(AddressConflict {
-        network,
-        ip,
-        existing,
-        host: ctx.host.clone(),
-    }
-    .into())
+    let (network, existing) =
+        registry.find_owner_on_segment(name, ip)?.unwrap_or_else(assume_reservation);
+    Err(AddressConflict { network, ip, existing, host: ctx.host.clone() }.into())
 }
 
 /// Ends an address's reservation, and returns whether it was reserved.
@@ -137,9 +130,9 @@ pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -
     }
     // No reservation was ended. That is an error if a link of the host has the address.
     match registry.find_owner_on_segment(name, ip)? {
-        Some((space, address_record)) if address_record.host_link.is_some() => Err(registry
-            .build_address_conflict(address_record, &space, ip)
-            .into()),
+        Some((space, address_record)) if address_record.host_link.is_some() => {
+            Err(registry.build_address_conflict(address_record, &space, ip).into())
+        }
         _ => Ok(false),
     }
 }
@@ -193,8 +186,7 @@ fn find_host_address_space(
     let registered = networks.iter().find(|(other, _)| other == name);
     let segment = Segment::from_network(name, registered.map(|(_, spec)| spec))?;
     let Segment { link, vlan } = registry.canonical_segment(&segment);
-    vlan.is_none()
-        .then(|| NetworkName::for_host_addresses(&link))
+    vlan.is_none().then(|| NetworkName::for_host_addresses(&link))
 }
 
 fn choose_network_for_host_ip(

@@ -94,10 +94,7 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
     };
 
     Ok(ResolvedAttachLinkArg {
-        link: LinkSpec {
-            kind: Some(kind),
-            name: link,
-        },
+        link: LinkSpec { kind: Some(kind), name: link },
         network: Some(name),
         vlan: spec.vlan,
         peer: None,
@@ -146,9 +143,8 @@ pub fn choose_network_name_by_link_and_vlan(
         _ => None,
     });
     if let Some(ip) = static_ip {
-        let containing = on_link
-            .iter()
-            .find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(ip)));
+        let containing =
+            on_link.iter().find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(ip)));
         return Ok(containing.map_or(default_name, |(name, _)| name.clone()));
     }
     if !request.wants_auto_address() {
@@ -156,8 +152,6 @@ pub fn choose_network_name_by_link_and_vlan(
     }
 
     let names = join_with_commas(on_link.iter().map(|(name, _)| name));
-    Err(Error::usage(format!(
-        "several networks are registered for the bridge `{link}`: {names}"
-    ))
-    .with_hint("specify one with --network, or as the link: `net:NAME`"))
+    Err(Error::usage(format!("several networks are registered for the bridge `{link}`: {names}"))
+        .with_hint("specify one with --network, or as the link: `net:NAME`"))
 }

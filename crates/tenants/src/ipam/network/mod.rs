@@ -82,10 +82,7 @@ pub fn add_on_behalf_of_engine(
             sync_cdi_and_warn_of_network_problems(ctx, name, &spec, is_added_by_user);
             Ok(true)
         }
-        NetworkWriteOutcome::AlreadyExists {
-            existing,
-            requested,
-        } => {
+        NetworkWriteOutcome::AlreadyExists { existing, requested } => {
             let spec = require_same_definition(ctx, name, *existing, *requested)?;
             // Docker may have created the network. Now that the user has asked for it too, it must
             // outlive Docker's networks.
@@ -143,9 +140,7 @@ fn require_same_definition(
     }
 
     requested.exit = requested.exit.or_else(|| existing.exit.clone());
-    let lists = requested
-        .default_access_lists()
-        .with_defaults(existing.default_access_lists());
+    let lists = requested.default_access_lists().with_defaults(existing.default_access_lists());
     let requested = requested.with_access_lists(lists);
     let existing = resolve_bridge_altname(ctx, existing)?;
     if existing == requested {
@@ -158,10 +153,7 @@ fn require_same_definition(
         let differences = existing.describe_differences(&requested).join("; ");
         format!("network `{name}` already exists with other settings: {differences}")
     };
-    let hint = format!(
-        "to change it: {} --exact",
-        requested.format_add_command(name)
-    );
+    let hint = format!("to change it: {} --exact", requested.format_add_command(name));
     Err(Error::conflict(message).with_hint(hint))
 }
 
@@ -239,19 +231,16 @@ fn sync_cdi_and_warn_of_network_problems(
 /// the network's new `feature`.
 fn require_no_members(ctx: &Context, name: &NetworkName, feature: &str) -> Result<()> {
     let used_addresses = ctx.registry()?.used_addresses(Some(name))?;
-    let Some((_, ip, _)) = used_addresses
-        .iter()
-        .find(|(.., address_record)| address_record.owner.is_some())
+    let Some((_, ip, _)) =
+        used_addresses.iter().find(|(.., address_record)| address_record.owner.is_some())
     else {
         return Ok(());
     };
-    Err(Error::conflict(format!(
-        "{ip} is in use in network `{name}`, which would get {feature}"
-    ))
-    .with_hint(format!(
-        "see `{}`; detach the containers first",
-        command!("netpipe ip list", name)
-    )))
+    Err(Error::conflict(format!("{ip} is in use in network `{name}`, which would get {feature}"))
+        .with_hint(format!(
+            "see `{}`; detach the containers first",
+            command!("netpipe ip list", name)
+        )))
 }
 
 /// Rejects a network with port security if this host has attachments without port security on the
@@ -270,15 +259,10 @@ pub(super) fn require_port_security_on_segment(
         return Ok(());
     };
 
-    let mut unsecured = ctx
-        .registry()?
-        .attachments_on_link(&ctx.canonical_link_name(bridge)?)?;
+    let mut unsecured = ctx.registry()?.attachments_on_link(&ctx.canonical_link_name(bridge)?)?;
     unsecured.retain(|record| {
         record.port_security.is_none()
-            && ctx
-                .records
-                .link_names
-                .is_on_port_security_network(record, spec)
+            && ctx.records.link_names.is_on_port_security_network(record, spec)
     });
     // Without the `is_none` test, attachments that have no network would match a `changing` of
     // `None`.
@@ -287,12 +271,8 @@ pub(super) fn require_port_security_on_segment(
         return Ok(());
     }
 
-    let names = Vec::from_iter(
-        unsecured
-            .iter()
-            .map(|record| format!("`{}`", record.owner.target)),
-    )
-    .join(", ");
+    let names = Vec::from_iter(unsecured.iter().map(|record| format!("`{}`", record.owner.target)))
+        .join(", ");
     let message = format!("{names} would stay on `{bridge}` without port security");
     Err(Error::conflict(message)
         .with_hint("detach each, or attach it with --port-security --exact"))
@@ -340,12 +320,10 @@ pub(super) fn reject_non_bridge_link(
     }
 
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
-    Err(
-        Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).with_hint(format!(
-            "omit --bridge, and specify both when you attach: {}",
-            command!("netpipe attach TARGET", bridge, "auto --network", name)
-        )),
-    )
+    Err(Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).with_hint(format!(
+        "omit --bridge, and specify both when you attach: {}",
+        command!("netpipe attach TARGET", bridge, "auto --network", name)
+    )))
 }
 
 pub fn resolve_bridge_altname(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
@@ -382,10 +360,8 @@ pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
 pub fn list_unregistered(ctx: &Context) -> Result<BTreeSet<NetworkName>> {
     let registry = ctx.registry()?;
     let attachments = registry.read_all_hosts_records()?.attachments.records;
-    let mut names: BTreeSet<_> = attachments
-        .into_iter()
-        .filter_map(|record| record.network)
-        .collect();
+    let mut names: BTreeSet<_> =
+        attachments.into_iter().filter_map(|record| record.network).collect();
     for (name, _) in registry.readable_networks()? {
         names.remove(&name);
     }

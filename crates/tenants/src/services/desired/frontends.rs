@@ -84,23 +84,16 @@ impl BackendsByFrontend {
 
     /// Removes the frontends of the host ports that this host's backends share.
     pub fn remove_shared_port_frontends(&mut self) {
-        self.0
-            .retain(|frontend, _| !matches!(frontend, Frontend::Port(..)));
+        self.0.retain(|frontend, _| !matches!(frontend, Frontend::Port(..)));
     }
 
     pub fn distinct_backend_counts(&self) -> BTreeSet<u32> {
-        self.0
-            .values()
-            .map(|backends| backends.len() as u32)
-            .collect()
+        self.0.values().map(|backends| backends.len() as u32).collect()
     }
 
     /// Returns the routes that make the router answer ARP for the IPv4 service addresses.
     pub fn service_address_routes(&self) -> BTreeSet<NetnsConfigObject> {
-        self.0
-            .keys()
-            .filter_map(|frontend| frontend.proxy_arp_route())
-            .collect()
+        self.0.keys().filter_map(|frontend| frontend.proxy_arp_route()).collect()
     }
 
     /// Builds the frontends' set elements, and the balancer chains, which choose among a given
@@ -114,12 +107,7 @@ impl BackendsByFrontend {
     ) -> DesiredChainsAndElements {
         let mut ruleset = DesiredChainsAndElements::default();
         let mut counts = self.distinct_backend_counts();
-        counts.extend(
-            snapshot
-                .chains
-                .keys()
-                .filter_map(|name| backend_count_in_chain_name(name)),
-        );
+        counts.extend(snapshot.chains.keys().filter_map(|name| backend_count_in_chain_name(name)));
         for count in counts {
             let (chain, (_verdict_map, jump_element)) = build_balancer_chain(count);
             ruleset.chains.extend([chain]);
@@ -127,9 +115,7 @@ impl BackendsByFrontend {
         }
 
         for (frontend, backends) in &self.0 {
-            ruleset
-                .elements
-                .extend(build_frontend_elements(*frontend, backends));
+            ruleset.elements.extend(build_frontend_elements(*frontend, backends));
         }
         ruleset
     }
@@ -177,10 +163,9 @@ pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
     match (frontends.first(), frontends.len()) {
         (None, _) => format!("the nftables table `{TABLE_NAME}` has other rules"),
         (Some(frontend), 1) => format!("the backends of {frontend} differ"),
-        (Some(frontend), count) => format!(
-            "the backends of {frontend} and of {} more differ",
-            count - 1
-        ),
+        (Some(frontend), count) => {
+            format!("the backends of {frontend} and of {} more differ", count - 1)
+        }
     }
 }
 

@@ -57,11 +57,7 @@ pub(super) struct FrontendNftMaps {
 impl FrontendNftMaps {
     pub fn all_kinds_and_families() -> impl Iterator<Item = Self> {
         let for_both_families = |kind| IpFamily::ALL.map(|family| Self { family, kind });
-        let kinds = [
-            FrontendKind::Address,
-            FrontendKind::Port,
-            FrontendKind::FabricPort,
-        ];
+        let kinds = [FrontendKind::Address, FrontendKind::Port, FrontendKind::FabricPort];
         kinds.into_iter().flat_map(for_both_families)
     }
 
@@ -71,10 +67,7 @@ impl FrontendNftMaps {
 
     pub fn key_fields(self) -> Vec<SetKeyField> {
         if self.is_keyed_by_port() {
-            vec![
-                SetKeyField::Protocol,
-                SetKeyField::Port(PacketSide::Destination),
-            ]
+            vec![SetKeyField::Protocol, SetKeyField::Port(PacketSide::Destination)]
         } else {
             vec![SetKeyField::Address(self.family, PacketSide::Destination)]
         }
@@ -91,11 +84,7 @@ impl FrontendNftMaps {
         let stem = [self.kind.map_name_prefix(), stem].concat();
         let frontend = self.key_fields().into_iter().map(SetKeyField::key_type);
         let key = Vec::from_iter(frontend.chain(position));
-        NftSet::new(
-            NftSet::name_with_family_suffix(&stem, self.family),
-            &key,
-            value,
-        )
+        NftSet::new(NftSet::name_with_family_suffix(&stem, self.family), &key, value)
     }
 
     pub fn backend_count_map(self) -> NftSet {
@@ -105,22 +94,15 @@ impl FrontendNftMaps {
     /// Returns the map from a frontend and a position, counted from 0, to the backend's address.
     pub fn backend_address_map(self) -> NftSet {
         let address = NftDataType::Address(self.family);
-        let value: &[NftDataType] = if self.is_keyed_by_port() {
-            &[address, NftDataType::Port]
-        } else {
-            &[address]
-        };
+        let value: &[NftDataType] =
+            if self.is_keyed_by_port() { &[address, NftDataType::Port] } else { &[address] };
         self.build_map_definition("backends", Some(NftDataType::Random), value)
     }
 
     /// Returns the map from a frontend and a position to the backend's [`BackendOwnerHash`]. No
     /// rule reads this map.
     pub fn backend_owner_map(self) -> NftSet {
-        self.build_map_definition(
-            "holders",
-            Some(NftDataType::Number),
-            &[NftDataType::Number; 2],
-        )
+        self.build_map_definition("holders", Some(NftDataType::Number), &[NftDataType::Number; 2])
     }
 }
 
@@ -154,10 +136,7 @@ impl Frontend {
     pub fn backend_slot_keys(self, position: u32) -> [(NftSet, Vec<NftValue>); 2] {
         let key = [self.map_key(), vec![NftValue::Number(position)]].concat();
         let maps = self.nft_maps();
-        [
-            (maps.backend_address_map(), key.clone()),
-            (maps.backend_owner_map(), key),
-        ]
+        [(maps.backend_address_map(), key.clone()), (maps.backend_owner_map(), key)]
     }
 
     /// Parses the frontend to which a set element belongs, and the backend position if the key has
@@ -167,16 +146,9 @@ impl Frontend {
             [NftValue::Address(ip), rest @ ..] => (Self::Address(*ip), rest),
             [NftValue::Protocol(number), NftValue::Port(port), rest @ ..] => {
                 // A port's key does not show its IP family, but the map's name ends in 4 or 6.
-                let family = if element.set.ends_with('4') {
-                    IpFamily::V4
-                } else {
-                    IpFamily::V6
-                };
+                let family = if element.set.ends_with('4') { IpFamily::V4 } else { IpFamily::V6 };
                 let transport = L4Protocol::from_number(*number)?;
-                if element
-                    .set
-                    .starts_with(FrontendKind::FabricPort.map_name_prefix())
-                {
+                if element.set.starts_with(FrontendKind::FabricPort.map_name_prefix()) {
                     (Self::FabricPort(family, transport, *port), rest)
                 } else {
                     (Self::Port(family, transport, *port), rest)
@@ -232,10 +204,7 @@ pub(super) fn backend_address_in_element(element: &SetElement) -> Option<SocketA
 /// Returns the hairpin set, which detects a local backend's connection being balanced back to that
 /// same backend, and the key of `ip` in that set.
 pub fn hairpin_set_and_key(ip: IpAddr) -> (NftSet, Vec<NftValue>) {
-    (
-        hairpin_set(IpFamily::from_ip(ip)),
-        vec![NftValue::Address(ip); 2],
-    )
+    (hairpin_set(IpFamily::from_ip(ip)), vec![NftValue::Address(ip); 2])
 }
 
 pub(super) fn hairpin_set(family: IpFamily) -> NftSet {
@@ -266,17 +235,11 @@ impl BackendOwnerHash {
     /// renamed.
     pub fn for_local_attachment(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref();
-        Self {
-            host: THIS_HOST,
-            attachment: nonzero_hash(port.map_or("", |port| port.as_str())),
-        }
+        Self { host: THIS_HOST, attachment: nonzero_hash(port.map_or("", |port| port.as_str())) }
     }
 
     pub fn for_remote_attachment(owner: &AttachmentId) -> Self {
-        Self {
-            host: nonzero_hash(&owner.host),
-            attachment: nonzero_hash(&owner.to_string()),
-        }
+        Self { host: nonzero_hash(&owner.host), attachment: nonzero_hash(&owner.to_string()) }
     }
 
     pub fn is_local(self) -> bool {

@@ -16,10 +16,7 @@ impl MeshBackend {
     /// translated.
     pub fn dnat_targets(&self) -> Vec<(Frontend, SocketAddr)> {
         let target = |service: &IpAddr| {
-            let ip = self
-                .addresses
-                .iter()
-                .find(|ip| ip.is_ipv6() == service.is_ipv6())?;
+            let ip = self.addresses.iter().find(|ip| ip.is_ipv6() == service.is_ipv6())?;
             Some((Frontend::Address(*service), SocketAddr::new(*ip, 0)))
         };
 
@@ -63,13 +60,8 @@ impl MeshServices {
         });
         frontends.remove_shared_port_frontends();
 
-        let addresses = self
-            .addresses
-            .get(tenant)
-            .into_iter()
-            .flatten()
-            .copied()
-            .map(Frontend::Address);
+        let addresses =
+            self.addresses.get(tenant).into_iter().flatten().copied().map(Frontend::Address);
         let ports = self
             .ports
             .iter()

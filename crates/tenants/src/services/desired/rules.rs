@@ -32,16 +32,9 @@ const BALANCER_CHAIN_PREFIX: &str = "one_of_";
 
 pub fn build_nft_maps_and_empty_chains(store: StoreId) -> NftTable {
     let maps = FrontendNftMaps::all_kinds_and_families().flat_map(|maps| {
-        [
-            maps.backend_count_map(),
-            maps.backend_address_map(),
-            maps.backend_owner_map(),
-        ]
+        [maps.backend_count_map(), maps.backend_address_map(), maps.backend_owner_map()]
     });
-    let others = IpFamily::ALL
-        .map(hairpin_set)
-        .into_iter()
-        .chain([backend_count_verdict_map()]);
+    let others = IpFamily::ALL.map(hairpin_set).into_iter().chain([backend_count_verdict_map()]);
 
     let base = |name, hook, priority| NftChain {
         is_nat: true,
@@ -62,11 +55,7 @@ pub fn nft_maps_for_replica_host_ports() -> impl Iterator<Item = NftSet> {
     let port_maps =
         FrontendNftMaps::all_kinds_and_families().filter(|maps| maps.kind == FrontendKind::Port);
     port_maps.flat_map(|maps| {
-        [
-            maps.backend_count_map(),
-            maps.backend_address_map(),
-            maps.backend_owner_map(),
-        ]
+        [maps.backend_count_map(), maps.backend_address_map(), maps.backend_owner_map()]
     })
 }
 
@@ -107,19 +96,10 @@ fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<I
 
 pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
     let chains = [
-        (
-            BACKEND_SELECTION_CHAIN.into(),
-            build_backend_selection_rules(),
-        ),
-        (
-            HAIRPIN_SNAT_CHAIN.into(),
-            IpFamily::ALL.map(build_hairpin_snat_rule).into(),
-        ),
+        (BACKEND_SELECTION_CHAIN.into(), build_backend_selection_rules()),
+        (HAIRPIN_SNAT_CHAIN.into(), IpFamily::ALL.map(build_hairpin_snat_rule).into()),
     ];
-    DesiredChainsAndElements {
-        chains: chains.into(),
-        ..DesiredChainsAndElements::default()
-    }
+    DesiredChainsAndElements { chains: chains.into(), ..DesiredChainsAndElements::default() }
 }
 
 fn build_backend_selection_rules() -> Vec<NftRule> {
@@ -139,18 +119,9 @@ fn build_balancer_jump_rule(maps: FrontendNftMaps) -> NftRule {
     if maps.is_keyed_by_port() {
         terms.push(NftExpr::IsFamily(maps.family));
     }
-    terms.push(NftExpr::MarkMap(
-        maps.backend_count_map().name,
-        maps.key_fields(),
-    ));
-    terms.push(NftExpr::VerdictMap(
-        backend_count_verdict_map().name,
-        vec![SetKeyField::Mark],
-    ));
-    NftRule {
-        description: "the number of backends",
-        terms,
-    }
+    terms.push(NftExpr::MarkMap(maps.backend_count_map().name, maps.key_fields()));
+    terms.push(NftExpr::VerdictMap(backend_count_verdict_map().name, vec![SetKeyField::Mark]));
+    NftRule { description: "the number of backends", terms }
 }
 
 /// Builds the rule for a backend that connects to its own service and is itself picked (a hairpin).

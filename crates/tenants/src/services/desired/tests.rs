@@ -67,10 +67,7 @@ fn the_elements_tell_the_fronts() {
         let elements = sample_frontends(hosts)
             .build_chains_and_elements(&NftTableSnapshot::default())
             .elements;
-        assert_eq!(
-            BackendsByFrontend::from_set_elements(&elements),
-            sample_frontends(hosts)
-        );
+        assert_eq!(BackendsByFrontend::from_set_elements(&elements), sample_frontends(hosts));
     }
 }
 
@@ -78,16 +75,11 @@ fn the_elements_tell_the_fronts() {
 fn only_the_flows_of_a_backend_that_has_left_are_stale() {
     // Backends 2 and 3 each move up by one position, but their flows must stay.
     let stale = stale_flows_after_change(&[1, 2, 3], &[2, 3]);
-    for (destination, port) in [
-        (sample_socket_address(254, 80), 80),
-        (sample_socket_address(99, 53), 5353),
-    ] {
+    for (destination, port) in
+        [(sample_socket_address(254, 80), 80), (sample_socket_address(99, 53), 5353)]
+    {
         let is_stale = [1, 2, 3].map(|last| {
-            stale.contains_flow(
-                L4Protocol::Udp,
-                destination,
-                sample_socket_address(last, port),
-            )
+            stale.contains_flow(L4Protocol::Udp, destination, sample_socket_address(last, port))
         });
         assert_eq!(is_stale, [true, false, false]);
     }
@@ -111,19 +103,12 @@ fn untranslated_flows_are_stale_when_the_first_backend_comes() {
         sample_socket_address(254, 80),
         sample_socket_address(254, 80)
     ));
-    assert!(
-        stale_flows_after_change(&[2], &[1, 2])
-            .affected_ip_families()
-            .is_empty()
-    );
+    assert!(stale_flows_after_change(&[2], &[1, 2]).affected_ip_families().is_empty());
 }
 
 #[test]
 fn without_the_store_only_drained_and_unreachable_hosts_lose_their_backends() {
-    let services = MeshServices {
-        drained: ["h1".to_owned()].into(),
-        ..MeshServices::default()
-    };
+    let services = MeshServices { drained: ["h1".to_owned()].into(), ..MeshServices::default() };
     let tenant = "acme".parse().unwrap();
     let unreachable = BTreeSet::from(["h2".to_owned()]);
 

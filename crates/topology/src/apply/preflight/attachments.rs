@@ -72,10 +72,8 @@ fn list_requested_attachments<'s>(
     // Pair each request with its existing record, in the same way as the planner will.
     for (target, items) in group_by_target(host_records.topology) {
         let records = records_of_target(host_records, target);
-        let requests: Vec<_> = items
-            .iter()
-            .map(|item| file_item_to_attach_request(host_records, item))
-            .collect();
+        let requests: Vec<_> =
+            items.iter().map(|item| file_item_to_attach_request(host_records, item)).collect();
         let record_indexes = match_requests_to_records(host_records, &requests, records);
 
         for (position, request) in requests.into_iter().enumerate() {
@@ -112,10 +110,7 @@ fn records_of_target<'s>(
         Ok(resolved_target) => resolved_target.target,
         Err(_) => target,
     };
-    host_records
-        .attachments
-        .get(&canonical_target)
-        .map_or_default(Vec::as_slice)
+    host_records.attachments.get(&canonical_target).map_or_default(Vec::as_slice)
 }
 
 impl<'s> RequestedAttachment<'s> {
@@ -133,18 +128,10 @@ impl<'s> RequestedAttachment<'s> {
             request.config.services = decision::choose_services(&request, record, mode);
         }
 
-        let network = request
-            .network
-            .as_ref()
-            .and_then(|name| find_network(networks, name));
+        let network = request.network.as_ref().and_then(|name| find_network(networks, name));
         let tenant = network.and_then(|(_, spec)| spec.tenant.clone());
         let service = publish::choose_service_owning_ports(&request, tenant, None);
-        Self {
-            item,
-            request,
-            record,
-            service,
-        }
+        Self { item, request, record, service }
     }
 }
 
@@ -207,21 +194,12 @@ fn list_remaining_port_owners(
 
 fn collect_bridge_tunnel_and_nat_ips(topology: &Topology) -> BTreeSet<IpAddr> {
     let bridge_addresses = topology.bridges.iter().flat_map(|item| &item.addresses);
-    let tunnel_addresses = topology
-        .tunnels
-        .iter()
-        .flat_map(|item| &item.spec.addresses);
-    let link_addresses = bridge_addresses
-        .copied()
-        .chain(tunnel_addresses.map(|address| address.ip));
+    let tunnel_addresses = topology.tunnels.iter().flat_map(|item| &item.spec.addresses);
+    let link_addresses =
+        bridge_addresses.copied().chain(tunnel_addresses.map(|address| address.ip));
     let specs = topology.networks.iter().map(|item| &item.request.spec);
-    let gateways = specs
-        .filter(|spec| spec.nat)
-        .flat_map(|spec| &spec.gateways);
-    link_addresses
-        .map(|address| address.ip())
-        .chain(gateways.copied())
-        .collect()
+    let gateways = specs.filter(|spec| spec.nat).flat_map(|spec| &spec.gateways);
+    link_addresses.map(|address| address.ip()).chain(gateways.copied()).collect()
 }
 
 /// Checks the request's options, access lists and services against its network. `networks` are the

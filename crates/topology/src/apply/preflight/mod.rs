@@ -104,11 +104,7 @@ fn resolve_with_literal_peers(
     }
 
     ctx.interrupt.fail_if_interrupted()?;
-    Ok(if problems.is_empty() {
-        Ok(resolved)
-    } else {
-        Err(problems)
-    })
+    Ok(if problems.is_empty() { Ok(resolved) } else { Err(problems) })
 }
 
 /// Resolves a topology that comes from no file, and reports only its first problem.
@@ -150,9 +146,7 @@ fn complete_networks_and_check(
     let mut problems = FileProblems::default();
     let host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     for (name, record) in &host_records.networks {
-        resolved
-            .known_networks
-            .insert(name.clone(), record.spec.clone());
+        resolved.known_networks.insert(name.clone(), record.spec.clone());
     }
     let to_prune = prune::select_objects_to_prune(&host_records)?;
     topology.networks =
@@ -185,11 +179,7 @@ fn check_tunnels_close_no_loop(
             continue;
         };
         let result = recorded_loops::check_tunnel_beside_networks(ctx, record, &networks);
-        problems.ok_or_add(
-            item.position,
-            &format!("tunnels.{}", item.spec.name),
-            result,
-        );
+        problems.ok_or_add(item.position, &format!("tunnels.{}", item.spec.name), result);
     }
 }
 
@@ -224,16 +214,14 @@ fn needs_preflight_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
 /// owns, and they are recognised by its name.
 fn require_name_for_prune(topology: &Topology, options: &ApplyOptions) -> Result<()> {
     if options.prune == PruneMode::Own && topology.name.is_none() {
-        return Err(
-            Error::usage("--prune requires the topology's name, and the file has none")
-                .with_hint(
-                    "add one, such as `name: shop`, before you apply the file for the first time",
-                )
-                .with_hint(
-                    "--prune=all removes everything that is not in the file, including objects \
+        return Err(Error::usage("--prune requires the topology's name, and the file has none")
+            .with_hint(
+                "add one, such as `name: shop`, before you apply the file for the first time",
+            )
+            .with_hint(
+                "--prune=all removes everything that is not in the file, including objects \
                      that other commands created",
-                ),
-        );
+            ));
     }
     Ok(())
 }

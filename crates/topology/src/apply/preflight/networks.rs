@@ -52,12 +52,8 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     // pruned early, and the file's new ones.
     let mut known_networks = host_records.networks.clone();
     known_networks.retain(|(name, _)| !to_prune.is_network_removed_early(name));
-    known_networks.extend(
-        items
-            .iter()
-            .filter(|item| is_new(item))
-            .map(placeholder_record_for_network),
-    );
+    known_networks
+        .extend(items.iter().filter(|item| is_new(item)).map(placeholder_record_for_network));
 
     for item in &mut items {
         // Drop the network's own placeholder, so that the network does not conflict with itself.
@@ -71,10 +67,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
             problems.ok_or_add(item.position, &format!("networks.{}", item.name), result)
         {
             known_networks.retain(|(name, _)| *name != item.name);
-            known_networks.push(spec_to_named_network_record(
-                item.name.clone(),
-                spec.clone(),
-            ));
+            known_networks.push(spec_to_named_network_record(item.name.clone(), spec.clone()));
             item.request = NetworkRequest {
                 is_partial: item.request.is_partial,
                 removed_guards: std::mem::take(&mut item.request.removed_guards),
@@ -128,15 +121,10 @@ fn collect_exits_of_file(
         };
         let first_exit = exits.entry(tenant.clone()).or_insert_with(|| exit.clone());
         if first_exit != exit {
-            let error = Error::usage(format!(
-                "another network gives this tenant the exit `{first_exit}`"
-            ))
-            .with_hint("an exit applies to the whole tenant, so specify it once");
-            problems.add(
-                item.position,
-                &format!("networks.{}.exit", item.name),
-                error,
-            );
+            let error =
+                Error::usage(format!("another network gives this tenant the exit `{first_exit}`"))
+                    .with_hint("an exit applies to the whole tenant, so specify it once");
+            problems.add(item.position, &format!("networks.{}.exit", item.name), error);
         }
     }
     exits
@@ -147,17 +135,11 @@ fn collect_exits_of_file(
 fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) -> bool {
     let is_exit = |link: &HostLinkUse<'_>| {
         exit.link() == Some(link.name)
-            || link
-                .addresses
-                .iter()
-                .any(|address| exit.addresses().contains(&address.ip()))
+            || link.addresses.iter().any(|address| exit.addresses().contains(&address.ip()))
     };
     // The first test finds a tunnel that is a bridge port. `list_bridge_and_tunnel_uses` lists such
     // a tunnel under its bridge's name.
-    topology
-        .tunnels
-        .iter()
-        .any(|tunnel| exit.link() == Some(&tunnel.spec.name))
+    topology.tunnels.iter().any(|tunnel| exit.link() == Some(&tunnel.spec.name))
         || list_bridge_and_tunnel_uses(topology).iter().any(is_exit)
 }
 
@@ -226,12 +208,7 @@ fn list_bridge_and_tunnel_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
     let tunnels = topology.tunnels.iter().map(|item| HostLinkUse {
         name: item.spec.bridge.as_ref().unwrap_or(&item.spec.name),
         vlan: item.spec.vlan,
-        addresses: item
-            .spec
-            .addresses
-            .iter()
-            .map(|address| address.ip)
-            .collect(),
+        addresses: item.spec.addresses.iter().map(|address| address.ip).collect(),
     });
     bridges.chain(tunnels).collect()
 }
@@ -244,11 +221,7 @@ fn list_attachment_vlan_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
         .collect();
     link_vlans
         .into_iter()
-        .map(|(name, vlan)| HostLinkUse {
-            name,
-            vlan,
-            addresses: Vec::new(),
-        })
+        .map(|(name, vlan)| HostLinkUse { name, vlan, addresses: Vec::new() })
         .collect()
 }
 
@@ -266,10 +239,7 @@ fn placeholder_networks_for_links(
             link_use.vlan = None;
         }
     }
-    link_uses
-        .into_iter()
-        .map(HostLinkUse::into_placeholder_network)
-        .collect()
+    link_uses.into_iter().map(HostLinkUse::into_placeholder_network).collect()
 }
 
 /// Completes one network's spec, given the other `networks`, and runs the checks that are possible
@@ -299,11 +269,7 @@ fn complete_spec(
 
     // A bridge that the file declares is the user's, although it may not exist yet.
     let spec = &mut request.spec;
-    let mut declared_bridges = host_records
-        .topology
-        .bridges
-        .iter()
-        .map(|bridge| &bridge.name);
+    let mut declared_bridges = host_records.topology.bridges.iter().map(|bridge| &bridge.name);
     if spec.tenant.is_some()
         && host_records.find_network(&item.name).is_none()
         && let Some(bridge) = declared_bridges.find(|name| spec.bridge.as_ref() == Some(name))
@@ -352,9 +318,7 @@ fn check_spec(
 
     let Some(record) = host_records.find_network(name) else {
         if item.request.is_partial {
-            return Err(Error::failed(format!(
-                "another process has removed network `{name}`"
-            )));
+            return Err(Error::failed(format!("another process has removed network `{name}`")));
         }
         if can_check_in_full {
             network::validate_new_network(ctx, name, spec)?;
@@ -391,11 +355,7 @@ fn check_members_can_follow_edit(
     let ctx = host_records.ctx;
     let mut leaving_members =
         list_members_given_new_link_or_route(host_records, &record.spec, desired);
-    let owners = host_records
-        .attachments
-        .values()
-        .flatten()
-        .map(|attachment| &attachment.owner);
+    let owners = host_records.attachments.values().flatten().map(|attachment| &attachment.owner);
     leaving_members.extend(owners.filter(|owner| to_prune.will_detach(owner)).cloned());
     let released =
         network_update::validate_network_change(ctx, name, record, desired, &leaving_members)?;
@@ -409,8 +369,7 @@ fn check_members_can_follow_edit(
     // Check the addresses in use only if none of them may still be freed. Moving or pruning
     // attachments frees addresses, and a managed network can reclaim them from stopped containers.
     if leaving_members.is_empty() && !record.spec.is_managed() {
-        ctx.registry()?
-            .require_addresses_in_subnets(name, desired, &released)?;
+        ctx.registry()?.require_addresses_in_subnets(name, desired, &released)?;
         network_update::reclaim_and_check_new_gateway_ips(ctx, name, &record.spec, desired)?;
     }
     Ok(())

@@ -65,26 +65,17 @@ fn twins(texts: [String; 2]) -> DualStackIps {
 }
 
 pub fn network_subnets(network: usize) -> [String; 2] {
-    [
-        format!("10.7.{network}.0/24"),
-        format!("fd00:7:{network}:7::/64"),
-    ]
+    [format!("10.7.{network}.0/24"), format!("fd00:7:{network}:7::/64")]
 }
 
 pub fn addresses_in_network(network: usize, last: usize) -> DualStackIps {
-    twins([
-        format!("10.7.{network}.{last}"),
-        format!("fd00:7:{network}:7::{last}"),
-    ])
+    twins([format!("10.7.{network}.{last}"), format!("fd00:7:{network}:7::{last}")])
 }
 
 /// The addresses that the router between the hosts has besides those in the hosts' subnets: public and private ones.
 pub fn external_addresses() -> [DualStackIps; 2] {
-    [
-        ["203.0.113.7", "2001:db8:ff::7"],
-        ["192.168.77.7", "fd77::7"],
-    ]
-    .map(|texts| twins(texts.map(String::from)))
+    [["203.0.113.7", "2001:db8:ff::7"], ["192.168.77.7", "fd77::7"]]
+        .map(|texts| twins(texts.map(String::from)))
 }
 
 impl MatrixContainer {
@@ -188,10 +179,7 @@ impl Dealer {
         let mut entries = Vec::from_iter((0..length).map(|_| self.entry(direction)));
         // After an entry with ports, one without is ambiguous.
         entries.sort_by_key(|entry| !entry.ports.is_empty());
-        ModelAccessList {
-            entries,
-            watch: self.random.u8(..12) == 0,
-        }
+        ModelAccessList { entries, watch: self.random.u8(..12) == 0 }
     }
 
     /// An entry of `out` has one destination and at most one range.
@@ -219,11 +207,7 @@ impl ModelAccessList {
     fn text(&self, entry: fn(&ModelListEntry) -> String) -> String {
         let mut parts = Vec::from_iter(self.entries.iter().map(entry));
         parts.extend(self.watch.then(|| "watch".into()));
-        if parts.is_empty() {
-            "none".into()
-        } else {
-            parts.join(", ")
-        }
+        if parts.is_empty() { "none".into() } else { parts.join(", ") }
     }
 }
 

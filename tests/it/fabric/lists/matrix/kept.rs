@@ -158,13 +158,8 @@ enum Change {
     ListWithoutAgent,
 }
 
-const CHANGES: [Change; 5] = [
-    Change::List,
-    Change::NetworksLists,
-    Change::Names,
-    Change::Address,
-    Change::ListWithoutAgent,
-];
+const CHANGES: [Change; 5] =
+    [Change::List, Change::NetworksLists, Change::Names, Change::Address, Change::ListWithoutAgent];
 
 /// Makes each kind of change so many times, in random order.
 pub fn run_open_connection_matrix(site: &dyn MatrixFabric, containers: usize, times: usize) {
@@ -237,11 +232,7 @@ impl Trial<'_> {
                 format!("{} --mac U:{seed}", guest.format_attach_command())
             }
             Change::Address => {
-                format!(
-                    "netpipe detach netns:{}; {}",
-                    guest.name,
-                    guest.format_attach_command()
-                )
+                format!("netpipe detach netns:{}; {}", guest.name, guest.format_attach_command())
             }
             _ => {
                 let (name, network) = (&guest.name, NETWORKS[guest.network]);

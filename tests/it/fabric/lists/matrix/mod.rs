@@ -103,10 +103,7 @@ pub fn run_access_matrix(site: &dyn MatrixFabric, containers: usize) {
     site.start_agent(restarted);
     trial.agrees("without the store");
     let guests = trial.tenant.guests.iter();
-    site.reboot(
-        rebooted,
-        &Vec::from_iter(guests.filter(|it| it.host == rebooted)),
-    );
+    site.reboot(rebooted, &Vec::from_iter(guests.filter(|it| it.host == rebooted)));
     trial.read_addresses();
     trial.agrees("after a reboot without the store");
 
@@ -177,18 +174,8 @@ impl<'s> Trial<'s> {
         self.add_networks(0);
         for guest in &self.tenant.guests {
             let lists = guest.lists.format_options(|key| format!("{key}="));
-            let MatrixContainer {
-                name,
-                aliases,
-                host,
-                network,
-                ..
-            } = guest;
-            eprintln!(
-                "h{}: {name} {aliases:?} in {}{lists}",
-                host + 1,
-                NETWORKS[*network]
-            );
+            let MatrixContainer { name, aliases, host, network, .. } = guest;
+            eprintln!("h{}: {name} {aliases:?} in {}{lists}", host + 1, NETWORKS[*network]);
             self.site.start(guest);
         }
         self.read_addresses();
@@ -206,10 +193,8 @@ impl<'s> Trial<'s> {
             DualStackIps::try_from(Vec::from_iter(all))
         };
         for guest in &mut self.tenant.guests {
-            let (place, what) = (
-                self.site.container(guest),
-                format!("the addresses of {}", guest.name),
-            );
+            let (place, what) =
+                (self.site.container(guest), format!("the addresses of {}", guest.name));
             guest.ips = until_within(PATIENCE, &what, || place.run(read));
         }
     }
@@ -219,19 +204,11 @@ impl<'s> Trial<'s> {
     fn stops_the_denied(&self, when: &str, awaited: &BTreeSet<usize>) -> Vec<MatrixConnection> {
         let (places, tenant) = (self.places(), &self.tenant);
         let all = list_all_connections(tenant);
-        let outcome = probe_connections(
-            &places,
-            tenant.router_addresses().as_flattened(),
-            &all,
-            awaited,
-        );
+        let outcome =
+            probe_connections(&places, tenant.router_addresses().as_flattened(), &all, awaited);
         let mut leaks = Vec::from_iter(outcome.heard.keys().map(|nth| all[*nth]));
         leaks.retain(|it| !is_allowed(tenant, it));
-        assert!(
-            leaks.is_empty(),
-            "{}",
-            self.report(when, "denied connections pass", &leaks)
-        );
+        assert!(leaks.is_empty(), "{}", self.report(when, "denied connections pass", &leaks));
         let has_passed = |nth| {
             outcome.answered.contains(nth) && outcome.heard.get(nth) == Some(&all[*nth].server)
         };
@@ -248,10 +225,8 @@ impl<'s> Trial<'s> {
         let end = Instant::now() + PATIENCE;
         loop {
             let missing = self.stops_the_denied(when, &allowed);
-            let (time, passed) = (
-                self.began.elapsed().as_secs_f32(),
-                allowed.len() - missing.len(),
-            );
+            let (time, passed) =
+                (self.began.elapsed().as_secs_f32(), allowed.len() - missing.len());
             eprintln!(
                 "{time:6.1} {when}: {passed} pass, of {} allowed and {} in all",
                 allowed.len(),
@@ -284,10 +259,7 @@ impl<'s> Trial<'s> {
             )
         });
         let (seed, count) = (self.seed, wrong.len());
-        format!(
-            "NETPIPE_TEST_SEED={seed}: {when}, {count} {what}:{}",
-            String::from_iter(lines)
-        )
+        format!("NETPIPE_TEST_SEED={seed}: {when}, {count} {what}:{}", String::from_iter(lines))
     }
 }
 
@@ -302,17 +274,14 @@ fn idle_words(seed: u64, containers: usize) -> Vec<String> {
         let (direction, piece) = word.split_once(' ').unwrap();
         let mut without = tenant.clone();
         let own = without.guests.iter_mut().map(|guest| &mut guest.lists);
-        let lists = own
-            .chain(&mut without.defaults)
-            .filter_map(|it| match direction {
-                "in" => it.inbound.as_mut(),
-                _ => it.outbound.as_mut(),
-            });
+        let lists = own.chain(&mut without.defaults).filter_map(|it| match direction {
+            "in" => it.inbound.as_mut(),
+            _ => it.outbound.as_mut(),
+        });
         for entry in lists.flat_map(|list| &mut list.entries) {
             entry.peers.retain(|peer| !peer.contains(piece));
         }
-        all.iter()
-            .any(|it| is_allowed(&tenant, it) != is_allowed(&without, it))
+        all.iter().any(|it| is_allowed(&tenant, it) != is_allowed(&without, it))
     };
     let words = "in lan,in internet,in host,in net:,in -,in team,in .,in ::,out lan,out internet,out .,out ::";
     let idle = words.split(',').filter(|word| !decides(word));
@@ -323,10 +292,5 @@ fn idle_words(seed: u64, containers: usize) -> Vec<String> {
 pub fn assert_seed_has_each_kind_of_peer(containers: &[usize]) {
     let idle = |seed| Vec::from_iter(containers.iter().flat_map(|it| idle_words(seed, *it)));
     let better = || (1..2000).find(|seed| idle(*seed).is_empty());
-    assert!(
-        idle(SEED).is_empty(),
-        "{:?} decide nothing; take the seed {:?}",
-        idle(SEED),
-        better()
-    );
+    assert!(idle(SEED).is_empty(), "{:?} decide nothing; take the seed {:?}", idle(SEED), better());
 }

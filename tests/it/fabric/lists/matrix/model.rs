@@ -55,10 +55,7 @@ fn client(tenant: &MatrixTenant, it: &MatrixConnection, host: usize) -> Peer {
     match (it.client, guest(tenant, it.client)) {
         (_, Some(from)) if PORTS.contains(&it.to.1) => {
             let (aliases, network) = (from.aliases.join(" "), NETWORKS[from.network]);
-            (
-                words(&format!("{} {aliases} net:{network}", from.name)),
-                Some(it.from),
-            )
+            (words(&format!("{} {aliases} net:{network}", from.name)), Some(it.from))
         }
         (_, Some(from)) if from.host == host => (words("internet"), None),
         (_, Some(from)) => outside_client(tenant.hosts[from.host][usize::from(it.from.is_ipv6())]),
@@ -127,13 +124,7 @@ pub fn list_all_connections(tenant: &MatrixTenant) -> Vec<MatrixConnection> {
     let mut all = Vec::new();
     for (family, is_udp) in [(0, false), (0, true), (1, false), (1, true)] {
         let mut add = |(client, from), server, to| {
-            all.push(MatrixConnection {
-                client,
-                from,
-                server,
-                to,
-                is_udp,
-            });
+            all.push(MatrixConnection { client, from, server, to, is_udp });
         };
         let outside = Vec::from_iter(tenant.router_addresses().iter().map(|ips| ips[family]));
         for (nth, guest) in tenant.guests.iter().enumerate() {

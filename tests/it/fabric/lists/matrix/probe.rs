@@ -89,18 +89,11 @@ pub fn dial(connection: &MatrixConnection) -> TcpStream {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
     };
-    let kind = if connection.is_udp {
-        SockType::Datagram
-    } else {
-        SockType::Stream
-    };
+    let kind = if connection.is_udp { SockType::Datagram } else { SockType::Stream };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(family, kind, flags, None).unwrap();
     // A closed socket that lingers would keep the namespace of a machine that reboots.
-    let reset = libc::linger {
-        l_onoff: 1,
-        l_linger: 0,
-    };
+    let reset = libc::linger { l_onoff: 1, l_linger: 0 };
     setsockopt(&socket, sockopt::Linger, &reset).unwrap();
     if connection.client == MatrixNetns::Outside {
         let own = SockaddrStorage::from(SocketAddr::new(connection.from, 0));
@@ -133,10 +126,7 @@ pub fn probe_connections(
     }
     let mut clients = Vec::new();
     for (place, namespace) in places {
-        let own = connections
-            .iter()
-            .enumerate()
-            .filter(|it| it.1.client == *place);
+        let own = connections.iter().enumerate().filter(|it| it.1.client == *place);
         namespace.run(|| clients.extend(own.map(|(nth, it)| (nth, dial(it), false))));
     }
     let (mut outcome, mut end, mut sweep) = (MatrixProbeOutcome::default(), MOST_SWEEPS, 0);
