@@ -332,7 +332,7 @@ fn default_routes_to_replace(
         let dev = netns_state.link_name(other_route.link).and_then(|name| name.parse().ok());
         match dev {
             Some(dev) if !other_route.multipath => {
-                replaced.push(RouteWithIfName { dev, route: other_route.clone() })
+                replaced.push(RouteWithIfName { dev, route: other_route.clone() });
             }
             _ => return Err(unrestorable_default_route_error(other_route)),
         }

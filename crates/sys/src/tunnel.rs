@@ -154,7 +154,7 @@ pub fn set_remote_ip(
     // VXLAN and Geneve keep the settings that a message omits, so they get just the new address.
     match encap.kind {
         TunnelKind::Vxlan => {
-            put_ip_attribute(&mut data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote)
+            put_ip_attribute(&mut data, ifla_vxlan::GROUP, ifla_vxlan::GROUP6, encap.remote);
         }
         TunnelKind::Geneve => {
             put_ip_attribute(&mut data, ifla_geneve::REMOTE, ifla_geneve::REMOTE6, encap.remote);

@@ -43,7 +43,7 @@ fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<Exam
     for line in lines.filter(|_| is_console) {
         match line.strip_prefix("$ ") {
             Some(command) => {
-                all.push(ExampleCommand { command: command.to_owned(), output: Vec::new() })
+                all.push(ExampleCommand { command: command.to_owned(), output: Vec::new() });
             }
             None => {
                 let shown = all.last_mut().expect("a block that starts with output");

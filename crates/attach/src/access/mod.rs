@@ -100,7 +100,7 @@ pub fn save_compose_identity(
         }) {
             Ok(after) => *record = after,
             Err(error) => {
-                ctx.warn(format!("cannot record the Compose project of {}: {error}", record.owner))
+                ctx.warn(format!("cannot record the Compose project of {}: {error}", record.owner));
             }
         }
     }

@@ -209,7 +209,7 @@ pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step
     for step in steps {
         match step {
             Step::AddAddress { side: NetnsSide::Target, dev, ip } => {
-                simulate_add_address(netns_state, dev, *ip)
+                simulate_add_address(netns_state, dev, *ip);
             }
             Step::AddRoute(route) => netns_state.add_planned_route(&route.route, &route.dev),
             Step::Policy(PolicyRoutingStep::AddRoute { dev, route }) => {

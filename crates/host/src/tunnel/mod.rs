@@ -422,7 +422,7 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
     for record in ctx.registry()?.tunnel_record_results()? {
         match record {
             Ok(record) => {
-                entries.push(take_links_of_record(record, &mut kernel_tunnels, &mut ports))
+                entries.push(take_links_of_record(record, &mut kernel_tunnels, &mut ports));
             }
             Err((_, error)) => ctx.warn(error.to_string()),
         }

@@ -437,7 +437,7 @@ pub fn sync_changed_networks(ctx: &Context, names: &[NetworkName]) {
             match sync_mirrored_network(ctx, socket, name) {
                 Ok(None) => {}
                 Ok(Some(NameConflict { report, .. })) => {
-                    ctx.warn(format!("{}; {}", report.detail, report.hint.unwrap_or_default()))
+                    ctx.warn(format!("{}; {}", report.detail, report.hint.unwrap_or_default()));
                 }
                 Err(error) => {
                     ctx.warn(format!("{error}; the agent tries again"));

@@ -332,7 +332,7 @@ impl NetworkParts {
         let name = names::vlan_link_ifname(network);
         match router_bridge {
             Some(router_bridge) => {
-                self.inside.extend(port_master_and_up_objects(&name, router_bridge))
+                self.inside.extend(port_master_and_up_objects(&name, router_bridge));
             }
             None => self
                 .inside

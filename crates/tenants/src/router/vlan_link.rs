@@ -222,7 +222,7 @@ fn plan_fitting_veth_pair(
     match port {
         Some(port) if port.mtu == mtus.port && inside_mtu == Some(mtus.link) => return Ok(plan),
         Some(port) => {
-            plan.steps.push(Step::new_set_mtu(NetnsSide::Host, &pair.outside, mtus.port, port.mtu))
+            plan.steps.push(Step::new_set_mtu(NetnsSide::Host, &pair.outside, mtus.port, port.mtu));
         }
         None => {
             plan = veth_pair::plan_veth_pair(host, router, router_state, pair, mtus.port)?;

@@ -166,7 +166,7 @@ impl HostNetwork {
                 self.change(name, |bridge| bridge.vlans = Some(default_vlans()));
             }
             Step::SetUp { side: NetnsSide::Host, name } => {
-                self.change(name, |link| link.is_up = true)
+                self.change(name, |link| link.is_up = true);
             }
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::DelLink { side: NetnsSide::Host, name, .. } => self.delete_interface(name),
@@ -215,7 +215,7 @@ impl HostNetwork {
                 self.change_forwarding(bridge, |forwarding| forwarding.filters_vlans = *on);
             }
             VlanStep::SetProtocol { bridge, protocol, .. } => {
-                self.change_forwarding(bridge, |forwarding| forwarding.protocol = *protocol)
+                self.change_forwarding(bridge, |forwarding| forwarding.protocol = *protocol);
             }
             VlanStep::SetPortVlans { port, desired, .. } => {
                 self.change(port, |port| port.vlans = Some(desired.clone()));
@@ -242,7 +242,7 @@ impl HostNetwork {
             OvsStep::DelBridge { name, only_unused: false, .. } => self.delete_interface(name),
             // Unlike those of a Linux bridge, ports that already forward start over as listening.
             OvsStep::SetBridge { name, setting: OvsBridgeSetting::Stp(true), .. } => {
-                self.change_forwarding(name, |forwarding| forwarding.is_paused = true)
+                self.change_forwarding(name, |forwarding| forwarding.is_paused = true);
             }
             OvsStep::AddPort { port, .. } => self.set_ovs_port(port),
             OvsStep::SetPort { port, .. } => self.set_ovs_port(port),

@@ -131,7 +131,7 @@ impl RuleEvaluation<'_> {
             "counter" | "log" => {}
 
             "meta" => {
-                self.store(data, NFTA_META_DREG, simulate_meta_load(data, flow, self.sees_ports))
+                self.store(data, NFTA_META_DREG, simulate_meta_load(data, flow, self.sees_ports));
             }
             "payload" => self.store(data, NFTA_PAYLOAD_DREG, simulate_payload_load(data, flow)),
             "ct" => self.store(data, NFTA_CT_DREG, simulate_ct_load(data, flow)),
