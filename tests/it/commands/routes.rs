@@ -116,6 +116,20 @@ fn a_default_route_on_a_bridge_needs_a_router() {
 }
 
 #[test]
+fn a_default_route_on_a_moved_virtual_link_needs_a_gateway() {
+    let host = Host::new();
+    let blue = host.add_container("blue");
+    host.sh("ip link add nic0 type veth peer name nic1; ip link add lan0 link nic0 type macvlan");
+    let before = host.snapshot();
+    let attach = "attach netns:blue phys:lan0 10.0.0.5/24 --default-route";
+    host.netpipe(attach).status(2).stderr_has("--default-route requires a gateway");
+    before.assert_same(&host.snapshot());
+
+    host.netpipe(format!("{attach} --gateway 10.0.0.1")).status(0);
+    assert!(defaults(&blue, "").starts_with("default via 10.0.0.1 "));
+}
+
+#[test]
 fn two_default_routes_of_one_metric_are_warned_of() {
     let host = Host::new();
     host.add_container("blue");

@@ -68,17 +68,11 @@ fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -
     match attach_point {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
         AttachPoint::OnNic(_) => !record.nic_mode().is_some_and(NicSubinterfaceMode::is_routed),
-        // A virtual link that is moved into the target is assumed to be point-to-point, like a veth
-        // pair or a tunnel. So a moved VLAN link or bond does not count as being on a shared
-        // segment, although it is.
-        AttachPoint::Nic(_, link) => is_real_nic(link),
+        AttachPoint::Nic(_, link) => {
+            !matches!(link.kind.as_deref(), Some("veth" | "netkit" | "dummy"))
+        }
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }
-}
-
-/// Only virtual links have a kind.
-fn is_real_nic(link: &Link) -> bool {
-    link.kind.is_none()
 }
 
 /// Returns the host's addresses on the bridge, except link-scoped ones. Empty if the attach point

@@ -41,6 +41,10 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
 
     reject_options_unsupported_by_kind(request, kind)?;
 
+    if request.take_default_route && kind != LinkKind::Phys {
+        return reject("--take-default-route", "a network interface that moves");
+    }
+
     if kind == LinkKind::Ipoib {
         return Ok(());
     }
@@ -49,9 +53,6 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
     }
     if request.ipoib_options().mode.is_some() {
         return reject("--mode", IPOIB_DESCRIPTION);
-    }
-    if request.take_default_route && kind != LinkKind::Phys {
-        return reject("--take-default-route", "a network interface that moves");
     }
     Ok(())
 }
