@@ -81,7 +81,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use netpipe_base::{ErrorKind, Result};
 use netpipe_console::output::ConsolePrinter;
-use netpipe_console::{GlobalOptions, logging, run_and_print_warnings};
+use netpipe_console::{GlobalOptions, logging};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::setup::runc_wrapper;
 use netpipe_spec::escape_and_truncate;
@@ -174,27 +174,29 @@ pub fn main() -> ExitCode {
         return exit_code;
     }
 
-    parse_args_and_run(args, |mut cli, out| {
-        // A sidecar container has a file system of its own, so a command in a sidecar may first
-        // have to switch to the host's.
-        sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
-        // With --verbose, the error names the file or the call that was refused.
-        if cli.command.is_for_any_user() || cli.global.verbose > 0 {
-            return cli.command.dispatch(&cli.global, out);
-        }
+    parse_args_and_run(args, run_host_command)
+}
 
-        let state_dir = cli.global.host.state_dir_or_default();
-        // `doctor` would report each hidden file as a fault, and not fail at the first one.
-        if matches!(cli.command, Command::Doctor(_)) {
-            needs_root::require_readable_state_dir(&state_dir)?;
+fn run_host_command(mut cli: Cli, out: &ConsolePrinter) -> Result<()> {
+    // A sidecar container has a file system of its own, so a command in a sidecar may first
+    // have to switch to the host's.
+    sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
+    // With --verbose, the error names the file or the call that was refused.
+    if cli.command.is_for_any_user() || cli.global.verbose > 0 {
+        return cli.command.dispatch(&cli.global, out);
+    }
+
+    let state_dir = cli.global.host.state_dir_or_default();
+    // `doctor` would report each hidden file as a fault, and not fail at the first one.
+    if matches!(cli.command, Command::Doctor(_)) {
+        needs_root::require_readable_state_dir(&state_dir)?;
+    }
+    match cli.command.dispatch(&cli.global, out) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            needs_root::require_readable_state_dir(&state_dir).and(Err(error))
         }
-        match cli.command.dispatch(&cli.global, out) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                needs_root::require_readable_state_dir(&state_dir).and(Err(error))
-            }
-            outcome => outcome.map_err(needs_root::replace_permission_error),
-        }
-    })
+        outcome => outcome.map_err(needs_root::replace_permission_error),
+    }
 }
 
 /// If a container engine called this program as a CNI or netavark plugin, handles the call and
@@ -508,19 +510,22 @@ impl Command {
         }
 
         let ctx = global.build_context(self.store_access(), interrupt)?;
-        run_and_print_warnings(ctx, out, |ctx| {
-            let request = self.requested_objects(ctx);
-            let may_undo_hooks = sidecar::may_undo_hooks(&self);
-            self.run(ctx, out)?;
+        let outcome = self.run_outside_hook(&ctx, out);
+        ctx.finish_request(&|warning| out.print_warning(warning), outcome)
+    }
 
-            // Objects that were requested outside a Compose hook must survive the hooks' cleanup.
-            if let Some(request) = request {
-                hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())?;
-            } else if may_undo_hooks && let Err(error) = hooks::forget_removed_leftovers(ctx) {
-                ctx.warn(format!("cannot update the records of Compose hooks: {error}"));
-            }
-            Ok(())
-        })
+    fn run_outside_hook(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let request = self.requested_objects(ctx);
+        let may_undo_hooks = sidecar::may_undo_hooks(&self);
+        self.run(ctx, out)?;
+
+        // Objects that were requested outside a Compose hook must survive the hooks' cleanup.
+        if let Some(request) = request {
+            hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())?;
+        } else if may_undo_hooks && let Err(error) = hooks::forget_removed_leftovers(ctx) {
+            ctx.warn(format!("cannot update the records of Compose hooks: {error}"));
+        }
+        Ok(())
     }
 
     /// Catches the termination signals, so that an interrupted subcommand can roll back. The

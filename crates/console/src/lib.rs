@@ -43,7 +43,8 @@ pub fn run_and_print_warnings(
     out: &ConsolePrinter,
     work: impl FnOnce(&Context) -> Result<()>,
 ) -> Result<()> {
-    ctx.run_final_operation(&|warning| out.print_warning(warning), work)
+    let outcome = work(&ctx);
+    ctx.finish_request(&|warning| out.print_warning(warning), outcome)
 }
 
 /// Returns a parser for a time in whole seconds within `bounds`, such as `90`, `90s` or `1m30s`.

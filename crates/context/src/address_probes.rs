@@ -66,7 +66,7 @@ impl EarlyAnswer {
     }
 }
 
-type AddressOnSegment = (ProbeSegmentId, IpAddr);
+pub type AddressOnSegment = (ProbeSegmentId, IpAddr);
 
 #[derive(Debug, Default)]
 pub struct ProbeResultsAndQueue {

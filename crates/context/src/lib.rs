@@ -201,14 +201,10 @@ impl Context {
         [self.records.take_warnings(), self.warnings.take()].concat()
     }
 
-    /// Runs the process's last operation, and prints the collected warnings. The context is leaked
-    /// afterwards: closing the store writes nothing, so freeing it would only take time.
-    pub fn run_final_operation<T>(
-        self,
-        warn: WarningPrinter<'_>,
-        work: impl FnOnce(&Self) -> Result<T>,
-    ) -> Result<T> {
-        let outcome = work(&self);
+    /// Ends the process's last request: updates the local copy, prints the collected warnings, and
+    /// passes `outcome` on. The context is leaked: closing the store writes nothing, so freeing it
+    /// would only take time.
+    pub fn finish_request<T>(self, warn: WarningPrinter<'_>, outcome: Result<T>) -> Result<T> {
         self.records.refresh_local_copy(&outcome);
 
         for warning in self.take_warnings() {

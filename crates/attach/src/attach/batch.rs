@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::group::{self, MAX_TXN_OPS, TargetAttachJob};
-use super::{AttachOutcome, SharedProbes};
+use super::group::{self, TargetAttachJob};
+use super::{AttachOutcome, MAX_TXN_OPS, SharedProbes};
 use crate::attach;
 use crate::change::network_dns;
 use netpipe_base::{Error, ErrorKind, Result};

@@ -3,8 +3,9 @@
 
 use std::slice::from_ref;
 
+use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
 use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
-use super::{AttachChangeKind, AttachOutcome, ProbeTiming, retry_on_address_conflict};
+use super::outcome::{AttachChangeKind, AttachOutcome};
 use crate::change::{repair, update, update_steps};
 use crate::inspect::self_managed::is_target_self_managed;
 use crate::multihomed;
@@ -70,28 +71,37 @@ fn apply_to_existing_link(
     input: InPlaceChange<'_>,
     change_kind: AttachChangeKind,
 ) -> Result<Option<AttachOutcome>> {
-    let InPlaceChange { request, before, .. } = input;
-    // If a chosen address turns out to be taken, the closure may run again.
     let timing = ProbeTiming::UnderTargetLock;
-    retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
-        let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
-            // `Reserved` ends the retries, and `None` tells the caller to create a new link.
-            return Ok(ReservationOutcome::Reserved(None));
-        };
-        // The new addresses may still have to be probed on the network. In that case stop here,
-        // before anything is changed.
-        ctx.probes.fail_and_schedule_if_pending()?;
+    loop {
+        let attempt = attempt_change(ctx, open_target, host_snapshot, input, change_kind);
+        if let Some(outcome) =
+            finish_or_prepare_retry(ctx, open_target, input.request, timing, attempt)?
+        {
+            return Ok(outcome);
+        }
+    }
+}
 
-        let updated = update::update_attachment(
-            ctx,
-            Some(open_target.resolved_target),
-            before,
-            planned.record,
-        )?;
-        Ok(updated.map(|record| {
-            Some(build_in_place_outcome(change_kind, before, record, planned.warnings))
-        }))
-    })
+fn attempt_change(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
+    input: InPlaceChange<'_>,
+    change_kind: AttachChangeKind,
+) -> Result<ReservationOutcome<Option<AttachOutcome>>> {
+    let before = input.before;
+    let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
+        // `Reserved` ends the retries, and `None` tells the caller to create a new link.
+        return Ok(ReservationOutcome::Reserved(None));
+    };
+    // The new addresses may still have to be probed on the network. In that case stop here,
+    // before anything is changed.
+    ctx.probes.fail_and_schedule_if_pending()?;
+
+    let updated =
+        update::update_attachment(ctx, Some(open_target.resolved_target), before, planned.record)?;
+    Ok(updated
+        .map(|record| Some(build_in_place_outcome(change_kind, before, record, planned.warnings))))
 }
 
 fn build_in_place_outcome(

@@ -6,42 +6,78 @@
 //! netpipe tries to put the links back.
 
 use super::compare::find_matching_attachment;
+use super::replace::restore_torn_down_attachment;
 use crate::change::remove;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
 use netpipe_spec::AttachRequest;
 
-/// Runs `work` with the target's remaining records.
-pub(super) fn run_with_inherited_links_removed<T>(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    request: &AttachRequest,
-    records: Vec<AttachmentRecord>,
-    work: impl FnOnce(&[AttachmentRecord]) -> Result<T>,
-) -> Result<T> {
-    let mut removed = Vec::new();
-    let remaining =
-        remove_inherited_pipework_links(ctx, resolved_target, request, records, &mut removed);
+#[derive(Default)]
+pub(super) struct InheritedLinks {
+    removed: Vec<AttachmentRecord>,
+}
 
-    let mut error = match remaining.and_then(|records| work(&records)) {
-        Ok(value) => return Ok(value),
-        Err(error) => error,
-    };
-
-    for record in &removed {
-        if let Err(restore_error) =
-            restore_removed_link(&ctx.to_uninterruptible(), resolved_target, record)
-        {
-            let ifname = &record.owner.ifname;
-            error = error.with_hint(format!(
-                "`{ifname}` of the earlier container is removed: {restore_error}"
-            ));
+impl InheritedLinks {
+    /// Removes the inherited links, and returns the target's remaining records. A link that exactly
+    /// matches the request is kept, and so keeps its leases.
+    pub fn remove(
+        &mut self,
+        ctx: &Context,
+        resolved_target: &ResolvedTarget,
+        request: &AttachRequest,
+        records: Vec<AttachmentRecord>,
+    ) -> Result<Vec<AttachmentRecord>> {
+        if !request.is_from_pipework {
+            return Ok(records);
         }
+        let Some(container) = &resolved_target.container else {
+            return Ok(records);
+        };
+
+        let kept_link = find_exactly_matching_link(request, &records);
+
+        // `pipework_for` holds the ID of the container for which `pipework` was called.
+        for record in &records {
+            let is_inherited = record.pipework_for.as_ref().is_some_and(|id| id != container);
+            if is_inherited && Some(&record.owner) != kept_link {
+                remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), record)?;
+                self.removed.push(record.clone());
+            }
+        }
+        if self.removed.is_empty() {
+            return Ok(records);
+        }
+
+        // Read the records again, because a removal can change the others: they take over the routes
+        // and sysctls that the removed attachment had saved for restoring.
+        let mut remaining = ctx.registry()?.attachments_of_target(&resolved_target.target)?;
+        // Leave out the records that the caller had already excluded.
+        remaining.retain(|current| records.iter().any(|original| original.owner == current.owner));
+        Ok(remaining)
     }
-    Err(error)
+
+    /// Puts the removed links back. Returns `error`, with a hint for each link that stays removed.
+    pub fn restore(
+        &self,
+        ctx: &Context,
+        resolved_target: &ResolvedTarget,
+        mut error: Error,
+    ) -> Error {
+        for record in &self.removed {
+            if let Err(restore_error) =
+                restore_removed_link(&ctx.to_uninterruptible(), resolved_target, record)
+            {
+                let ifname = &record.owner.ifname;
+                error = error.with_hint(format!(
+                    "`{ifname}` of the earlier container is removed: {restore_error}"
+                ));
+            }
+        }
+        error
+    }
 }
 
 /// Writes the removed record back to the store with its addresses, and recreates its link.
@@ -59,46 +95,7 @@ fn restore_removed_link(
     // Fail if another attachment has taken one of the link's addresses meanwhile.
     reservation.into_result()?;
 
-    super::restore_torn_down_attachment(ctx, resolved_target, record)
-}
-
-/// Returns the target's remaining records. The removed ones are added to `removed`, so that the
-/// caller has them even after an error. A link that exactly matches the request is kept, and so
-/// keeps its leases.
-fn remove_inherited_pipework_links(
-    ctx: &Context,
-    resolved_target: &ResolvedTarget,
-    request: &AttachRequest,
-    records: Vec<AttachmentRecord>,
-    removed: &mut Vec<AttachmentRecord>,
-) -> Result<Vec<AttachmentRecord>> {
-    if !request.is_from_pipework {
-        return Ok(records);
-    }
-    let Some(container) = &resolved_target.container else {
-        return Ok(records);
-    };
-
-    let kept_link = find_exactly_matching_link(request, &records);
-
-    // `pipework_for` holds the ID of the container for which `pipework` was called.
-    for record in &records {
-        let is_inherited = record.pipework_for.as_ref().is_some_and(|id| id != container);
-        if is_inherited && Some(&record.owner) != kept_link {
-            remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), record)?;
-            removed.push(record.clone());
-        }
-    }
-    if removed.is_empty() {
-        return Ok(records);
-    }
-
-    // Read the records again, because a removal can change the others: they take over the routes
-    // and sysctls that the removed attachment had saved for restoring.
-    let mut remaining = ctx.registry()?.attachments_of_target(&resolved_target.target)?;
-    // Leave out the records that the caller had already excluded.
-    remaining.retain(|current| records.iter().any(|original| original.owner == current.owner));
-    Ok(remaining)
+    restore_torn_down_attachment(ctx, resolved_target, record)
 }
 
 /// Returns the attachment that satisfies the request and has no further addresses or leases.

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use super::group::ReplacedRecord;
+use super::create::create_attachment;
 use super::open::open_target_for_requests;
-use super::{AttachChangeKind, AttachOutcome, create_attachment};
+use super::outcome::{AttachChangeKind, AttachOutcome};
+use super::target_plan::ReplacedRecord;
 use crate::change::{kernel_removal, remove, repair};
 use crate::inspect::self_managed::has_container_moved_default_route;
 use crate::{access, dhcp};

@@ -1,6 +1,6 @@
 //! Warns when a typed `netpipe attach` has left something that the user may have meant to replace.
 
-use super::AttachOutcome;
+use super::outcome::AttachOutcome;
 use netpipe_base::command;
 use netpipe_context::{Context, RequestOrigin};
 use netpipe_registry::record::AttachmentRecord;

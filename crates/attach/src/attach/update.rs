@@ -1,11 +1,11 @@
 //! Brings an existing attachment in line with a request that does not contradict it: sets its
 //! access lists and services, repairs its link, and adds the addresses that it lacks.
 
+use super::address_retry::{ProbeTiming, finish_or_prepare_retry};
 use super::compare::AttachRequestDiff;
 use super::extend::plan_address_additions;
-use super::{
-    AttachChangeKind, AttachOutcome, ProbeTiming, add_was_repaired_hint, retry_on_address_conflict,
-};
+use super::locked_target::add_was_repaired_hint;
+use super::outcome::{AttachChangeKind, AttachOutcome};
 use crate::access;
 use crate::change::repair;
 use crate::change::transaction::{self, PendingRecordAndNewIps};
@@ -13,6 +13,7 @@ use crate::services::{backend, service_labels};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::{Context, RequestOrigin};
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::guard::GuardSetters;
 use netpipe_spec::{AccessLists, AttachRequest, ServiceName};
@@ -205,28 +206,42 @@ fn repair_and_add_addresses(
     }
 
     let timing = ProbeTiming::UnderTargetLock;
-    retry_on_address_conflict(ctx, open_target, request, timing, |open_target| {
-        let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
-        ctx.probes.fail_and_schedule_if_pending()?;
-        let reservation = PendingRecordAndNewIps {
-            pending: &extension.pending,
-            previous: Some(record),
-            new_ips: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
-        };
-
-        let result = transaction::reserve_apply_and_commit_one(
-            ctx,
-            open_target,
-            &extension.steps,
-            reservation,
-            None,
-        )?;
-        Ok(result.map(|record| AttachOutcome {
-            warnings: extension.warnings,
-            ..AttachOutcome::new(AttachChangeKind::Extended, record)
-        }))
-    })
-    .map_err(|error| {
+    let add_hint = |error| {
         add_was_repaired_hint(error, repaired.is_some(), &format!("`{}`", record.owner.ifname))
-    })
+    };
+    loop {
+        let attempt = attempt_extension(ctx, open_target, request, record, difference);
+        let outcome = finish_or_prepare_retry(ctx, open_target, request, timing, attempt);
+        if let Some(outcome) = outcome.map_err(add_hint)? {
+            return Ok(outcome);
+        }
+    }
+}
+
+fn attempt_extension(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    difference: &AttachRequestDiff,
+) -> Result<ReservationOutcome<AttachOutcome>> {
+    let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
+    ctx.probes.fail_and_schedule_if_pending()?;
+    let reservation = PendingRecordAndNewIps {
+        pending: &extension.pending,
+        previous: Some(record),
+        new_ips: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
+    };
+
+    let result = transaction::reserve_apply_and_commit_one(
+        ctx,
+        open_target,
+        &extension.steps,
+        reservation,
+        None,
+    )?;
+    Ok(result.map(|record| AttachOutcome {
+        warnings: extension.warnings,
+        ..AttachOutcome::new(AttachChangeKind::Extended, record)
+    }))
 }

@@ -94,9 +94,9 @@ impl ServiceListArgs {
         // While the store is unreachable, the tenants' services come from a local copy.
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
         let tenant_services = ctx.and_then(|ctx| {
-            ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
-                Ok((tenants.list(ctx, self.name.as_deref(), tenant)?, ctx.records.is_offline()))
-            })
+            let services = tenants.list(&ctx, self.name.as_deref(), tenant);
+            let outcome = services.map(|services| (services, ctx.records.is_offline()));
+            ctx.finish_request(&|warning| out.print_warning(warning), outcome)
         });
 
         let (services, is_offline) = match tenant_services {

@@ -115,7 +115,7 @@ pub fn run_keeping_error_code<T>(
     warn: WarningPrinter<'_>,
     work: impl Fn(&Context) -> Result<T, CniError>,
 ) -> Result<T, CniError> {
-    // `run_final_operation` returns a plain `Error`, which has no code.
+    // `retry_after_store_outage` returns a plain `Error`, which has no code.
     let mut code = 0;
     let work = |ctx: &Context| {
         work(ctx).map_err(|cni_error| {
@@ -124,8 +124,8 @@ pub fn run_keeping_error_code<T>(
         })
     };
 
-    let result = ctx.run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work));
-    result.map_err(|error| CniError { code, error })
+    let outcome = ctx.retry_after_store_outage(work);
+    ctx.finish_request(warn, outcome).map_err(|error| CniError { code, error })
 }
 
 /// The `CNI_*` environment variables of an invocation. An unset variable is empty.

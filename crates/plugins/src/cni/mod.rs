@@ -255,14 +255,13 @@ impl CniPlugin<'_> {
         let expected_addresses_and_routes = CniResult::parse_prev_result(self.config)?
             .map(|prev_result| prev_result.addresses_and_routes_of(ifname.as_str()));
 
-        ctx.run_final_operation(self.warn, |ctx| {
-            engine_network::check_link_matches_record(
-                ctx,
-                &target,
-                &ifname,
-                expected_addresses_and_routes.as_ref(),
-            )
-        })?;
+        let outcome = engine_network::check_link_matches_record(
+            &ctx,
+            &target,
+            &ifname,
+            expected_addresses_and_routes.as_ref(),
+        );
+        ctx.finish_request(self.warn, outcome)?;
         self.call_ipam_plugin("CHECK")
     }
 

@@ -46,7 +46,8 @@ pub(super) fn validate_and_complete_network(
 ) -> Result<Value> {
     let host = network.parse_options()?.host;
     let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
-    ctx.run_final_operation(warn, |ctx| validate_and_fill_defaults(ctx, &mut network))?;
+    let outcome = validate_and_fill_defaults(&ctx, &mut network);
+    ctx.finish_request(warn, outcome)?;
     serde_json::to_value(&network).or_fail_with(|| "cannot write the network".into())
 }
 

@@ -220,8 +220,9 @@ fn handle_setup(
         }
         connect_and_apply_labels(ctx, &netavark_request, &target, warn)
     };
-    ctx.for_origin(RequestOrigin::Driver(driver_call))
-        .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(connect))
+    let ctx = ctx.for_origin(RequestOrigin::Driver(driver_call));
+    let outcome = ctx.retry_after_store_outage(connect);
+    ctx.finish_request(warn, outcome)
 }
 
 fn connect_and_apply_labels(
@@ -567,14 +568,15 @@ fn handle_teardown(
         .build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let target = driver_call.target.clone();
 
-    ctx.for_origin(RequestOrigin::Driver(driver_call)).run_final_operation(warn, |ctx| {
-        let ifname = &netavark_request.network_options.interface_name;
-        ctx.retry_after_store_outage(|ctx| {
-            engine_network::detach_for_plugin_call(ctx, &target, ifname)
-        })?;
-        delete_bridge_if_unused(ctx, &netavark_request.network);
-        Ok(())
-    })
+    let ctx = ctx.for_origin(RequestOrigin::Driver(driver_call));
+    let ifname = &netavark_request.network_options.interface_name;
+    let outcome = ctx.retry_after_store_outage(|ctx| {
+        engine_network::detach_for_plugin_call(ctx, &target, ifname)
+    });
+    if outcome.is_ok() {
+        delete_bridge_if_unused(&ctx, &netavark_request.network);
+    }
+    ctx.finish_request(warn, outcome.map(drop))
 }
 
 #[cfg(test)]

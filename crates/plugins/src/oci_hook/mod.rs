@@ -136,11 +136,10 @@ fn run_attach_operation(
     let starting = Rc::new(starting);
 
     let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
-    ctx.run_final_operation(warn, |ctx| {
-        ctx.retry_after_store_outage(|ctx| {
-            attach_requested_links(ctx, &starting, labels, triggering_network)
-        })
-    })
+    let outcome = ctx.retry_after_store_outage(|ctx| {
+        attach_requested_links(ctx, &starting, labels, triggering_network)
+    });
+    ctx.finish_request(warn, outcome)
 }
 
 /// Runs the background process that the hook leaves behind to edit a container's resolv.conf.

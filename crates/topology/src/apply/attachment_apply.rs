@@ -14,7 +14,8 @@ use super::attachment_plan::{AttachmentAction, AttachmentTask, TargetChangePlan}
 use super::attachment_task::{AttachmentUndo, apply_one_attachment_change};
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyOptions, ApplyReport, ChangeResult, error_to_signal};
-use netpipe_attach::attach::group::{self, MAX_TXN_OPS, TargetAttachJob};
+use netpipe_attach::attach::MAX_TXN_OPS;
+use netpipe_attach::attach::group::{self, TargetAttachJob};
 use netpipe_attach::attach::{AttachOutcome, SharedProbes};
 use netpipe_attach::record_update::update_attachment_record_only;
 use netpipe_attach::services::backend;

@@ -19,7 +19,7 @@ use netpipe_attach::attach::draft::{
     AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks,
 };
 use netpipe_attach::attach::open::open_target_with_known_peer_ends;
-use netpipe_attach::attach::{self, DryRunHost, group};
+use netpipe_attach::attach::{self, DryRunHost};
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::with_pin_steps;
@@ -297,7 +297,7 @@ impl<'a> SimulatedTarget<'a> {
             |address_record| host_records.may_free_address(address_record),
         )?;
 
-        group::add_planned_link_to_snapshot(
+        attach::add_planned_link_to_snapshot(
             &mut open_target.netns_state,
             &planned.record,
             &planned.steps,

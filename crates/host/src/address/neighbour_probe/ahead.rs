@@ -8,9 +8,9 @@ use ipnetwork::IpNetwork;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::address_probes::{ExpectedAddresses, ProbeSegment};
+use netpipe_context::address_probes::{AddressOnSegment, ExpectedAddresses, ProbeSegment};
 use netpipe_registry::pool::AddressPool;
-use netpipe_sys::lock;
+use netpipe_sys::lock::{self, PidFileLock};
 
 /// How many free addresses may be passed over, because a machine answers or a process probes them.
 const MAX_SKIPPED_ADDRESSES: usize = 256;
@@ -32,12 +32,22 @@ pub fn expect_free_addresses(
     Ok(())
 }
 
-/// Runs `attach`, whose chosen addresses other processes avoid until it ends or is killed.
-pub fn with_address_locks<T>(ctx: &Context, attach: impl FnOnce() -> T) -> T {
-    let outer_locks = ctx.probes.address_locks.replace(Some(BTreeMap::new()));
-    let result = attach();
-    ctx.probes.address_locks.replace(outer_locks);
-    result
+/// While this exists, other processes avoid the addresses that this one chooses.
+pub struct AddressLockScope<'a> {
+    ctx: &'a Context,
+    outer_locks: Option<BTreeMap<AddressOnSegment, PidFileLock>>,
+}
+
+impl<'a> AddressLockScope<'a> {
+    pub fn begin(ctx: &'a Context) -> Self {
+        Self { ctx, outer_locks: ctx.probes.address_locks.replace(Some(BTreeMap::new())) }
+    }
+}
+
+impl Drop for AddressLockScope<'_> {
+    fn drop(&mut self) {
+        self.ctx.probes.address_locks.replace(self.outer_locks.take());
+    }
 }
 
 /// Chooses in each subnet the first free address that no other process is probing, and keeps to that
