@@ -11,7 +11,6 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
-/// The top directory of the repository.
 pub const REPO_ROOT: &str = {
     let package = env!("CARGO_MANIFEST_DIR");
     package.split_at(package.len() - "/tests/support".len()).0
@@ -36,8 +35,8 @@ pub fn netpipe_binary() -> &'static str {
     &NETPIPE_BINARY
 }
 
-/// The path that `scripts/test` has put into a variable: of a download, or of a part of its engine.
-/// Without it the test ends here, and the runner names it as not run.
+/// Returns the path of a download or an engine's file that `scripts/test` has put into `variable`.
+/// If it is unset, the test ends here, and the runner reports it as not run.
 #[track_caller]
 pub fn require_env_var(variable: &str) -> String {
     if let Ok(path) = env::var(variable) {
@@ -47,8 +46,8 @@ pub fn require_env_var(variable: &str) -> String {
     panic!("{variable} is not set: run this test with scripts/test");
 }
 
-/// The start of a command line whose program has mounts of its own, also without root. Root takes no user
-/// namespace, in which another user's home, and so the checkout, would be closed to it.
+/// The command prefix that runs a program in a private mount namespace, also without root. Root
+/// gets no user namespace, in which it could not read a checkout in another user's home.
 pub fn unshare_mounts_prefix() -> &'static [&'static str] {
     if nix::unistd::geteuid().is_root() {
         &["unshare", "--mount"]

@@ -1,4 +1,4 @@
-//! A command line of netpipe or of another program, about to run in a namespace.
+//! Builds and runs a command of netpipe or of another program in a test's namespaces.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -17,9 +17,8 @@ use super::{Namespaces, RunOutput, RunningCommand};
 /// No command of a test runs longer than this: a hang is a failure, not a wait.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What can be the arguments of a command: a line of words, or the words themselves.
+/// A command's arguments: one string to split into words, or a list.
 pub trait IntoArgs {
-    /// The words.
     fn into_args(self) -> Vec<OsString>;
 }
 
@@ -53,8 +52,8 @@ impl<T: AsRef<OsStr>> IntoArgs for &[T] {
     }
 }
 
-/// Docker's client. Today's takes 90 ms to start and that of 20.10 a third of it, so that one gets the verbs
-/// that only pass a name on to the engine.
+/// Chooses Docker's client. The current one takes 90 ms to start and 20.10 a third of that, so
+/// 20.10 runs the subcommands that only pass a name to the engine.
 fn docker_command(words: &[OsString]) -> Command {
     const OLD_CLIENT_SUBCOMMANDS: &str =
         "exec inspect kill logs ps rename restart rm start stop wait";
@@ -63,7 +62,7 @@ fn docker_command(words: &[OsString]) -> Command {
         verb.is_some_and(|verb| OLD_CLIENT_SUBCOMMANDS.split(' ').any(|plain| verb == plain));
     let older = std::env::var_os("NETPIPE_TEST_DOCKER20").filter(|_| is_plain);
     let mut command = Command::new(Path::new(&older.unwrap_or_default()).join("docker"));
-    // Go's collector and threads take a third of a start.
+    // Go's garbage collector and threads take a third of the startup time.
     command.env("GOGC", "off").env("GOMAXPROCS", "1");
     command
 }
@@ -76,11 +75,10 @@ pub(crate) fn clean_environment(command: &mut Command) {
             command.env_remove(&name);
         }
     }
-    // Tests read what people do.
+    // Tests check the text that people see.
     command.env("LC_ALL", "C").env("NETPIPE_LOG_FORMAT", "text");
 }
 
-/// A command that has not started yet.
 pub struct TestCommand<'a> {
     place: &'a Namespaces,
     command: Command,
@@ -100,14 +98,13 @@ impl<'a> TestCommand<'a> {
         Self { place, command }
     }
 
-    /// Sets a variable of the command's environment.
     #[must_use]
     pub fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
         self.command.env(name, value);
         self
     }
 
-    /// Sets the variables that there are.
+    /// Sets several environment variables.
     #[must_use]
     pub fn envs<V: AsRef<OsStr>>(
         mut self,
@@ -117,7 +114,6 @@ impl<'a> TestCommand<'a> {
         self
     }
 
-    /// Gives it a few lines to read.
     #[must_use]
     pub fn stdin_text(self, text: &str) -> Self {
         let (reader, mut writer) = std::io::pipe().unwrap();
@@ -137,7 +133,7 @@ impl<'a> TestCommand<'a> {
         self.env("NETPIPE_FAULT", fault)
     }
 
-    /// Runs it as another user, without any capability.
+    /// Runs the command as another user, without any capability.
     #[must_use]
     #[expect(unsafe_code, reason = "std changes the user before it looks for the program")]
     pub fn with_uid(mut self, id: u32) -> Self {
@@ -155,28 +151,26 @@ impl<'a> TestCommand<'a> {
         self
     }
 
-    /// Runs it in another directory.
     #[must_use]
     pub fn current_dir(mut self, path: impl AsRef<Path>) -> Self {
         self.command.current_dir(path);
         self
     }
 
-    /// Starts it; its output is not taken.
+    /// Starts the command without capturing its output.
     #[track_caller]
     pub fn spawn(mut self) -> Child {
         let command = &mut self.command;
         self.place.run(move || command.spawn()).unwrap()
     }
 
-    /// Starts it with its output on pipes.
     #[track_caller]
     pub fn spawn_piped(mut self) -> Child {
         self.command.stdout(Stdio::piped()).stderr(Stdio::piped());
         self.spawn()
     }
 
-    /// Starts it, and waits until it has stopped at its `nth` fault point.
+    /// Starts the command, and waits until it has stopped at its `nth` fault point.
     #[track_caller]
     pub fn spawn_stopped(self, nth: u32) -> RunningCommand {
         let command = RunningCommand(self.inject_fault(&format!("stop:{nth}")).spawn_piped());
@@ -185,7 +179,6 @@ impl<'a> TestCommand<'a> {
         command
     }
 
-    /// Runs it to its end.
     #[track_caller]
     pub fn run(self) -> RunOutput {
         let line = format!("{:?}", self.command);

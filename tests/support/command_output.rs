@@ -1,4 +1,4 @@
-//! What became of a command, with the assertions that tests chain on it.
+//! The result of a command, with chainable assertions.
 
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
@@ -10,19 +10,16 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// A command that has ended.
 #[derive(Debug)]
 pub struct RunOutput {
     line: String,
     ended: ExitStatus,
-    /// What it wrote to stdout.
     pub out: String,
-    /// What it wrote to stderr.
     pub err: String,
 }
 
 impl RunOutput {
-    /// Waits for a command, and fails if it takes longer than `longest`.
+    /// Waits for a command, and panics if it takes longer than `longest`.
     #[track_caller]
     pub fn wait(mut child: Child, line: &str, longest: Duration) -> Self {
         let pid = Pid::from_raw(child.id().cast_signed());
@@ -45,12 +42,12 @@ impl RunOutput {
         Self { line: line.to_owned(), ended, out, err }
     }
 
-    /// Its exit status, if it was not killed.
+    /// The exit status, or `None` if a signal killed the command.
     pub fn code(&self) -> Option<i32> {
         self.ended.code()
     }
 
-    /// Its output as an error, unless its status is 0.
+    /// Returns the output as an error, unless the exit status is 0.
     pub fn into_result(self) -> Result<(), String> {
         if self.ended.success() {
             Ok(())
@@ -59,7 +56,6 @@ impl RunOutput {
         }
     }
 
-    /// The signal that killed it, if one did.
     pub fn signal(&self) -> Option<i32> {
         self.ended.signal()
     }
@@ -74,56 +70,52 @@ impl RunOutput {
         );
     }
 
-    /// Claims this exit status.
+    /// Asserts the exit status.
     #[track_caller]
     pub fn status(self, code: i32) -> Self {
         self.assert_that(self.code() == Some(code), &format!("exit status {code} expected"));
         self
     }
 
-    /// Claims that SIGKILL ended it.
     #[track_caller]
     pub fn assert_killed(self) -> Self {
         self.assert_that(self.signal() == Some(9), "SIGKILL expected");
         self
     }
 
-    /// Claims just this text on stdout.
+    /// Asserts that stdout is exactly `text`.
     #[track_caller]
     pub fn stdout(self, text: &str) -> Self {
         self.assert_that(self.out == text, &format!("stdout expected:\n{text}"));
         self
     }
 
-    /// Claims just this text on stderr.
+    /// Asserts that stderr is exactly `text`.
     #[track_caller]
     pub fn stderr(self, text: &str) -> Self {
         self.assert_that(self.err == text, &format!("stderr expected:\n{text}"));
         self
     }
 
-    /// Claims that stdout has this piece.
     #[track_caller]
     pub fn stdout_has(self, piece: &str) -> Self {
         self.assert_that(self.out.contains(piece), &format!("stdout lacks: {piece}"));
         self
     }
 
-    /// Claims that stdout does not have this piece.
     #[track_caller]
     pub fn stdout_lacks(self, piece: &str) -> Self {
         self.assert_that(!self.out.contains(piece), &format!("stdout has: {piece}"));
         self
     }
 
-    /// Claims that stderr has this piece.
     #[track_caller]
     pub fn stderr_has(self, piece: &str) -> Self {
         self.assert_that(self.err.contains(piece), &format!("stderr lacks: {piece}"));
         self
     }
 
-    /// What it wrote to stdout, as JSON.
+    /// Parses stdout as JSON.
     #[track_caller]
     pub fn json(self) -> serde_json::Value {
         match serde_json::from_str(&self.out) {

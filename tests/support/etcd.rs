@@ -14,14 +14,14 @@ use nix::sys::signal::Signal;
 use super::server::{Etcd35, TestKvServer};
 use super::{Namespaces, TestCommand};
 
-/// It ends with the value.
+/// An etcd that is killed on drop.
 pub struct TestEtcd {
     place: Namespaces,
     server: TestKvServer,
     pub url: String,
 }
 
-/// Another address of an etcd, which counts what clients read there.
+/// A proxy in front of etcd that counts the bytes that clients read.
 pub struct ByteCountingProxy {
     pub url: String,
     bytes: Arc<AtomicUsize>,
@@ -43,7 +43,7 @@ impl TestEtcd {
         TestCommand::new(&self.place, Etcd35.tool_path("etcdctl"), line)
     }
 
-    /// Starts it with the keys that it had.
+    /// Restarts etcd with its existing data.
     pub fn start_again(&mut self) {
         // The socket for peers is a file in the working directory.
         let directory = self.server.directory().to_owned();
@@ -59,7 +59,7 @@ impl TestEtcd {
         &self.server.data
     }
 
-    /// Sends it a signal: after SIGSTOP it takes connections and says nothing.
+    /// After SIGSTOP, etcd accepts connections but never responds.
     pub fn send_signal(&self, signal: Signal) {
         self.server.send_signal(signal);
     }
@@ -86,7 +86,7 @@ impl TestEtcd {
             bytes: Arc::default(),
         };
         let bytes = Arc::clone(&meter.bytes);
-        // A thread is in the namespace of the one that starts it. This one ends with the test's process.
+        // A thread inherits its creator's namespace. This one runs until the test process exits.
         let relay = move || {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(behind) else {
@@ -104,7 +104,7 @@ impl TestEtcd {
 }
 
 impl ByteCountingProxy {
-    /// Waits until a client has read no more in half a second than the renewal of a lease takes.
+    /// Waits until clients read no more in half a second than a lease renewal needs.
     #[track_caller]
     pub fn wait_until_idle(&self) {
         let end = Instant::now() + Duration::from_secs(60);

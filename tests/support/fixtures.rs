@@ -1,4 +1,4 @@
-//! Situations that several tests start from.
+//! Fixtures that several tests share: Docker's firewall, a LAN, and records of an earlier boot.
 
 use super::{Container, Host};
 
@@ -30,8 +30,7 @@ pub fn add_docker_firewall_and_nat(host: &Host) {
     }
 }
 
-/// Gives a container a link that was there before netpipe came, with the default routes
-/// of both families.
+/// Gives a container a foreign link with the default routes of both families.
 pub fn add_default_uplink(container: &Container) {
     container.sh("ip link add up0 type veth peer name up1 && ip link set up1 up && \
          ip link set up0 up && \
@@ -71,7 +70,7 @@ pub fn create_lan(host: &Host) {
     ));
 }
 
-/// Makes the records those of an earlier boot.
+/// Rewrites the records as if they were written during an earlier boot.
 pub fn set_stale_boot_id_in_records(host: &Host) {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let boot = boot.trim();

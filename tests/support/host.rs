@@ -15,10 +15,10 @@ use crate::checkout;
 /// The name every host has in its records, unless a test gives it another.
 pub const DEFAULT_HOST_NAME: &str = "h1";
 
-/// A host of the test's own: a network namespace, an empty /run, and an empty state
-/// directory. All of it is gone when the value is.
+/// A private host: a network namespace, an empty /run and an empty state directory, all removed on
+/// drop.
 pub struct Host {
-    /// First, for it ends its daemons by files in the directory.
+    /// Must be dropped first, because it finds its daemons by the PID files in `directory`.
     ovs: RefCell<Option<TestOvs>>,
     place: Namespaces,
     directory: TempDir,
@@ -33,12 +33,10 @@ pub struct Container {
 }
 
 impl Host {
-    /// A host with nothing on it.
     pub fn new() -> Self {
         Self::in_namespaces(Namespaces::new_host()).with_loopback()
     }
 
-    /// A host in namespaces that are there already.
     pub fn in_namespaces(place: Namespaces) -> Self {
         Self {
             place,
@@ -53,7 +51,7 @@ impl Host {
         self
     }
 
-    /// A directory of the test's own.
+    /// A temporary directory for the test's files.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
@@ -64,13 +62,13 @@ impl Host {
         *self.ovs.borrow_mut() = Some(TestOvs::start(&self.place, &directory, true));
     }
 
-    /// Starts only its database.
+    /// Starts only ovsdb-server, without ovs-vswitchd.
     pub fn start_ovsdb(&self) {
         let directory = self.directory.path().join("ovs");
         *self.ovs.borrow_mut() = Some(TestOvs::start(&self.place, &directory, false));
     }
 
-    /// Starts or kills the daemon beside the database.
+    /// Starts or kills ovs-vswitchd.
     pub fn set_vswitchd_running(&self, runs: bool) {
         let mut ovs = self.ovs.borrow_mut();
         let ovs = ovs.as_mut().expect("a database was started");
@@ -81,13 +79,13 @@ impl Host {
         }
     }
 
-    /// Where the sockets of its Open vSwitch are, if one was started.
+    /// The directory of Open vSwitch's sockets, if it was started.
     pub fn ovs_rundir(&self) -> Option<PathBuf> {
         let ovs = self.ovs.borrow();
         ovs.as_ref().map(|ovs| ovs.directory().to_owned())
     }
 
-    /// Runs a line of ovs-vsctl that must succeed; gives what it printed.
+    /// Runs ovs-vsctl, asserts success, and returns stdout.
     #[track_caller]
     pub fn vsctl(&self, line: &str) -> String {
         let ovs = self.ovs.borrow();
@@ -95,17 +93,14 @@ impl Host {
         ovs.try_vsctl(&self.place, line).status(0).out
     }
 
-    /// Where netpipe keeps its records here.
     pub fn state_dir(&self) -> PathBuf {
         self.directory.path().join("state")
     }
 
-    /// The namespaces, to run code in.
     pub fn namespaces(&self) -> &Namespaces {
         &self.place
     }
 
-    /// A new container, which netpipe finds as `netns:NAME`.
     pub fn add_container(&self, name: &str) -> Container {
         let container = Container {
             name: name.to_owned(),
@@ -118,14 +113,14 @@ impl Host {
         container
     }
 
-    /// A container that is there already.
     #[track_caller]
     pub fn get_container(&self, name: &str) -> Container {
         let all = self.containers.borrow();
         all.iter().find(|one| one.name == name).unwrap().clone()
     }
 
-    /// Takes a container's name away; the namespace ends with the last value of it.
+    /// Removes a container's name. The namespace lives until the last clone of the container is
+    /// dropped.
     pub fn remove_container(&self, container: Container) {
         self.set_netns_symlink(&container.name, None);
         self.containers.borrow_mut().retain(|other| other.name != container.name);
@@ -137,19 +132,19 @@ impl Host {
         self.place.run(|| {
             let _ = std::fs::remove_file(&path);
             if let Some(target) = target {
-                // The host of an engine has the /run of whoever runs the tests.
+                // An engine's host shares /run with whoever runs the tests.
                 std::fs::create_dir_all("/run/netns").unwrap();
                 symlink(target, &path).unwrap();
             }
         });
     }
 
-    /// A command line of netpipe on this host, to be changed before it runs.
+    /// Builds a netpipe command for this host, without running it.
     pub fn command(&self, args: impl IntoArgs) -> TestCommand<'_> {
         self.command_as(checkout::netpipe_binary(), args)
     }
 
-    /// The same by another name of the program.
+    /// Like `command`, but runs netpipe by another path or name.
     pub fn command_as(&self, program: impl AsRef<OsStr>, args: impl IntoArgs) -> TestCommand<'_> {
         TestCommand::new(&self.place, program, args)
             .env("NETPIPE_STATE_DIR", self.state_dir())
@@ -158,19 +153,18 @@ impl Host {
             .envs(self.ovs_rundir().map(|path| ("OVS_RUNDIR", path)))
     }
 
-    /// Runs netpipe on this host.
     #[track_caller]
     pub fn netpipe(&self, args: impl IntoArgs) -> RunOutput {
         self.command(args).run()
     }
 
-    /// Runs a shell command on this host, however it ends.
+    /// Runs a shell command on this host without checking its status.
     #[track_caller]
     pub fn try_sh(&self, command: &str) -> RunOutput {
         TestCommand::new(&self.place, "sh", ["-c", command]).run()
     }
 
-    /// Runs a shell command on this host that must succeed; gives what it printed.
+    /// Runs a shell command on this host, asserts success, and returns stdout.
     #[track_caller]
     pub fn sh(&self, command: &str) -> String {
         self.try_sh(command).status(0).out
@@ -184,7 +178,7 @@ impl Host {
         snapshot
     }
 
-    /// The same without the store.
+    /// Like `snapshot`, but without the store.
     #[track_caller]
     pub fn kernel_snapshot(&self) -> Snapshot {
         let mut snapshot = Snapshot::default();
@@ -198,7 +192,7 @@ impl Host {
         snapshot
     }
 
-    /// Rewrites the values of the store.
+    /// Applies `change` to every value in the store.
     pub fn rewrite_store_values(&self, change: impl Fn(&str) -> String) {
         let store = LocalKv::open(&self.state_dir()).unwrap();
         for (key, value) in self.dump_store() {
@@ -207,38 +201,35 @@ impl Host {
         }
     }
 
-    /// The keys and values of the store.
     pub fn dump_store(&self) -> Vec<(String, String)> {
         super::snapshot::dump_store(&self.state_dir()).unwrap_or_default()
     }
 }
 
 impl Container {
-    /// A path of the namespace.
     pub fn netns_path(&self) -> String {
         self.place.netns_path()
     }
 
-    /// The namespace, to run code in.
     pub fn namespaces(&self) -> &Namespaces {
         &self.place
     }
 
-    /// Runs a shell command in the container, however it ends.
+    /// Runs a shell command in the container without checking its status.
     #[track_caller]
     pub fn try_sh(&self, command: &str) -> RunOutput {
         TestCommand::new(&self.place, "sh", ["-c", command]).run()
     }
 
-    /// Runs a shell command in the container that must succeed; gives what it printed.
+    /// Runs a shell command in the container, asserts success, and returns stdout.
     #[track_caller]
     pub fn sh(&self, command: &str) -> String {
         self.try_sh(command).status(0).out
     }
 
-    /// Whether the container gets an answer from an address within some seconds: a neighbour is
-    /// asked for again only a second after the last time, a link-local address takes one to
-    /// be checked for duplicates, and a route may be advertised only after the address is given.
+    /// Whether `address` answers a ping within a few seconds. Neighbour solicitations are retried
+    /// only after a second, duplicate address detection takes another, and a route may be
+    /// advertised later than the address.
     #[track_caller]
     pub fn eventually_reaches(&self, address: &str) -> bool {
         self.try_sh(&format!(
@@ -249,7 +240,7 @@ impl Container {
             == Some(0)
     }
 
-    /// Whether the container gets an answer from an address at once.
+    /// Whether `address` answers a single ping.
     #[track_caller]
     pub fn reaches(&self, address: &str) -> bool {
         self.try_sh(&format!("ping -n -q -c 1 -W 1 {address}")).code() == Some(0)

@@ -1,4 +1,4 @@
-//! What rtnetlink tells of a network namespace, as lines that two moments can be compared by.
+//! A network namespace's rtnetlink tables, formatted as lines for comparing snapshots.
 
 use std::collections::HashMap;
 use std::fmt::{Debug, Write};
@@ -12,21 +12,20 @@ const AF_INET: u8 = 2;
 const AF_BRIDGE: u8 = 7;
 const AF_INET6: u8 = 10;
 
-/// What is read of a namespace without any other program.
+/// The state of a namespace that can be read without running another program.
 pub struct KernelTableDump {
-    /// Sorted lines by what they are of.
+    /// Each table's name and sorted lines.
     pub lines: Vec<(&'static str, Vec<String>)>,
-    /// Whether a link has a queue that somebody gave it.
+    /// Whether any link has a qdisc other than the kernel's default.
     pub has_queues: bool,
-    /// Whether nft has something to list.
+    /// Whether any nftables table exists.
     pub has_nftables: bool,
 }
 
-/// The links' names by their indexes.
 type LinkNamesByIndex = HashMap<u32, String>;
 
 impl KernelTableDump {
-    /// Reads those of the calling thread's namespace.
+    /// Reads the tables of the calling thread's namespace.
     pub fn read() -> Self {
         // linux/if_link.h: IFLA_EXT_MASK.
         let links = |family, wanted: i32| {
@@ -57,7 +56,7 @@ impl KernelTableDump {
             (AF_INET, "addresses -4", "routes -4", "rules -4"),
             (AF_INET6, "addresses -6", "routes -6", "rules -6"),
         ] {
-            // A kernel without the family answers for all that it has.
+            // A kernel without this address family dumps all families instead.
             let of_family = |question, length| {
                 let mut body = vec![family];
                 body.resize(length, 0);
@@ -80,8 +79,8 @@ impl KernelTableDump {
     }
 }
 
-/// A module for tunnels adds its device to every namespace when any test makes the kernel load it.
-/// It counts only once somebody has set it up.
+/// Loading a tunnel module, which any test may cause, adds its fallback device to every namespace.
+/// Such a device is compared only once it is up.
 fn is_fallback_device(link: &[u8]) -> bool {
     const FALLBACK_DEVICE_NAMES: &str =
         "erspan0 gre0 gretap0 ip6_vti0 ip6gre0 ip6tnl0 ip_vti0 sit0 tunl0";
@@ -94,20 +93,20 @@ fn dump_rtnetlink(question: u16, body: &[u8]) -> Vec<Vec<u8>> {
     dump(NETLINK_ROUTE, question, body).unwrap()
 }
 
-/// The rows of a table, each made a line.
+/// Formats the rows of a table, and skips those for which `line` returns `None`.
 fn format_sorted_lines(rows: &[Vec<u8>], line: impl Fn(&[u8]) -> Option<String>) -> Vec<String> {
     let mut lines: Vec<String> = rows.iter().filter_map(|row| line(row)).collect();
     lines.sort();
     lines
 }
 
-/// Whether packets may wait for a link.
+/// Whether a link has a qdisc that can queue packets.
 fn link_has_qdisc(link: &[u8]) -> bool {
     let kind = find_attribute(&link[16..], IFLA_QDISC).map(parse_string);
     !matches!(kind.as_deref(), None | Some("noqueue" | "noop"))
 }
 
-/// Whether a queue has a handle: the kernel's default has none.
+/// Whether any qdisc has a handle. The kernel's default qdiscs have none.
 fn has_configured_qdisc() -> bool {
     let queues = dump_rtnetlink(libc::RTM_GETQDISC, &[0; 20]);
     queues.iter().any(|queue| parse_u32(&queue[8..]) != 0)
@@ -116,11 +115,11 @@ fn has_configured_qdisc() -> bool {
 fn has_nftables() -> bool {
     let question = (libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_GETTABLE;
     let tables = dump(NETLINK_NETFILTER, u16::try_from(question).unwrap(), &[0; 4]);
-    // What cannot be asked here nft has to explain.
+    // If the query fails, run nft anyway so that it reports the reason.
     tables.map_or(true, |tables| !tables.is_empty())
 }
 
-/// Adds a field that a row has.
+/// Appends a field to the line, unless `value` is `None`.
 fn append_field(line: &mut String, name: &str, value: Option<impl Debug>) {
     if let Some(value) = value {
         let space = if line.is_empty() { "" } else { " " };
@@ -128,7 +127,7 @@ fn append_field(line: &mut String, name: &str, value: Option<impl Debug>) {
     }
 }
 
-/// An address as people write it, of either family.
+/// Parses an IPv4 or IPv6 address.
 pub fn bytes_to_ip(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from).map(Into::into),
@@ -136,7 +135,7 @@ pub fn bytes_to_ip(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// The text of bytes: `02:00:00:00:00:01`.
+/// Formats bytes as `02:00:00:00:00:01`.
 fn bytes_to_hex(bytes: &[u8]) -> String {
     let bytes: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     bytes.join(":")
@@ -163,7 +162,7 @@ const IFLA_BR_VLAN_PROTOCOL: u16 = 8;
 fn format_link(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     let field = |kind| find_attribute(&row[16..], kind);
     let name = parse_string(field(IFLA_IFNAME)?);
-    // Open vSwitch's own, which come with its first bridge, each time with another MAC.
+    // Open vSwitch creates these links with its first bridge, each time with another MAC.
     if ["ovs-netdev", "ovs-system"].contains(&name.as_str()) {
         return None;
     }
@@ -197,8 +196,8 @@ fn format_link(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     Some(line)
 }
 
-/// An interface's settings, all that are in /proc/sys/net/ipv4/conf and ipv6/conf, by their numbers
-/// in linux/ip.h and linux/ipv6.h. The files would be a hundred calls for each interface.
+/// An interface's sysctls in /proc/sys/net/ipv4/conf and ipv6/conf, by their numbers in linux/ip.h
+/// and linux/ipv6.h. Reading the files would take a hundred calls per interface.
 fn format_link_sysctls(row: &[u8]) -> Vec<String> {
     const IFLA_INET_CONF: u16 = 1;
     const IFLA_INET6_CONF: u16 = 2;
@@ -238,7 +237,7 @@ fn format_port_vlans(row: &[u8]) -> Option<String> {
     Some(line)
 }
 
-/// An address (`struct ifaddrmsg`, linux/if_addr.h), unless it is one of the link alone.
+/// Formats an address (`struct ifaddrmsg`, linux/if_addr.h), unless it is link-local.
 fn format_address(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     const IFA_ADDRESS: u16 = 1;
     const IFA_LOCAL: u16 = 2;
@@ -258,16 +257,15 @@ fn format_address(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     Some(line)
 }
 
-/// A route (`struct rtmsg`, linux/rtnetlink.h), unless it is one that the kernel keeps for link-local
-/// and multicast traffic, or to an IPv6 address of the host's own: that comes some time after the
-/// address, which is compared.
+/// Formats a route (`struct rtmsg`, linux/rtnetlink.h). Skips the kernel's link-local and multicast
+/// routes, and local IPv6 routes, which appear some time after their address.
 fn format_route(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     let field = |kind| find_attribute(&row[12..], kind);
     let (family, kind, protocol) = (row[0], row[7], row[5]);
     let to = field(libc::RTA_DST).and_then(bytes_to_ip);
     let own = family == AF_INET6 && kind == libc::RTN_LOCAL && protocol == libc::RTPROT_KERNEL;
     let kept = matches!(to, Some(IpAddr::V6(to)) if [0xfe80, 0xff00].contains(&to.segments()[0]));
-    // What was learnt of a path, and not set.
+    // Cloned routes are cached path information, not configuration.
     let learnt = parse_u32(&row[8..]) & libc::RTM_F_CLONED != 0;
     if own || kept || learnt {
         return None;
@@ -289,7 +287,7 @@ fn format_route(row: &[u8], names: &LinkNamesByIndex) -> Option<String> {
     Some(line)
 }
 
-/// A rule (`struct fib_rule_hdr`, linux/fib_rules.h): all of it, for nothing in it changes by itself.
+/// Formats a whole rule (`struct fib_rule_hdr`, linux/fib_rules.h), since no field changes by itself.
 fn format_rule(row: &[u8]) -> Option<String> {
     const FRA_PRIORITY: u16 = 6;
     const FRA_TABLE: u16 = 15;

@@ -4,12 +4,12 @@
 //!
 //! ```ignore
 //! let host = Host::new();
-//! let blue = host.container("blue");
+//! let blue = host.add_container("blue");
 //! host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0).stderr("");
 //! blue.sh("ping -c 1 10.0.0.1");
 //! ```
 
-// It has no tests, so `--all-targets` need not compile it a second time.
+// This library has no tests, so `--all-targets` need not compile it a second time.
 #![cfg(not(test))]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::new_without_default, reason = "a new host is no plain value")]
@@ -48,7 +48,7 @@ pub use process::{ChildGuard, RunningCommand};
 pub use skip::{has_feature, needs, needs_no};
 pub use snapshot::{Snapshot, dump_store};
 
-/// Waits until no other test has that file, and has it as long as the value lives.
+/// Takes an exclusive lock on a file, which lasts until the returned value is dropped.
 pub fn lock_file(path: impl AsRef<std::path::Path>) -> std::fs::File {
     let file = std::fs::File::open(path).unwrap();
     file.lock().unwrap();
@@ -60,7 +60,7 @@ pub fn unix_now() -> u64 {
     std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()
 }
 
-/// The number in a variable that changes a seeded test.
+/// Parses an environment variable that tunes a seeded test.
 pub fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}: no number")))

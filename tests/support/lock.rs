@@ -24,7 +24,8 @@ pub fn acquire(host: &Host, class: &str, name: &str) -> TestLockGuard {
 pub struct TestLockGuard(File);
 
 impl Drop for TestLockGuard {
-    /// Closing is not enough: a child that another test has just forked still has the descriptor.
+    /// Closing the file is not enough: a child that another test has just forked still has the
+    /// descriptor.
     fn drop(&mut self) {
         self.0.unlock().unwrap();
     }

@@ -1,4 +1,4 @@
-//! An engine's API that gives prepared answers.
+//! A mock of a container engine's API, with canned responses.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use super::Host;
 
-/// An engine with one container, `web`; gives its address, and each question that it is asked.
+/// Starts an engine with one container, `web`. Returns its address, and a receiver of its requests.
 pub fn start(host: &Host, version: Value, web: Value) -> (String, Receiver<String>) {
     let path = host.directory().join("engine.sock");
     let listener = UnixListener::bind(&path).unwrap();
     let (tell, told) = channel();
-    // It ends with the test's process.
+    // The thread runs until the test process exits.
     thread::spawn(move || {
         for client in listener.incoming() {
             handle_request(&client.unwrap(), &version, &web, &tell);
@@ -26,7 +26,7 @@ pub fn start(host: &Host, version: Value, web: Value) -> (String, Receiver<Strin
 fn handle_request(mut client: &UnixStream, version: &Value, web: &Value, tell: &Sender<String>) {
     let mut lines = BufReader::new(client).lines().map_while(Result::ok);
     let question = lines.next().unwrap_or_default();
-    // Up to the empty line, or closing the connection would reset it.
+    // Read all headers, because closing with unread data would reset the connection.
     lines.take_while(|line| !line.is_empty()).for_each(drop);
     let list = json!([web]);
     let body = match &question {

@@ -1,4 +1,4 @@
-//! Namespaces of the test's own, held open by descriptors and gone with them.
+//! Private namespaces, which live as long as their file descriptors are open.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -9,7 +9,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use super::sysctls::{self, SysctlReader};
 
-/// A network namespace, and perhaps a mount namespace, that work can be done in.
+/// A network namespace, and optionally a mount namespace, to run code in.
 #[derive(Debug)]
 pub struct Namespaces {
     net: File,
@@ -18,8 +18,7 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// A new host: a network namespace with its loopback up, and a view of the file
-    /// system in which /run is empty and private.
+    /// A new host: a network namespace, and a mount namespace in which /run is empty and private.
     pub fn new_host() -> Self {
         run_on_new_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
@@ -50,12 +49,12 @@ impl Namespaces {
         })
     }
 
-    /// The network namespace in that file, as another program made it.
+    /// Opens a network namespace that another program created.
     pub fn open(path: &str) -> Self {
         Self { net: File::open(path).unwrap(), mnt: None, settings: SysctlReader::default() }
     }
 
-    /// The network and the mounts of a process.
+    /// Opens the network and mount namespaces of a process.
     pub fn of_process(pid: &str) -> Self {
         Self {
             mnt: Some(File::open(format!("/proc/{pid}/ns/mnt")).unwrap()),
@@ -63,7 +62,7 @@ impl Namespaces {
         }
     }
 
-    /// A container's network in this host's view of the file system.
+    /// Combines this network namespace with the mount namespace of `host`.
     pub fn with_mounts_of(&self, host: &Self) -> Self {
         Self {
             net: self.net.try_clone().unwrap(),
@@ -77,13 +76,13 @@ impl Namespaces {
         format!("/proc/{}/fd/{}", std::process::id(), self.net.as_raw_fd())
     }
 
-    /// Runs work in here, on a thread of its own that ends afterwards.
+    /// Runs `work` in these namespaces, on a temporary thread.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         run_on_new_thread(|| {
             setns(&self.net, CloneFlags::CLONE_NEWNET).unwrap();
             if let Some(mnt) = &self.mnt {
                 let here = std::env::current_dir().unwrap();
-                // A thread that shares its root and directory may not change its mounts.
+                // A thread that shares its root and working directory cannot enter a mount namespace.
                 unshare(CloneFlags::CLONE_FS).unwrap();
                 setns(mnt, CloneFlags::CLONE_NEWNS).unwrap();
                 std::env::set_current_dir(here).unwrap();

@@ -5,7 +5,6 @@ use std::io::{Error, Result};
 
 use netlink_sys::{Socket, SocketAddr};
 
-/// The length of a message's header (`NLMSG_HDRLEN` in linux/netlink.h).
 const NLMSG_HDRLEN: usize = 16;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -15,7 +14,7 @@ const DUMP_FLAGS: u16 = 0x301;
 /// `NLM_F_REQUEST | NLM_F_ACK`.
 const GET_FLAGS: u16 = 0x5;
 
-/// The bodies of all messages that answer a question; asked again if the table changed meanwhile.
+/// Returns the bodies of all messages of a dump. Retries if the table changed during the dump.
 pub fn dump(protocol: i32, question: u16, body: &[u8]) -> Result<Vec<Vec<u8>>> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
@@ -27,7 +26,7 @@ pub fn dump(protocol: i32, question: u16, body: &[u8]) -> Result<Vec<Vec<u8>>> {
     Err(Error::other("the table changes all the time"))
 }
 
-/// The body of the answer to a question about one thing.
+/// Returns the body of the response to a request for a single object.
 pub fn get(protocol: i32, question: u16, body: &[u8]) -> Result<Vec<u8>> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
@@ -57,7 +56,7 @@ fn send_request(
             let (message, kind) = (&rest[NLMSG_HDRLEN..length], parse_u16(&rest[4..]));
             whole &= parse_u16(&rest[6..]) & NLM_F_DUMP_INTR == 0;
             match kind {
-                // Both begin with an error's number, or zero.
+                // Both messages begin with an error number, or zero.
                 NLMSG_ERROR | NLMSG_DONE => {
                     return match parse_u32(message).cast_signed() {
                         0 => Ok(whole.then_some(answers)),
@@ -73,7 +72,7 @@ fn send_request(
 
 /// The attributes of a message, each with its type (`struct nlattr` in linux/netlink.h).
 pub fn iter_attributes(all: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    /// The upper two bits say how the value is written.
+    /// The upper two bits of an attribute's type are flags for nesting and byte order.
     const NLA_TYPE_MASK: u16 = 0x3fff;
     let mut rest = all;
     std::iter::from_fn(move || {
@@ -84,22 +83,21 @@ pub fn iter_attributes(all: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-/// The first attribute of that type.
 pub fn find_attribute(all: &[u8], wanted: u16) -> Option<&[u8]> {
     iter_attributes(all).find_map(|(kind, value)| (kind == wanted).then_some(value))
 }
 
-/// The two bytes at the start, as this machine writes numbers.
+/// Reads the first two bytes in native byte order.
 pub fn parse_u16(bytes: &[u8]) -> u16 {
     u16::from_ne_bytes([bytes[0], bytes[1]])
 }
 
-/// The four bytes at the start, as this machine writes numbers.
+/// Reads the first four bytes in native byte order.
 pub fn parse_u32(bytes: &[u8]) -> u32 {
     u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])
 }
 
-/// A text that may end with a zero.
+/// Reads a string, dropping trailing NUL bytes.
 pub fn parse_string(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.trim_end_matches('\0').to_owned()

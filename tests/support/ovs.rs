@@ -1,5 +1,4 @@
-//! An Open vSwitch of the test's own: a database and a daemon that know nothing of the
-//! machine's, in the namespaces of a host.
+//! A private Open vSwitch in a test host's namespaces, independent of any on the machine.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,22 +8,23 @@ use nix::unistd::Pid;
 
 use super::{IntoArgs, Namespaces, RunOutput, TestCommand, lock_file};
 
-/// A running ovsdb-server and, beside it, ovs-vswitchd. Both end with the value.
+/// A running ovsdb-server and optionally ovs-vswitchd. Both are killed on drop.
 pub struct TestOvs {
     directory: PathBuf,
     switches: bool,
-    /// Two daemons in one network namespace, such as the engine's, would want the same links.
+    /// A lock, because two daemons in one network namespace, such as the engine's, would create the
+    /// same links.
     _alone: File,
 }
 
-/// Whether the kernel itself can switch for Open vSwitch. What it cannot do the daemon does.
+/// Without the kernel's datapath, ovs-vswitchd switches in userspace.
 pub fn has_kernel_datapath() -> bool {
     Path::new("/sys/module/openvswitch").exists()
 }
 
 impl TestOvs {
-    /// Starts a database in that directory, and with `switches` the daemon that does what it
-    /// says. Both have started when it returns.
+    /// Starts ovsdb-server in `directory`, and ovs-vswitchd too if `switches` is set. Waits until
+    /// they run.
     pub fn start(place: &Namespaces, directory: &Path, switches: bool) -> Self {
         fs::create_dir_all(directory).unwrap();
         let ovs = Self {
@@ -60,7 +60,6 @@ impl TestOvs {
         ovs
     }
 
-    /// Starts the daemon.
     pub fn start_vswitchd(&mut self, place: &Namespaces) {
         let path = |name: &str| self.directory.join(name).display().to_string();
         let mut words = vec![
@@ -84,7 +83,6 @@ impl TestOvs {
         self.switches = true;
     }
 
-    /// Kills the daemon.
     pub fn stop_vswitchd(&mut self) {
         kill_by_pidfile(&self.directory.join("switch.pid"));
         self.switches = false;
@@ -99,18 +97,17 @@ impl TestOvs {
         format!("--db=unix:{}", self.socket().display())
     }
 
-    /// The directory of its sockets, for `OVS_RUNDIR`.
+    /// The directory of the sockets, for `OVS_RUNDIR`.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The database's socket.
     pub fn socket(&self) -> PathBuf {
         self.directory.join("db.sock")
     }
 
-    /// Runs a line of ovs-vsctl, however it ends. It does not wait for a daemon that is not
-    /// there.
+    /// Runs ovs-vsctl without checking its status. Does not wait for ovs-vswitchd if that is not
+    /// running.
     pub fn try_vsctl(&self, place: &Namespaces, line: &str) -> RunOutput {
         let mut words = vec![self.db_option()];
         if !self.switches {
@@ -121,7 +118,7 @@ impl TestOvs {
         call.env("OVS_RUNDIR", &self.directory).run()
     }
 
-    /// What netpipe could have changed in the database, a line a row.
+    /// Dumps the columns that netpipe could have changed, one line per row.
     pub fn dump_database(&self, place: &Namespaces) -> Vec<String> {
         let mut lines = Vec::new();
         for (table, columns) in [
@@ -140,14 +137,14 @@ impl TestOvs {
 
 impl Drop for TestOvs {
     fn drop(&mut self) {
-        // The daemon first: without its database it would wait for it.
+        // Kill ovs-vswitchd first, because it would wait for its database.
         kill_by_pidfile(&self.directory.join("switch.pid"));
         kill_by_pidfile(&self.directory.join("server.pid"));
     }
 }
 
-/// Kills the process that a file names. Nothing of it runs on, so its end is not waited for. If it has
-/// ended, another test's process may have its id by now.
+/// Kills the process in a PID file, without waiting for it. If it has already exited, another
+/// test's process may have its PID by now.
 fn kill_by_pidfile(pidfile: &Path) {
     if let Ok(text) = fs::read_to_string(pidfile) {
         let pid: i32 = text.trim().parse().unwrap();

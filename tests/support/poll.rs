@@ -33,7 +33,7 @@ impl<T, E: Debug> PollResult for Result<T, E> {
     }
 }
 
-/// [`until_within`] the time of a [`REPAIR_TIMEOUT`].
+/// Calls [`until_within`] with [`REPAIR_TIMEOUT`].
 #[track_caller]
 pub fn until<A: PollResult>(what: &str, attempt: impl FnMut() -> A) -> A::Value {
     until_within(REPAIR_TIMEOUT, what, attempt)

@@ -8,7 +8,6 @@ use nix::unistd::Pid;
 
 use super::RunOutput;
 
-/// A command that was started with its output on pipes.
 pub struct RunningCommand(pub Child);
 
 impl RunningCommand {
@@ -21,7 +20,7 @@ impl RunningCommand {
         kill(self.pid(), signal).unwrap();
     }
 
-    /// Lets it run to its end, also if it is stopped.
+    /// Continues the command if it is stopped, and waits until it exits.
     #[track_caller]
     pub fn resume(self) -> RunOutput {
         self.send_signal(Signal::SIGCONT);
@@ -29,7 +28,6 @@ impl RunningCommand {
     }
 }
 
-/// The process is killed when the value is dropped.
 #[derive(Debug)]
 pub struct ChildGuard(pub Child);
 

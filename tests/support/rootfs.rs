@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use super::Host;
 use crate::checkout;
 
-/// Makes one in a directory: a shell, and the libraries that the debug program is linked to. The program
-/// itself is in `/programs`, without its symbols. The one for members is a word in its place: it is as
-/// large, and no test of these needs it.
+/// Creates a root file system with a shell, the debug binary's libraries, and the stripped binary
+/// in `/programs`. `netpipe-member` is only a placeholder, because it is large and these tests do
+/// not run it.
 #[track_caller]
 pub fn create(host: &Host, directory: &Path) -> PathBuf {
     std::fs::create_dir_all(directory).unwrap();

@@ -1,4 +1,4 @@
-//! The routers of tenants, on a host whose /run is its own.
+//! Access to the router namespaces of tenants, on a host with a private /run.
 
 use std::fs::{self, File};
 
@@ -6,13 +6,13 @@ use nix::sched::{CloneFlags, setns};
 
 use super::{Host, Namespaces, Snapshot};
 
-/// A router lives as long as this value, so none is kept beyond one look.
+/// This value keeps the router's namespace alive, so drop it after each inspection.
 pub struct TestRouter {
     pub tenant: String,
     pub place: Namespaces,
 }
 
-/// One that is going, or is only a file yet, is left out.
+/// Lists the routers, except those that are being deleted or whose file is not mounted yet.
 pub fn list(host: &Host) -> Vec<TestRouter> {
     host.namespaces().run(|| {
         let router = |entry: fs::DirEntry| {
@@ -29,7 +29,6 @@ pub fn list(host: &Host) -> Vec<TestRouter> {
     })
 }
 
-/// Adds the host's routers to its snapshot.
 #[track_caller]
 pub fn add_to_snapshot(mut snapshot: Snapshot, host: &Host) -> Snapshot {
     for TestRouter { tenant, place } in list(host) {

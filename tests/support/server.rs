@@ -132,12 +132,11 @@ impl TestKvServer {
         server.with_options(format!("--initial-cluster a={}", advertised_url(ANY_PORT_URL)))
     }
 
-    /// A cluster of one that serves.
+    /// Starts a cluster of one, and waits until it serves.
     pub fn start(program: ServerProgram) -> Self {
         Self::new_single_member(program).spawn_and_await_serving()
     }
 
-    /// [`TestKvServer::start`] with more options.
     pub fn start_with_options(program: ServerProgram, options: impl IntoArgs) -> Self {
         Self::new_single_member(program).with_options(options).spawn_and_await_serving()
     }
@@ -158,7 +157,6 @@ impl TestKvServer {
         self
     }
 
-    /// Starts the server and waits until it serves.
     pub fn spawn_and_await_serving(mut self) -> Self {
         self.spawn();
         self.await_serving();
@@ -234,7 +232,6 @@ impl TestKvServer {
         self.poll_until("it serves", |server| server.is_serving().then_some(()));
     }
 
-    /// Waits for a line of the log that has this text.
     pub fn await_log_line(&mut self, text: &str) -> String {
         self.poll_until(text, |server| server.find_log_line(text))
     }
@@ -259,7 +256,7 @@ impl TestKvServer {
         }
     }
 
-    /// What the server has written to stderr since its last start.
+    /// The server's stderr since its last start.
     pub fn read_log(&self) -> String {
         let all = fs::read(&self.log_file).unwrap_or_default();
         String::from_utf8_lossy(all.get(self.log_offset..).unwrap_or_default()).into_owned()
@@ -337,8 +334,8 @@ fn advertised_url(url: &str) -> String {
     url.replace(ANY_PORT_URL, "http://127.0.0.1:1")
 }
 
-/// A port of 127.0.0.1 for a server to listen on. A closed connection keeps it in TIME-WAIT, so for
-/// a minute the kernel chooses it for nobody else; a server takes it by `SO_REUSEADDR`.
+/// Returns a free port of 127.0.0.1. A closed connection keeps it in TIME-WAIT, so for a minute the
+/// kernel assigns it to nobody else. The server binds it with `SO_REUSEADDR`.
 pub fn free_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,12 +1,12 @@
-//! What the running kernel lacks.
+//! Detects kernel features, so that tests can skip themselves.
 
 use super::{Host, Namespaces, TestCommand};
 use crate::checkout;
 
-/// Whether the kernel has a feature: `br_netfilter`, `iptables`, `nftables`, `vlan_filtering`,
-/// `spare_cards`, or a kind of link such as `macvlan`. The kernel itself is asked.
-/// A test that gets `false` returns at once; that it did is written to the file that
-/// NETPIPE_TEST_SKIPS names, for the test has to run elsewhere then.
+/// Probes the kernel for a feature: `br_netfilter`, `iptables`, `nftables`, `vlan_filtering`,
+/// `spare_cards`, or a kind of link such as `macvlan`. On `false`, the test must return at once.
+/// The skip is recorded in the file that NETPIPE_TEST_SKIPS names, because the test has to run
+/// elsewhere then.
 pub fn needs(feature: &str) -> bool {
     let has = has_feature(feature);
     if !has {
@@ -26,7 +26,7 @@ pub fn needs_no(feature: &str) -> bool {
 
 /// Whether the kernel has a feature, for a test that proves the same thing either way.
 pub fn has_feature(feature: &str) -> bool {
-    // NICs that a test may move about are the emulated machine's alone.
+    // Only the emulated machine has NICs that a test may move.
     if feature == "spare_cards" {
         let has = std::env::var_os("NETPIPE_TEST_CARDS").is_some();
         if !has {
@@ -51,22 +51,22 @@ pub fn has_feature(feature: &str) -> bool {
             "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'"
                 .into()
         }
-        // Without rules it has nothing to do.
+        // br_netfilter has no effect without firewall rules.
         "br_netfilter" => {
             format!(
                 "test -e /proc/sys/net/bridge/bridge-nf-call-iptables && {IPTABLES_PROBE_COMMAND}"
             )
         }
-        // What the kernel lacks of it the daemon does.
+        // ovs-vswitchd switches in userspace if the kernel cannot.
         "ovs" => "command -v ovs-vswitchd".into(),
-        // The kernel's own; the daemon can do without.
+        // The kernel's datapath, which ovs-vswitchd does not need.
         "openvswitch" => "test -d /sys/module/openvswitch".into(),
-        // A kernel without it takes the wish and does nothing.
+        // A kernel without VLAN filtering accepts the option and ignores it.
         "vlan_filtering" => "ip link add probe0 type bridge vlan_filtering 1 && \
              ip -d link show probe0 | grep -q 'vlan_filtering 1'"
             .into(),
-        // Some are made on another link, and tunnels have to lead somewhere: without an end
-        // they would be the kernel's own.
+        // Some kinds need a parent link. Tunnels need an endpoint, or they would collide with the
+        // kernel's fallback device.
         "macvlan" | "ipvlan" => {
             format!(
                 "{CREATE_PARENT_COMMAND} && ip link add link parent0 name probe0 type {feature}"
@@ -84,7 +84,7 @@ pub fn has_feature(feature: &str) -> bool {
         "ip6gre" | "ip6gretap" => format!("ip link add probe0 type {feature} remote ::1"),
         "vxlan" => "ip link add probe0 type vxlan id 2 dstport 4789".into(),
         "geneve" => "ip link add probe0 type geneve id 2 remote 127.0.0.1".into(),
-        // Linux 6.17 has given each link a switch of its own.
+        // Linux 6.17 added a forwarding sysctl for each link.
         "global_ipv6_switch" => "! test -e /proc/sys/net/ipv6/conf/all/force_forwarding".into(),
         "tun" => "ip tuntap add probe0 mode tun".into(),
         "vrf" => "ip link add probe0 type vrf table 10".into(),

@@ -1,6 +1,6 @@
-//! Everything that netpipe could have changed, as text that two moments can be compared
-//! by. Left out is what changes by itself: counters, indexes, carrier, the kernel's own
-//! link-local addresses.
+//! Everything that netpipe could have changed, as text for comparing before and after. State that
+//! changes by itself is left out: counters, indexes, carrier, and the kernel's link-local
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,16 +10,16 @@ use netpipe_store::{Kv, LocalKv};
 use super::kernel_tables::KernelTableDump;
 use super::{Namespaces, TestCommand};
 
-/// One moment: lines by what they are of, such as `blue routes`.
+/// Lines of state, by section, such as `blue routes`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Snapshot(BTreeMap<String, Vec<String>>);
 
 impl Snapshot {
-    /// Adds a namespace's links, addresses, routes, rules, settings and firewall.
+    /// Adds a namespace's links, addresses, routes, rules, sysctls and firewall.
     #[track_caller]
     pub fn add_namespace(&mut self, name: &str, place: &Namespaces) {
         let mut put = |what: &str, lines: Vec<String>| {
-            // What has no lines is as if it were not there.
+            // An empty section must compare equal to a missing one.
             if !lines.is_empty() {
                 self.0.insert(format!("{name} {what}"), lines);
             }
@@ -30,26 +30,25 @@ impl Snapshot {
         }
         if tables.has_queues {
             let mut all = run_and_collect_lines(place, "tc", "qdisc show");
-            // The kernel's default has no handle, and comes when a link is first up.
+            // The kernel's default qdisc has no handle, and appears when a link first goes up.
             all.retain(|line| line.split(' ').nth(2) != Some("0:"));
             put("queues", all);
         }
         if tables.has_nftables {
             let mut all =
                 prefix_with_nft_table(run_and_collect_lines(place, "nft", "-s list ruleset"));
-            // It comes and goes with the agent, as its sockets do.
+            // The table `netpipe-dns` exists only while the agent runs.
             all.retain(|line| !line.starts_with("table inet netpipe-dns "));
             put("nftables", all);
         }
         put("settings", settings);
     }
 
-    /// Adds lines of another sort.
+    /// Adds a custom section.
     pub fn add_lines(&mut self, name: &str, lines: Vec<String>) {
         self.0.insert(name.into(), lines);
     }
 
-    /// Adds the keys and values of a store.
     pub fn add_store(&mut self, state_dir: &Path) {
         let lines = match dump_store(state_dir) {
             Ok(pairs) => pairs
@@ -61,7 +60,7 @@ impl Snapshot {
         self.0.insert("store".into(), lines);
     }
 
-    /// The lines that only one of the two has.
+    /// The lines that only one of the two snapshots has.
     pub fn difference(&self, now: &Self) -> Vec<String> {
         let mut found = Vec::new();
         for name in self.0.keys().chain(now.0.keys()).collect::<BTreeSet<_>>() {
@@ -81,7 +80,6 @@ impl Snapshot {
         found
     }
 
-    /// The same without the lines that have this piece.
     pub fn without_lines_containing(&self, piece: &str) -> Self {
         let mut kept = self.clone();
         for lines in kept.0.values_mut() {
@@ -90,14 +88,14 @@ impl Snapshot {
         kept
     }
 
-    /// Claims that nothing is different now.
+    /// Asserts that nothing has changed.
     #[track_caller]
     pub fn assert_same(&self, now: &Self) {
         let lines = self.difference(now);
         assert!(lines.is_empty(), "something is different:\n{}", lines.join("\n"));
     }
 
-    /// Claims that the namespaces are the same now, whatever became of the store.
+    /// Asserts that the namespaces have not changed, ignoring the store.
     #[track_caller]
     pub fn assert_same_kernel(&self, now: &Self) {
         let kernel = |one: &Self| {
@@ -115,7 +113,7 @@ fn run_and_collect_lines(place: &Namespaces, program: &str, args: &str) -> Vec<S
     run.out.lines().map(str::to_owned).collect()
 }
 
-/// Each line of a ruleset behind its table's: the rule of one family must not stand in for that of the other.
+/// Prefixes each line of a ruleset with its table, so that one family's rule cannot match another's.
 fn prefix_with_nft_table(lines: Vec<String>) -> Vec<String> {
     let mut table = String::new();
     let named = lines.into_iter().map(|line| {
@@ -127,7 +125,7 @@ fn prefix_with_nft_table(lines: Vec<String>) -> Vec<String> {
     named.collect()
 }
 
-/// A record without the moments that leases were obtained at.
+/// Hides the times at which a record's leases were obtained.
 fn mask_lease_times(value: &str) -> String {
     const OBTAINED_FIELD: &str = "\"obtained\":";
     let mut parts = value.split(OBTAINED_FIELD);
@@ -138,7 +136,7 @@ fn mask_lease_times(value: &str) -> String {
     })
 }
 
-/// A record without a link's index, which no other link gets again.
+/// Hides a record's link index, which differs for a recreated link.
 fn mask_ifindex(value: &str) -> String {
     let Some((before, rest)) = value.split_once("\"index\":") else {
         return value.to_owned();
@@ -147,7 +145,6 @@ fn mask_ifindex(value: &str) -> String {
     format!("{before}\"index\":…{rest}")
 }
 
-/// The keys and values of a store, or why they cannot be read.
 pub fn dump_store(state_dir: &Path) -> Result<Vec<(String, String)>, String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"");

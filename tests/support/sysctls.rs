@@ -1,4 +1,4 @@
-//! The settings of a network namespace, and those that its new interfaces get.
+//! The sysctls of a network namespace, including the defaults for new interfaces.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::resource::{Resource, getrlimit};
 
-/// There are hundreds, and to open one takes longer than to read it. So they stay open in a namespace that
-/// is looked at this often, if the process may have so many files.
+/// There are hundreds of sysctl files, and opening one takes longer than reading it. After this
+/// many reads of a namespace they stay open, if the limit on open files allows.
 const READS_BEFORE_CACHING_FILES: u32 = 8;
 
 /// Gives the calling thread's new namespace the kernel's defaults, in place of what it has inherited.
@@ -27,7 +27,7 @@ pub struct SysctlReader {
 }
 
 impl SysctlReader {
-    /// A line for each. The thread must be in the namespace.
+    /// Returns one line per sysctl. The calling thread must be in the namespace.
     pub fn read(&self) -> Vec<String> {
         let mut value = [0; 4096];
         let mut line = |path: &str, file: &File| {

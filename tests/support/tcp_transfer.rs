@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::Namespaces;
 
-/// What is sent: 10 MB and some.
+/// Slightly more than 10 MiB.
 const TRANSFER_BYTES: usize = 10 * 1024 * 1024 + 7;
 
-/// The longest that the connection may be silent.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Sends 10 MB from one namespace to an address in another one.
@@ -19,7 +18,7 @@ pub fn assert_transfers(from: &Namespaces, to: &Namespaces, address: &str) {
     measure_transfer_time(from, to, address, TRANSFER_BYTES);
 }
 
-/// The time that so many bytes take from one namespace to an address in another one.
+/// Measures how long `length` bytes take from one namespace to an address in another.
 #[track_caller]
 pub fn measure_transfer_time(
     from: &Namespaces,
@@ -30,8 +29,8 @@ pub fn measure_transfer_time(
     let ip: IpAddr = address.parse().unwrap();
     let listener = to.run(|| TcpListener::bind((ip, 0))).unwrap();
     let end = listener.local_addr().unwrap();
-    // A prime number of bytes repeats, so that no segment can stand in for another. Whole slices are copied
-    // and compared, for a debug build takes long for each byte.
+    // The pattern's period is prime, so that misplaced segments are detected. Whole slices are
+    // copied and compared, because a debug build is slow per byte.
     let period: Vec<u8> = (0..=250).collect();
     let sent = &period.repeat(length / period.len() + 1)[..length];
     let mut received = Vec::with_capacity(length);

@@ -1,4 +1,4 @@
-//! Hosts in different networks, joined by a router: what tunnels go over.
+//! Hosts in different subnets, joined by a router: the underlay for tests of tunnels.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,19 +14,18 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(50);
 /// fd00:N::2, on its link `up0`.
 pub struct Wan {
     router: Host,
-    /// The hosts; the first is host 1.
+    /// `hosts[0]` is host 1.
     pub hosts: Vec<WanHost>,
 }
 
-/// One host with a name of its own.
+/// A host that netpipe knows as `hN`, where N is its number.
 pub struct WanHost {
-    /// The host.
     pub host: Host,
     number: usize,
 }
 
 impl Wan {
-    /// So many hosts, whose links have that MTU.
+    /// Creates `hosts` hosts, whose uplinks have `mtu`.
     pub fn new(hosts: usize, mtu: u32) -> Self {
         let router = Host::new();
         router.sh("echo 1 > /proc/sys/net/ipv4/ip_forward && \
@@ -45,12 +44,10 @@ impl Wan {
         )
     }
 
-    /// The router's namespaces.
     pub fn router_namespaces(&self) -> &Namespaces {
         self.router.namespaces()
     }
 
-    /// Runs a shell command on the router.
     #[track_caller]
     pub fn router_sh(&self, command: &str) -> String {
         self.router.sh(command)
@@ -80,14 +77,13 @@ fn create_host_behind_router(router: &Host, number: usize, mtu: u32) -> WanHost 
 }
 
 impl WanHost {
-    /// Runs netpipe on this host.
     #[track_caller]
     pub fn netpipe(&self, args: impl IntoArgs) -> RunOutput {
         let name = format!("h{}", self.number);
         self.host.command(args).env("NETPIPE_HOST", name).run()
     }
 
-    /// Its address in the underlay.
+    /// The host's address in the underlay.
     pub fn underlay_ip(&self, over_ipv6: bool) -> String {
         if over_ipv6 {
             format!("fd00:{}::2", self.number)
@@ -96,15 +92,15 @@ impl WanHost {
         }
     }
 
-    /// The options that lead a tunnel from here to another host.
+    /// The options for a tunnel from this host to `other`.
     pub fn tunnel_endpoint_args(&self, other: &Self, over_ipv6: bool) -> String {
         let (local, remote) = (self.underlay_ip(over_ipv6), other.underlay_ip(over_ipv6));
         format!("--local {local} --remote {remote}")
     }
 }
 
-/// Claims that packets of just this size pass from one to the other and back, and that no
-/// larger one is sent in one piece.
+/// Asserts that packets of exactly `mtu` bytes pass both ways, and that no larger one is sent
+/// unfragmented.
 #[track_caller]
 pub fn assert_path_mtu(from: &Container, address: &str, mtu: u32) {
     // The headers of IP and ICMP.
@@ -112,7 +108,8 @@ pub fn assert_path_mtu(from: &Container, address: &str, mtu: u32) {
     let ping = |size: u32, times: &str| {
         from.try_sh(&format!("ping -n -q {times} -M do -s {size} {address}"))
     };
-    // Switches and neighbours that have to ask first drop some, longer so on a busy machine.
+    // The first packets are dropped while switches learn and neighbours resolve, longer on a busy
+    // machine.
     let run = ping(mtu - headers, "-c 1 -w 10");
     assert_eq!(run.code(), Some(0), "{mtu} bytes to {address}: {run:?}");
     assert!(ping(mtu - headers + 1, "-c 3 -i 0.05 -W 3").code() != Some(0));
@@ -152,12 +149,12 @@ pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
     assert_eq!(receiver.join().unwrap().unwrap(), (TRANSFER_BYTES, 0), "to {address}");
 }
 
-/// Claims that two containers reach each other both ways, with packets as large as their
-/// links take, and 10 MB of TCP both ways.
+/// Asserts that two containers reach each other both ways, with full-sized packets and with 10 MB
+/// of TCP.
 #[track_caller]
 pub fn assert_connected(one: (&Container, &str), other: (&Container, &str), mtu: u32) {
     for ((from, _), (to, address)) in [(one, other), (other, one)] {
-        // The first packet may wait for an answer to ARP through a bridge that learns.
+        // The first packet may have to wait for ARP through a learning bridge.
         assert!(from.eventually_reaches(address), "no answer from {address}");
         assert_path_mtu(from, address, mtu);
         assert_tcp_transfer(from, to, address);
