@@ -1,4 +1,4 @@
-//! Which addresses are given, and which are refused because of what is there.
+//! Which addresses `attach` accepts, and which it refuses because of a conflict.
 
 use crate::support::{Host, TestCommand, fixtures, needs};
 
@@ -40,7 +40,7 @@ fn an_address_belongs_to_one_container_of_a_network() {
              netpipe detach netns:blue eth1\n",
     );
     before.assert_same(&host.snapshot());
-    // Another network has addresses of its own.
+    // The same address is free on another bridge.
     host.netpipe("attach netns:red br1 10.0.0.5/24").status(0);
 }
 
@@ -131,7 +131,7 @@ fn an_address_that_a_killed_command_reserved_is_free_at_once() {
     killed.run().assert_killed();
     let began = std::time::Instant::now();
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(0);
-    // Not after the 30 seconds that a lock is waited for.
+    // The command must not have waited for the lock's timeout of 30 seconds.
     assert!(began.elapsed() < std::time::Duration::from_secs(20));
 }
 

@@ -1,4 +1,4 @@
-//! The agent on a host without an engine.
+//! `netpipe agent` on a host without an engine.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use crate::checkout;
 use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 
-/// Starts it, and waits until it hears of links.
+/// Starts the agent, and waits until it watches links.
 fn start(host: &Host) -> LoggingProcess {
     let agent = LoggingProcess::start(host.command("agent"));
     while host.netpipe("agent status").code() != Some(0) {}
@@ -33,13 +33,13 @@ fn a_deleted_bridge_comes_back_with_its_ports() {
 
     let agent = start(&host);
     host.sh("ip link del br0");
-    // The repair of the bridge or that of its port makes it again, whichever comes first.
+    // Whichever repair comes first, the bridge's or its port's, recreates the bridge.
     agent.wait_for_line("repaired: netns:web eth1 ");
     assert!(web.eventually_reaches("10.0.0.1"));
     host.sh("ip address del 10.0.0.1/24 dev br0");
     agent.wait_for_line("repaired: bridge br0: ");
     assert!(web.eventually_reaches("10.0.0.1"));
-    // One that an attachment had made.
+    // A bridge that an attachment created is repaired too.
     host.sh("ip link del br1");
     agent.wait_for_line("repaired: netns:db eth1 bridge `br1` is missing");
     host.netpipe("check").status(0);

@@ -1,4 +1,4 @@
-//! Neighbours are told of new addresses: frames as another port of the bridge sees them.
+//! Announcements of new addresses to neighbours, captured on another port of the bridge.
 
 use std::io::{BufRead, BufReader};
 use std::process::{ChildStdout, Command, Stdio};
@@ -6,14 +6,14 @@ use std::process::{ChildStdout, Command, Stdio};
 use crate::links::traffic::{Sniffer, parse_mac};
 use crate::support::{ChildGuard, Container, Host};
 
-/// A tcpdump in a container, ended with the test.
+/// A tcpdump in a container, killed on drop.
 struct Capture {
     _process: ChildGuard,
     lines: BufReader<ChildStdout>,
 }
 
 impl Capture {
-    /// Starts to listen, and returns when it does.
+    /// Returns once tcpdump is capturing.
     fn start(container: &Container) -> Self {
         let args = "-i eth1 -n -e -t -l --immediate-mode arp or icmp or icmp6";
         let mut command = Command::new("tcpdump");
@@ -57,7 +57,7 @@ fn heard(options: &str) -> Vec<String> {
         "attach netns:blue br0 10.0.0.5/24 10.0.0.6/24 fd00::5/64 --mac {MAC} {options}"
     ))
     .status(0);
-    // Frames keep their order on a bridge: this one comes behind all announcements.
+    // A bridge keeps frames in order, so this ping arrives after all announcements.
     assert!(blue.eventually_reaches("10.0.0.9"));
     capture.until_echo(MAC)
 }
@@ -114,8 +114,7 @@ fn a_neighbours_cache_follows_the_address_to_its_new_container() {
     assert!(cached().contains("02:00:00:00:00:02"), "{}", cached());
 }
 
-/// The kernel lets a link send only a moment after it has a carrier; the busier it is, the
-/// later.
+/// A link can send only shortly after it gets a carrier, and later on a busy machine.
 #[test]
 fn no_announcement_is_lost_when_many_come_at_once() {
     const COUNT: usize = 12;

@@ -31,7 +31,7 @@ fn host() -> Host {
     host
 }
 
-/// The same without the dummy, which a kernel may lack.
+/// `SHOP` without the dummy link, which a kernel may lack.
 fn shop() -> String {
     SHOP.replace("    - {link: dummy, address: none}\n", "")
 }
@@ -122,7 +122,7 @@ fn what_differs_is_changed_and_what_left_stays_without_prune() {
         .stdout_has("replaced: netns:red eth1 in br0 with 10.1.0.20/24,fd00::20/64,10.1.0.21/24\n")
         .stdout_has("0 added, 2 changed, 0 removed, 0 unchanged\n");
     assert_eq!(host.netpipe("list --json").json().as_array().unwrap().len(), 4);
-    // With it the rest goes, and what the bridge and the attachment had beyond the file.
+    // Pruning removes the rest, and whatever the bridge and the attachment have beyond the file.
     let least = "version: 1\nname: shop\nbridges: {br0: {address: 10.1.0.1/24}}\n\
                  attachments:\n  netns:red:\n    - {link: br0, address: 10.1.0.20/24, ifname: \
                  eth1, mtu: 1300}\n";
@@ -170,7 +170,7 @@ fn what_others_made_is_left_alone() {
     apply(&host, file, &["--prune"]).status(0);
     let empty = "version: 1\nname: other\n";
     apply(&host, empty, &["--prune"]).status(0).stdout_has("0 removed");
-    // A difference is a conflict, unless it is asked for.
+    // A difference from the file is a conflict by default.
     let differs = "version: 1\nname: shop\nattachments: {netns:blue: {link: br9, address: \
                    10.7.0.6/24, ifname: eth7, mtu: 1300}}\n";
     let before = host.snapshot();
@@ -185,7 +185,7 @@ fn what_others_made_is_left_alone() {
     apply(&host, differs, &["--replace"]).status(0).stdout_has("replaced: netns:blue eth7");
     apply(&host, "version: 1\nname: shop\n", &["--prune"]).status(0);
     host.sh("ip link show br9");
-    // Everything of netpipe's goes only if that is said.
+    // Only `--prune=all` removes all of netpipe's objects.
     apply(&host, "version: 1\n", &["--prune=all"])
         .status(0)
         .stdout_has("removed: bridge br9\nremoved: network other\n");
@@ -218,7 +218,7 @@ fn an_export_changes_nothing_and_makes_the_same_again() {
     made.assert_same(&host.snapshot());
     let own = host.netpipe("export --name shop").status(0).stdout_has("name: shop\n").out;
     assert!(!own.contains("br7") && !own.contains("lab9"), "{own}");
-    // A host that has none of it gets the same.
+    // The export recreates the same state on an empty host.
     apply(&host, "version: 1\n", &["--prune=all"]).status(0);
     bare.assert_same_kernel(&host.snapshot());
     apply(&host, &file, &[]).status(0);
@@ -267,7 +267,7 @@ fn what_drifted_is_mended() {
         .stdout_has("ip link set lan up");
     apply(&host, &shop(), &[]).status(0).stdout_has("repaired: netns:red eth1");
     made.assert_same(&host.snapshot());
-    // A container that was restarted has nothing of it.
+    // A restarted container has lost its attachments.
     host.add_container("red");
     apply(&host, &shop(), &[]).status(0);
     plan(&host, &shop(), &["--exit-code"]).status(0);
@@ -332,7 +332,7 @@ fn a_signal_takes_back_one_target_and_says_what_stands() {
     let path = host.directory().join("t.yaml");
     std::fs::write(&path, file).unwrap();
     let args = ["apply", "-f", path.to_str().unwrap()];
-    // The first target alone has about ten points; the last of the second's come behind.
+    // The first target takes about ten fault points, so point 12 falls within the second.
     let run = host.command(args).inject_fault("int:12").run();
     let run = run.status(130).stderr_has("error: interrupted");
     assert!(run.err.contains("changes were applied and remain in effect"), "{run:?}");

@@ -59,7 +59,7 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
     before.assert_same(&snapshot(&host));
     let made = run(&host, "apply", FILE).status(0);
     for line in made.out.lines() {
-        // The chosen subnet of IPv6 depends on the store, which a plan does not create.
+        // The chosen IPv6 subnet depends on the store, which `plan` does not create.
         if let Some(network) = line.strip_prefix("created: network ") {
             let network = network.split(',').next().unwrap();
             assert!(plan.out.contains(&format!("+ {network}")), "{line}");
@@ -115,12 +115,12 @@ fn a_changed_file_changes_ports_and_networks() {
     let now = apply("apply --prune", &fewer);
     assert!(!now.contains("www") && !now.contains("udp"), "{now}");
 
-    // The one that takes the port comes first in the file.
+    // The container that takes over the port comes first in the file.
     let swapped = fewer.replace("8081:80", "8083:80").replace("8080:80", "8081:80");
     let now = apply("apply --prune", &swapped);
     assert!(now.contains("8083:80") && !now.contains("8080:80"), "{now}");
 
-    // Its successor needs its subnet.
+    // The renamed network needs the old one's subnet.
     let renamed = swapped.replace("blog", "news");
     assert!(!apply("apply --prune", &renamed).contains("blog"));
 

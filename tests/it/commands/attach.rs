@@ -90,7 +90,7 @@ fn every_kind_of_target_is_the_same_namespace() {
     }
 }
 
-/// A process in a container, ended with the test.
+/// Starts a process in a container, which is killed on drop.
 fn sleep_in(container: &crate::support::Container) -> ChildGuard {
     ChildGuard(crate::support::TestCommand::new(container.namespaces(), "sleep", "60").spawn())
 }
@@ -124,7 +124,7 @@ fn json_has_stable_fields() {
         "mtu": 1500, "network": "br0", "addresses": ["10.0.0.5/24"], "gateways": ["10.0.0.1"],
         "routes": [], "state": "active", "container": null, "warnings": [],
         "asks": [], "leases": [],
-        // What only some kinds of link have.
+        // Fields that only some kinds of link have.
         "vlan": null, "svlan": null, "parent": null, "mode": null, "source_macs": [],
         "host_shim": null,
     });
@@ -173,7 +173,7 @@ fn a_path_by_another_way_is_the_same_target() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(0)
         .stdout_has("unchanged: netns:blue eth1");
-    // Also when the namespace is gone.
+    // Detaching by path also works after the namespace is gone.
     host.remove_container(blue);
     host.netpipe(format!("detach {path}")).status(0).stdout_has("detached: netns:blue eth1");
     assert_eq!(host.dump_store(), []);

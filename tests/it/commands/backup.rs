@@ -1,4 +1,5 @@
-//! The embedded store lacks what the host has: it is from a backup, is lost, or records were deleted.
+//! An embedded store that lacks objects which the host has: restored from a backup, lost, or with
+//! records deleted.
 
 use std::os::unix::fs::symlink;
 
@@ -17,13 +18,13 @@ fn all(host: &Host, lines: &[&str]) {
     }
 }
 
-/// Runs a shell command in the directory that has `state`.
+/// Runs a shell command in the parent of the state directory.
 #[track_caller]
 fn beside_state(host: &Host, command: &str) {
     host.sh(&format!("cd {} && {command}", host.directory().display()));
 }
 
-/// A host with a backup that has `old`, which has since left its address to `web`, and lacks the rest.
+/// A host with a backup that knows only the container `old`, whose address has since gone to `web`.
 fn backed_up() -> Host {
     let host = Host::new();
     for name in ["old", "web", "db", "new"] {
@@ -121,7 +122,7 @@ fn the_agent_needs_no_command() {
         beside_state(&host, damage);
         until_within(RECONNECT_TIMEOUT, damage, is_whole);
     }
-    // The first time, the full pass that follows a new store may adopt the link.
+    // Repeat, because the first time the full pass that follows a new store may adopt the link.
     for _ in 0..3 {
         remove_matching_keys(&host, &["netns:web", "10.0.0.1"]);
         until_within(RECONNECT_TIMEOUT, "the link is adopted", is_whole);
@@ -227,7 +228,7 @@ fn so_are_the_links_of_tenants() {
         if is_remembered {
             assert_eq!(host.dump_store(), store);
         } else {
-            // The kernel does not tell whose a port was, so it is closed.
+            // The kernel does not record who owned a published port, so the port is closed.
             drop(host.netpipe("export").status(0).stdout_lacks("8080"));
         }
         if is_remembered {

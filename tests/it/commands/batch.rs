@@ -2,7 +2,6 @@
 
 use crate::support::{Host, RunOutput};
 
-/// Runs a batch of these lines.
 pub fn run_batch(host: &Host, lines: &str) -> RunOutput {
     let file = host.directory().join("batch");
     std::fs::write(&file, lines).unwrap();
@@ -24,7 +23,7 @@ fn it_leaves_what_single_attaches_leave() {
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("detach netns:red").status(0);
     run_batch(&host, &lines.join("\n")).status(0);
-    // The bridge's MAC is its first port's, and either may be that.
+    // The bridge takes its first port's MAC, and either port may be first.
     let bridge = "ifname=\"br0\"";
     single
         .without_lines_containing(bridge)

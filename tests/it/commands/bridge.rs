@@ -1,4 +1,4 @@
-//! Bridges made and removed by hand.
+//! Bridges that are created and removed by explicit commands.
 
 use serde_json::json;
 
@@ -20,7 +20,7 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
     let expected = json!({
         "name": "lan0", "kind": "bridge", "mac": "02:00:00:00:00:07", "mtu": 1400, "up": true, "stp": true,
         "owned": true, "vlan_filtering": false, "vlan_protocol": "802.1Q",
-        // A kernel that cannot tell VLANs apart has no default one.
+        // A kernel without VLAN filtering has no default PVID.
         "default_pvid": shown["default_pvid"].clone(),
         "addresses": ["10.0.0.1/24", "fd00::1/64"], "ports": ["port0"],
     });

@@ -1,17 +1,17 @@
-//! Bridges that were made by hand come back as they were, and are missed when something is.
+//! Bridges from `bridge add`: `check` reports their drift, and a repair restores them.
 
 use crate::support::{Host, Snapshot, fixtures, needs};
 
 const ADD: &str = "bridge add lan0 --address 10.0.0.1/24 --address fd00::1/64 --mtu 1400 --stp \
     --port port0";
 
-/// A bridge with everything, and a container that has its gateway there.
+/// A bridge with all options, and a container whose gateway is on it.
 fn plugged() -> (Host, Snapshot) {
     let host = Host::new();
     host.sh("ip link add port0 mtu 1400 type veth peer name port1");
     host.netpipe(ADD).status(0);
     host.add_container("blue");
-    // To be announced, it would wait until the spanning tree has its port forward.
+    // An announcement would wait until the spanning tree lets the port forward.
     host.netpipe("attach netns:blue lan0 10.0.0.5/24@10.0.0.1 --no-announce").status(0);
     let before = host.snapshot();
     (host, before)
@@ -31,7 +31,7 @@ fn after_a_boot_it_is_made_again_before_what_is_on_it() {
     let bridge =
         |now: &Snapshot| now.without_lines_containing("np").without_lines_containing("blue");
     bridge(&before).assert_same_kernel(&bridge(&host.snapshot()));
-    // The spanning tree listens and learns first, for half a minute.
+    // With the spanning tree on, ports listen and learn for half a minute before they forward.
     host.sh("ip link set lan0 type bridge stp_state 0; ip -o link show master lan0 | \
          sed 's/^[0-9]*: \\([^@:]*\\).*/\\1/' | while read port; do \
          bridge link set dev $port state 3; done; true");
@@ -133,7 +133,7 @@ fn one_that_is_gone_can_be_forgotten() {
     host.netpipe("bridge del lan0").status(0).stdout("removed: bridge lan0\n");
     assert_eq!(host.dump_store(), []);
     host.netpipe("check").status(0);
-    // Somebody else's has the name by now.
+    // A foreign bridge has taken the name.
     host.netpipe("bridge add lan0").status(0);
     host.sh("ip link del lan0 && ip link add lan0 address 02:00:00:00:00:01 type bridge");
     host.netpipe("check --repair")
@@ -163,7 +163,7 @@ fn a_record_that_only_names_a_topology_stands() {
     let file = host.directory().join("lab.yaml");
     std::fs::write(&file, "version: 1\nname: lab\nbridges: {br0: {}}\n").unwrap();
     host.netpipe(format!("apply -f {}", file.display())).status(0);
-    // As releases before wrote it.
+    // Earlier releases wrote the record without the field `made`.
     host.rewrite_store_values(|value| match value.split_once(r#","made":"#) {
         Some((start, _)) => format!("{start}}}"),
         None => value.to_owned(),

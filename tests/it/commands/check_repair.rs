@@ -1,4 +1,4 @@
-//! Where the kernel differs from the records, and putting it back.
+//! `check` finds drift between the kernel and the records, and `check --repair` removes it.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ fn what_is_as_recorded_is_ok() {
     before.assert_same(&host.snapshot());
 }
 
-/// Damages on the host (`END` is the host's end of the pair) or in the container, what
-/// `check` says of each, and everything is as before after a repair.
+/// Runs `damage` on the host (`END` stands for the host's end of the veth pair) or in the
+/// container. Asserts that `check` reports `drift`, and that a repair restores everything.
 fn damaged(on_host: bool, damage: &str, drift: &str) {
     let (host, blue) = attached();
     let end = host.netpipe("list --json").json()[0]["host_ifname"].clone();
@@ -188,7 +188,8 @@ fn a_default_route_that_a_later_attachment_took_over_is_not_missing() {
     host.netpipe("check --repair").status(0);
     host.netpipe(first).status(0).stdout_has("unchanged:");
     before.assert_same(&host.snapshot());
-    // Nor does a repair of the first take it back, in place or anew.
+    // Repairing the first attachment, in place or by recreating it, leaves the default route with
+    // the second.
     for damage in ["ip link set eth1 down", "ip link del eth1"] {
         blue.sh(damage);
         host.netpipe("check --repair").status(0);
@@ -208,7 +209,7 @@ fn what_a_repair_in_place_displaces_comes_back_with_a_detach() {
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 fd00::5/64").status(0);
-    // Somebody puts another default route in its place, and turns off what it needs.
+    // Replace the default route, and remove what the original one needs.
     blue.sh("ip route replace default via 192.168.7.7 && \
              ip address del fd00::5/64 dev eth1 && \
              echo 1 > /proc/sys/net/ipv6/conf/lo/disable_ipv6");
@@ -248,7 +249,7 @@ fn a_setting_changed_since_is_set_again_in_place() {
         .stdout_has("the sysctl `net/ipv4/ip_default_ttl` is 77, not 99")
         .stdout_has("the sysctl `net/ipv4/conf/eth1/proxy_arp` is 0, not 1");
     host.netpipe("check --repair").status(0);
-    // The link is still the same one.
+    // The neighbour entry proves that the link was not recreated.
     assert!(blue.sh("ip neigh show dev eth1").contains("10.0.0.9"));
     before
         .without_lines_containing("ip_default_ttl")
@@ -292,7 +293,7 @@ fn another_process_of_the_same_id_is_a_stranger() {
             _ => format!("/proc/{}/ns/net", sleeper.trim()),
         };
         host.netpipe(format!("attach {target} br0 10.0.0.5/24")).status(0);
-        // The record of a process of an earlier boot is the same to netpipe.
+        // A record from an earlier boot looks to netpipe like one whose PID was reused.
         host.rewrite_store_values(|value| {
             value.replace(own.trim(), "00000000-0000-4000-8000-000000000000")
         });

@@ -1,11 +1,12 @@
-//! What Tab offers in bash.
+//! Tab completion in bash.
 
 use std::fs;
 
 use crate::checkout;
 use crate::support::Host;
 
-/// Calls the function as bash does. `words` is the line as bash cuts it, and `last` what it replaces.
+/// Calls the completion function as bash does. `words` is the line as bash splits it, and `last`
+/// the text to replace.
 const TAB: &str = r#"netpipe() { "$NETPIPE" "$@"; }
 source <(netpipe completions bash)
 COMP_LINE=$1 COMP_POINT=${#1} COMP_WORDS=($2) COMP_TYPE=9

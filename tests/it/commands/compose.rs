@@ -1,5 +1,5 @@
-//! What netpipe says to Compose and does for it, without Compose: what it is told is as its
-//! `pkg/compose/plugins.go` has it. Compose itself is in `tests/it/docker/compose`.
+//! The Compose provider, called directly as Compose's `pkg/compose/plugins.go` calls it. Tests with
+//! the real Compose are in `tests/it/docker/compose`.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ const UP: &str = "compose --project-name=lamp up --bridge=br-lamp --bridge-addre
                   --network=lamp --subnet=10.50.0.0/24 --gateway=10.50.0.1 --vlan= \
                   --address=admin-1=10.50.0.9 --address=auto net";
 
-/// The messages on stdout, of which there is nothing else: `info made bridge br0`.
+/// Parses stdout, which must hold only messages, into lines such as `info made bridge br0`.
 fn messages(run: &RunOutput) -> Vec<String> {
     let message = |line: &str| {
         let value: Value = serde_json::from_str(line).unwrap();
@@ -27,7 +27,7 @@ fn metadata_names_every_option() {
     assert!(told["description"].is_string());
     let parameters = told["up"]["parameters"].as_array().unwrap();
     let names: Vec<_> = parameters.iter().map(|one| one["name"].as_str().unwrap()).collect();
-    // What the help has is what Compose hears of; it drops everything else in silence.
+    // Compose must learn of every option in the help, because it silently drops unknown ones.
     let help = host.netpipe("compose up --help").status(0).out;
     let own = help.split("Global options:").next().unwrap();
     let mut in_help: Vec<_> = own
@@ -131,7 +131,6 @@ fn a_dry_run_prints_the_commands_that_come_to_the_same() {
     up.assert_same(&host.snapshot());
 }
 
-/// What was there before stays as it was, and nothing is added to it.
 #[test]
 fn what_others_made_is_used_and_left() {
     let host = Host::new();
@@ -145,13 +144,12 @@ fn what_others_made_is_used_and_left() {
     host.netpipe("compose list").status(0).stdout_has("  -\n");
     host.netpipe("compose --project-name=lamp down net").status(0);
     before.assert_same(&host.snapshot());
-    // Nor is an address added to a bridge that nobody could take it from again.
+    // An address is not added to an existing bridge either, because nothing would remove it.
     let refused = host.netpipe(UP.replace("10.50.0.1/24", "10.50.0.99/24").as_str());
     refused.status(3).stderr_has("has no address 10.50.0.99/24");
     before.assert_same(&host.snapshot());
 }
 
-/// A bridge made anew by hand under the same name is another one.
 #[test]
 fn what_others_made_in_its_place_is_left() {
     let host = Host::new();
@@ -163,7 +161,7 @@ fn what_others_made_in_its_place_is_left() {
     assert_eq!(left, ["/netpipe/v1/bridges/h1/br-lamp"]);
     host.sh("ip link show br-lamp");
     host.netpipe("bridge del br-lamp").status(0);
-    // One that is gone is made again.
+    // `up` recreates a deleted bridge.
     host.netpipe(UP).status(0);
     host.netpipe("bridge del br-lamp").status(0);
     let told = messages(&host.netpipe(UP).status(0));
@@ -172,7 +170,7 @@ fn what_others_made_in_its_place_is_left() {
     host.try_sh("ip link show br-lamp").status(1);
 }
 
-/// A bridge that attachments made stays for as long as they and the project need it.
+/// A bridge that attachments created stays while they or the project need it.
 #[test]
 fn a_bridge_of_attachments_becomes_the_projects() {
     let host = Host::new();
@@ -215,7 +213,7 @@ fn the_first_service_to_leave_hands_on_to_the_next() {
     host.try_sh("ip link show br-x").status(1);
 }
 
-/// What a killed `up` left goes with the next one, though it asks for something else.
+/// The next `up` removes what a killed one left, even if its options differ.
 #[test]
 fn options_may_change_after_a_crash() {
     let host = Host::new();
@@ -227,7 +225,6 @@ fn options_may_change_after_a_crash() {
     host.sh("ip link show br-other");
 }
 
-/// The address of a service is used by an attachment, as its dependents do.
 #[test]
 fn an_address_of_a_service_is_used() {
     let host = Host::new();
@@ -241,7 +238,7 @@ fn an_address_of_a_service_is_used() {
         .stderr_has("pass --reserved");
     let attach = format!("{attach} --reserved");
     host.netpipe(attach.as_str()).status(0);
-    // A second `up` changes nothing, and one that calls it something else keeps it in use.
+    // A second `up` changes nothing, and one that renames the address keeps it in use.
     let used = host.dump_store();
     let told = messages(&host.netpipe(UP).status(0));
     assert!(told.contains(&"setenv ADDRESS_ADMIN_1=10.50.0.9".into()));
@@ -269,7 +266,7 @@ fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
         told.contains(&"info left address 10.50.0.9 of lamp, to `eth1` of `netns:blue`".into()),
         "{told:?}"
     );
-    // It comes back for the service if that does.
+    // The service gets the same address when it comes up again.
     let again = messages(&host.netpipe(UP).status(0));
     assert!(again.contains(&"setenv ADDRESS_1=10.50.0.9".into()), "{again:?}");
     let list = host.netpipe("ip list lamp").status(0).out;
@@ -280,7 +277,7 @@ fn an_address_that_is_in_use_when_its_service_leaves_goes_with_its_user() {
     assert_eq!(host.dump_store(), []);
 }
 
-/// In a network that is not its own nothing of the service waits for the attachment.
+/// In an external network, `down` leaves the service's address to the attachment that uses it.
 #[test]
 fn an_address_of_anothers_network_is_left_to_its_user() {
     let host = Host::new();
@@ -300,7 +297,7 @@ fn an_address_of_anothers_network_is_left_to_its_user() {
     before.assert_same(&host.snapshot());
 }
 
-/// The service knows its bridge by the index, which changes with the repair.
+/// The service's record identifies its bridge by the link index, which a repair changes.
 #[test]
 fn a_repaired_bridge_still_goes_with_its_service() {
     let host = Host::new();
@@ -326,7 +323,7 @@ fn a_failure_leaves_an_automatic_bridge_to_its_attachments() {
         .stderr_has("has the address 10.0.0.3");
     before.assert_same(&host.snapshot());
 
-    // One that it has made permanent before it failed stays while it is in use.
+    // A bridge that a failed `up` had made permanent stays while it is in use.
     host.netpipe(format!("{up} --network=lab --subnet=10.8.0.0/24 net"))
         .status(3)
         .stderr_has("the rollback was incomplete");

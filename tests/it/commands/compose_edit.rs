@@ -19,7 +19,7 @@ const IN_PLACE: [(&str, &str); 7] = [
     ("10.0.0.0/24", "10.0.0.0/23 --gateway=10.0.0.254"),
 ];
 
-/// Edits that would leave containers behind.
+/// Edits that running containers cannot follow.
 const DISRUPTIVE: [(&str, &str); 3] = [("br0", "br1"), ("shop", "blog"), ("10.0.0.", "10.9.0.")];
 
 const ATTACH: &str = "attach netns:web net:shop --no-announce";
@@ -203,7 +203,7 @@ fn down_leaves_the_tunnel_until_its_bridge_is_unused() {
             .stdout_has("goes later: tunnel `t0`")
             .stdout_has("netpipe tunnel del t0");
         host.netpipe("gc").status(0);
-        // An `up` that fails must not take the tunnel either.
+        // A failed `up` must not remove the tunnel either.
         host.command(up_line("a", FIRST)).inject_fault("fail:1").run().status(1);
         host.sh("ip link show t0 | grep 'master br0'");
 
@@ -359,7 +359,7 @@ fn up_keeps_the_port_security_that_a_command_has_set() {
     run_up(&host, &options.replace("/24", "/23")).status(0);
     host.netpipe("export").stdout_has("10.0.0.0/23").stdout_has("port-security");
 
-    // Without a guard, the command asks for the network itself.
+    // A command that sets more than a guard becomes an owner of the network.
     host.netpipe("network add shop --subnet 10.0.0.0/23").status(0);
     let before = host.snapshot();
     run_up(&host, options).status(3).stderr_has("the command that added it");

@@ -108,7 +108,7 @@ fn check_sample(&(need, command, service): &OptionSample) {
     provided.netpipe(&up).status(0);
     assert_eq!(export(&provided), exported, "{up}");
 
-    // After an upgrade, `up` would take other words in the record for an edit.
+    // After an upgrade, `up` would mistake a different spelling in the record for an edit.
     let mut words = Vec::from_iter(service.split(' '));
     words.sort_unstable();
     let records = provided.netpipe("compose list --json").json();
@@ -153,7 +153,7 @@ fn every_option_has_a_sample() {
         }
     }
 
-    // Reservations are no option of the three commands, and the provider refuses access lists.
+    // The three commands have no option for reservations, and the provider refuses access lists.
     let mut covered = vec!["address", "in", "out"];
     let words = SAMPLES.iter().flat_map(|it| it.2.split(' '));
     covered.extend(words.filter_map(|word| word.split('=').next()));

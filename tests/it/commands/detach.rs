@@ -1,4 +1,4 @@
-//! Taking attachments down: all that is netpipe's, nothing that is not.
+//! `detach` removes all that netpipe created, and nothing foreign.
 
 use crate::support::Host;
 

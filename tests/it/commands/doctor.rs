@@ -1,4 +1,4 @@
-//! `netpipe doctor`: what it says must be what the kernel does.
+//! `netpipe doctor` reports the features that the kernel really has.
 
 use serde_json::Value;
 
@@ -110,7 +110,7 @@ fn a_kind_is_ok_if_ip_can_make_it() {
         let check = find(&all, &format!("link {kind}"));
         match check["status"].as_str() {
             Some("ok") => drop(made.status(0)),
-            // A module that is not loaded is not tried.
+            // `doctor` does not probe a module that is not loaded.
             Some("info") => {}
             _ => {
                 assert_ne!(made.code(), Some(0), "{check}");
@@ -131,7 +131,7 @@ fn a_discipline_is_ok_if_tc_can_use_it() {
         let scratch = Host::in_namespaces(Namespaces::new_host());
         scratch.sh("ip link add far0 type veth peer name far1");
         let check = find(&all, &format!("shape {kind}"));
-        // A module that is not loaded is not tried, and tc would load it.
+        // `doctor` does not probe a module that is not loaded, and tc would load it.
         if check["status"] == "info" {
             continue;
         }

@@ -1,4 +1,4 @@
-//! `--dry-run` changes nothing, and its commands do what the attach does.
+//! `--dry-run` changes nothing, and the commands that it prints have the real command's effect.
 
 use crate::support::{Container, Host, fixtures};
 
@@ -25,7 +25,7 @@ fn the_commands_make_the_same() {
     let blue = host.add_container("blue");
     fixtures::add_default_uplink(&blue);
     fixtures::add_docker_firewall(&host);
-    // The marks name the store, so there has to be one.
+    // Owner marks name the store, so create one first.
     host.netpipe("gc").status(0);
     let before = host.snapshot();
     let commands = host.netpipe(format!("{EVERYTHING} --dry-run")).status(0).out;
@@ -34,13 +34,13 @@ fn the_commands_make_the_same() {
     let by_hand = host.snapshot();
     let rules = || host.sh("iptables -S; ip6tables -S");
     let rules_by_hand = rules();
-    // What they made has the marks of netpipe and no record: gc takes it away.
+    // The printed commands created objects with netpipe's marks but no record, so gc removes them.
     host.netpipe("gc --force").status(0);
     blue.sh("ip route add default via 192.168.7.1 && ip -6 route add default via fd07::1");
     blue.sh("echo 0 > /proc/sys/net/ipv4/ip_forward");
     before.assert_same(&host.snapshot());
     host.netpipe(EVERYTHING).status(0);
-    // nft shows the comment of iptables' rule in another way than the rule's own.
+    // nft prints an iptables rule's comment differently from a native one.
     let rule = "counter accept";
     let by_netpipe = host.snapshot().without_lines_containing(rule);
     assert_eq!(rules(), rules_by_hand);
@@ -111,8 +111,8 @@ fn a_replacement_takes_down_what_was_there_first() {
     assert!(blue.sh("ip route show default").contains("192.168.7.1"));
 }
 
-/// Two interfaces of a container in one bridge, each with a default route in the place of
-/// the one before, and the firewall open for it.
+/// A container with two interfaces in one bridge, each of which replaced the previous default
+/// route, and with firewall rules for the bridge.
 fn two_attachments() -> (Host, Container) {
     let host = Host::new();
     let blue = host.add_container("blue");
@@ -161,7 +161,7 @@ fn a_detach_leaves_a_bridge_that_stays() {
     assert!(commands().contains("iptables -D"), "{}", commands());
     host.sh("ip link del x0");
     assert!(commands().contains("ip link del br0"), "{}", commands());
-    // A bridge that was made by hand stays without ports.
+    // A bridge from `bridge add` stays when its last port leaves.
     host.netpipe("bridge add br0").status(0);
     assert!(!commands().contains("ip link del br0"), "{}", commands());
 }

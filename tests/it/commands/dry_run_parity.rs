@@ -1,4 +1,5 @@
-//! `--dry-run` ends as the real command does, also after a crash, a reboot or a change by hand.
+//! `--dry-run` has the same outcome as the real command, also after a crash, a reboot or a manual
+//! change.
 
 use crate::support::{Host, RunOutput, fixtures, needs};
 

@@ -1,5 +1,5 @@
-//! With Docker's defaults a bridge's own traffic passes: one rule a family and bridge,
-//! that goes with the last attachment.
+//! The rules that let bridged traffic pass Docker's firewall: one per family and bridge, removed
+//! with the last attachment.
 
 use crate::support::{Container, Host, fixtures, needs};
 
@@ -84,7 +84,7 @@ fn what_the_administrator_drops_stays_dropped() {
     host.netpipe("check")
         .status(1)
         .stdout_has("a firewall rule is missing: iptables -A FORWARD -i br0");
-    // Another attachment puts the rule behind that one; if it fails, the rule stays there.
+    // The next attach moves netpipe's rule behind that rule, and leaves it there even if it fails.
     let line = "attach netns:red br0 10.0.0.6/24";
     let failing = host.command(line).env("NETPIPE_FAULT", "fail:3");
     assert_ne!(failing.run().code(), Some(0));
@@ -211,7 +211,7 @@ fn a_ctrl_c_does_not_end_what_edits_the_rules() {
     if !needs("br_netfilter") {
         return;
     }
-    // The terminal sends it to a whole process group.
+    // A terminal sends the signal to the whole process group.
     let (host, path) = legacy(
         "group() { cut -d' ' -f5 /proc/$1/stat; }\n\
          [ $(group $$) != $(group $PPID) ] || exit 130",

@@ -1,4 +1,4 @@
-//! What belongs to nobody any more goes; the rest stays.
+//! `gc` removes orphaned objects, and nothing else.
 
 use netpipe_store::{Kv, LocalKv};
 
@@ -32,8 +32,8 @@ fn a_pending_record_is_rolled_back() {
     before.assert_same(&host.snapshot());
 }
 
-/// Kills a command at a point, and claims what the gc after it says it did about `eth1`;
-/// gives what the gc left of the store.
+/// Kills `line` at a fault point, and asserts that gc then reports `says` about `eth1`. Returns the
+/// store's remaining contents.
 #[track_caller]
 fn gc_after(host: &Host, line: &str, point: u32, says: &str) -> Vec<(String, String)> {
     let call = host.command(line);
@@ -59,7 +59,7 @@ fn what_was_settled_is_named_for_what_it_is() {
     let replace =
         "attach netns:blue br0 10.0.0.9/24 -i eth1 --host-ifname b0 --exact --no-announce";
     let says = format!("rolled back to the attachment that it replaced{repair}");
-    // The first two points are the link that goes, and the reservation of the new one.
+    // The first two fault points are the old link's deletion and the new link's reservation.
     let left = gc_after(&host, replace, 3, &says);
     assert_eq!(left, active);
     host.netpipe("check netns:blue --repair").status(0);
@@ -78,7 +78,7 @@ fn a_preview_says_the_same_and_changes_nothing() {
     host.add_container("red");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.remove_container(blue);
-    // The kernel takes its links away after a while.
+    // The kernel deletes the namespace's links in the background.
     host.sh("timeout 20 sh -c 'while ip -br link | grep -q ^np; do :; done'");
     host.command("attach netns:red br1 10.1.0.5/24").inject_fault("kill:4").run().assert_killed();
     let before = host.snapshot();
@@ -98,7 +98,7 @@ fn a_bridge_that_was_not_marked_yet_is_known() {
     }
     let before = host.snapshot();
     let attach = |name: &str, last: u32| format!("attach netns:{name} br0 10.0.0.{last}/24");
-    // After the reservation and the bridge.
+    // Point 2 follows the reservation and the bridge's creation.
     let killed = host.command(attach("blue", 5)).inject_fault("kill:2").run();
     killed.assert_killed();
     assert!(!host.sh("ip link show br0").contains("alias"));
@@ -145,7 +145,7 @@ fn what_was_made_before_a_reboot_is_released() {
     assert_eq!(host.dump_store(), []);
 }
 
-/// Removes the keys of the store that have this piece.
+/// Deletes the store's keys that contain `piece`.
 fn forget(host: &Host, piece: &str) {
     let store = LocalKv::open(&host.state_dir()).unwrap();
     for (key, _) in host.dump_store() {
@@ -224,7 +224,7 @@ fn what_was_attached_from_another_namespace_is_not_judged() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     let before = host.snapshot();
     let red = host.add_container("red");
-    // Netpipe runs inside the target, and elsewhere.
+    // Run netpipe inside the target's namespace, and inside another one.
     for place in ["blue", "red"] {
         let within = |line: &str| {
             let program = checkout::netpipe_binary();

@@ -1,5 +1,5 @@
-//! A gc beside a command that is making what the gc would take: the lock that such a
-//! command holds is the test's, and the record appears while the gc waits for it.
+//! `gc` racing with a command that is creating the object. The test holds that command's lock, and
+//! writes the record while `gc` waits for the lock.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use netpipe_store::{Kv, LocalKv};
 
 use crate::support::{Host, RunOutput, fixtures, lock};
 
-/// Takes the keys with one of these pieces out of the store; gives them.
+/// Deletes and returns the store's entries whose keys contain one of `pieces`.
 pub fn remove_matching_keys(host: &Host, pieces: &[&str]) -> Vec<(String, String)> {
     let mut all = host.dump_store();
     all.retain(|(key, _)| pieces.iter().any(|piece| key.contains(piece)));
@@ -26,8 +26,7 @@ fn put_back(host: &Host, pairs: &[(String, String)]) {
     }
 }
 
-/// Waits until a command has the file of this lock open: as long as the test holds the
-/// lock, it gets no further.
+/// Waits until a command has opened this lock's file. It then blocks while the test holds the lock.
 #[track_caller]
 pub fn wait_until_blocked_on_lock(child: &mut Child, class: &str, name: &str) {
     let file = lock::lock_file_path(class, name);
@@ -46,7 +45,7 @@ pub fn wait_until_blocked_on_lock(child: &mut Child, class: &str, name: &str) {
     }
 }
 
-/// Runs a gc that finds the store without `pairs`, and with them once it has the lock.
+/// Runs a gc that first sees the store without `pairs`, and with them once it has the lock.
 #[track_caller]
 pub fn run_gc_racing_with_write(
     host: &Host,
@@ -83,7 +82,7 @@ fn the_rule_of_an_attach_under_way_stays() {
     fixtures::add_docker_firewall(&host);
     host.netpipe("bridge add br0").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    // The rule is there before the link is.
+    // An attach adds the rule before the link.
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     let before = host.snapshot();
     let record = remove_matching_keys(&host, &["/users/"]);

@@ -1,9 +1,9 @@
-//! A host that gets another name still knows what it has.
+//! A host keeps its records after its host name changes.
 
 use crate::checkout;
 use crate::support::Host;
 
-/// Runs netpipe on a host whose kernel has this name.
+/// Runs netpipe with the kernel's host name set to `name`.
 fn named(host: &Host, name: &str, line: &str) -> (Option<i32>, String) {
     let run = host.try_sh(&format!(
         "unshare --uts sh -c 'hostname {name} && exec {} --state-dir {} {line}'",
@@ -26,10 +26,10 @@ fn its_own_store_keeps_the_name_that_it_had() {
     assert_eq!(named(&host, "second", "bridge del br0").0, Some(3));
     assert_eq!(named(&host, "second", attach).0, Some(0));
     before.assert_same(&host.snapshot());
-    // A name that is given counts.
+    // An explicit --host-name takes precedence.
     let given = named(&host, "second", "--host-name second list --json").1;
     assert_eq!(given.trim(), "[]");
-    // Releases before noted none: the records tell it.
+    // Earlier releases did not store the host's name, so it is inferred from the records.
     host.sh(&format!("rm {}/host", host.state_dir().display()));
     assert_eq!(named(&host, "second", "detach netns:blue").0, Some(0));
     assert_eq!(host.dump_store(), []);

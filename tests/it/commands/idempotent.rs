@@ -1,4 +1,4 @@
-//! The same request again, a different one, and one for more.
+//! Repeating `attach` with the same request, a conflicting one, or an extended one.
 
 use crate::support::{Host, fixtures};
 

@@ -40,7 +40,7 @@ fn routes_rules_and_queues_are_those_of_the_target() {
     }
     before.assert_same(&host.snapshot());
     host.netpipe("route netns:blue").status(0).stdout_has("10.0.0.0/24 dev eth1");
-    // Options are the program's, behind the target.
+    // Options after the target are passed to the program.
     host.netpipe("tc netns:blue -s qdisc show dev eth1").status(0).stdout_has("Sent ");
 }
 
@@ -52,7 +52,7 @@ fn the_exit_status_and_the_words_are_the_programs() {
         .stdout("")
         .stderr_has("invalid gateway");
     host.netpipe("tc netns:blue nonsense").status(255).stderr_has("nonsense");
-    // No shell reads them.
+    // No shell interprets the arguments.
     let words = ["rule", "netns:blue", "add", "from; touch x"];
     assert_ne!(host.netpipe(words).code(), Some(0));
     host.netpipe("route netns:none show")

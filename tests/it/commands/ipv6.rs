@@ -72,7 +72,7 @@ fn advertised_routers_are_not_followed() {
         let is = host.sh(&format!("cat /proc/sys/net/ipv6/conf/{bridge}/accept_ra"));
         assert_eq!(is, "0\n", "{bridge}");
     }
-    // A bridge that is somebody else's keeps what it has.
+    // A foreign bridge keeps its IPv6 settings.
     host.sh("ip link add br9 type bridge");
     host.netpipe("attach netns:blue br9 none").status(0);
     assert_eq!(host.sh("cat /proc/sys/net/ipv6/conf/br9/accept_ra"), "1\n");
@@ -101,7 +101,7 @@ fn a_link_local_address_is_on_any_link() {
     assert!(blue.sh("ip -6 address show eth1").contains("fe80::5/64"));
 }
 
-/// As netpipe finds it in a container of its own.
+/// /proc/sys is read-only when netpipe itself runs in a container.
 #[test]
 fn a_read_only_proc_is_enough_where_nothing_has_to_be_set() {
     let host = Host::new();

@@ -4,13 +4,12 @@ use crate::support::{Host, needs};
 
 const ATTACH: &str = "attach netns:web br0 10.0.0.5/24 fd00::5/64 -i eth1 --host-ifname veth-web";
 
-/// The names of only that attachment.
+/// Names that identify only that attachment.
 const OWN_NAMES: [&str; 4] = ["10.0.0.5", "10.0.0.5/24", "fd00:0::5", "veth-web"];
 
 /// The names that other attachments may have too.
 const COMMON_NAMES: [&str; 5] = ["eth1", "br0", "bridge:br0", "lab", "net:lab"];
 
-/// A host whose container `web` has that attachment, and another one.
 fn create_host() -> Host {
     let host = Host::new();
     host.add_container("web");
@@ -141,7 +140,7 @@ fn attach_takes_the_name_of_a_network() {
         .stderr_has("net:my-project_default");
     host.netpipe("attach 10.0.0.5 shop").stderr_has("belongs to `netns:web`");
 
-    // A link of the host comes first.
+    // A host link takes precedence over a network of the same name.
     host.sh("ip link add lab up type bridge");
     host.netpipe("attach netns:db lab none").status(0).stdout_has(" in lab ");
 }

@@ -1,5 +1,4 @@
-//! The same with many containers: too slow for an emulated machine, which leaves this
-//! file out.
+//! Commands with many containers. The emulated machine is too slow, and skips this file.
 
 use std::collections::BTreeSet;
 

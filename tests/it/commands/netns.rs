@@ -1,4 +1,4 @@
-//! `netpipe netns`, beside iproute2's.
+//! `netpipe netns`, and its compatibility with `ip netns`.
 
 use serde_json::json;
 

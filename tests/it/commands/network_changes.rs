@@ -285,7 +285,7 @@ fn members_follow_port_security_unless_they_have_chosen() {
         host.netpipe("check").status(0);
     }
 
-    // Only `web` makes the setting its own.
+    // Only `web` sets port security itself, so only it keeps the setting.
     host.netpipe("attach netns:web net:n --port-security --exact").status(0);
     host.netpipe("attach netns:db net:n -i eth1 --mac 02:00:00:00:07:01").status(0);
     host.netpipe("network add n --no-port-security").status(0);

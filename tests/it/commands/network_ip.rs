@@ -1,4 +1,4 @@
-//! Networks in the registry, and addresses set aside.
+//! `netpipe network` and `netpipe ip`: networks in the registry, and reserved addresses.
 
 use serde_json::json;
 
@@ -136,12 +136,12 @@ fn a_bridge_and_the_network_registered_for_it_share_one_register() {
     host.netpipe("attach netns:red br0 10.0.0.5/24").status(3);
     host.netpipe("attach netns:red br0 auto").status(0);
     host.netpipe("ip list").status(0).stdout_lacks("br0");
-    // A network named after the link goes before others.
+    // A network that is named after the link takes precedence.
     host.netpipe("network add br1 --subnet 10.1.0.0/24").status(0);
     host.netpipe("network add other --subnet 10.1.0.0/24 --bridge br1").status(0);
     let network = |line: &str| host.netpipe(line).status(0).json()["network"].clone();
     assert_eq!(network("attach netns:red br1 10.1.0.5/24 --json"), "br1", "the link's own");
-    // With several there is a choice to make, unless the address says it.
+    // With several networks on the bridge, --network is needed unless the address selects one.
     host.netpipe("network add acme2 --subnet 10.2.0.0/24 --bridge br0").status(0);
     host.netpipe("attach netns:blue br0 auto")
         .status(2)

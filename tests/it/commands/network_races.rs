@@ -239,7 +239,7 @@ fn a_bridges_change_of_mtu_covers_a_new_container_and_undoes_only_itself() {
         let [web, db] = ["web", "db"].map(|name| host.add_container(name));
         host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
 
-        // The change waits for `web` without the bridge's lock.
+        // The change waits for `web` without holding the bridge's lock.
         let held = lock::acquire(&host, "target", "netns:web");
         let mut change = host.command("bridge add br0 --mtu 1400 --exact").spawn_piped();
         wait_until_blocked_on_lock(&mut change, "target", "netns:web");

@@ -93,7 +93,7 @@ fn a_vlans_mtu_is_its_gateways_and_leaves_the_other_vlans_alone() {
     host.netpipe("network add narrow --mtu 1400").status(0);
     assert_eq!([&web, &db].map(read_mtu), [1400, 1500]);
     assert!(db.eventually_reaches("10.1.0.5"));
-    // The router reports the narrow VLAN, whose bridge would lose the packet silently.
+    // The router must report the VLAN's smaller MTU, because the bridge would drop the packet silently.
     db.try_sh("ping -c 1 -W 1 -M do -s 1472 10.1.0.5");
     assert!(db.sh("ip route get 10.1.0.5").contains("mtu 1400"));
     assert_path_mtu(&db, "10.2.0.1", 1500);
@@ -129,7 +129,7 @@ fn a_parent_puts_containers_into_its_lan_and_stays_while_they_do() {
     assert!(web.sh("ip route").contains("default via 192.168.7.1"));
     assert!(web.eventually_reaches("192.168.7.9"));
 
-    // The card leads to its network, as a bridge does.
+    // A NIC's name selects its network, as a bridge's does.
     let db = attach(&host, "db", "eth0 auto --no-probe");
     assert!(db.sh("ip address").contains("192.168.7.101/24"));
 

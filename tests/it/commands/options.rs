@@ -1,4 +1,4 @@
-//! What each option of `attach` makes of the link.
+//! The effect of each `attach` option on the link.
 
 use crate::support::{Container, Host};
 

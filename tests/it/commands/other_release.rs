@@ -1,10 +1,10 @@
-//! Records that another release wrote: with a field more, and without one that has a default.
+//! Records from another release, with an unknown field and without one that has a default.
 
 use serde_json::Value;
 
 use crate::support::Host;
 
-/// Makes all records those of another release.
+/// Rewrites all records as another release would have written them.
 fn rewritten(host: &Host) {
     host.rewrite_store_values(|value| {
         let Ok(Value::Object(mut record)) = serde_json::from_str(value) else {

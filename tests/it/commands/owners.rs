@@ -17,7 +17,8 @@ fn addresses(host: &Host, link: &str) -> String {
     shown.trim().to_owned()
 }
 
-/// Deletes keys as an earlier release would have left the store, which knew of no migration either.
+/// Deletes the keys that contain `part`, and the migration's marker, as in a store of an earlier
+/// release.
 fn without(host: &Host, part: &str) {
     for (key, _) in host.dump_store() {
         if key.contains(part) {
@@ -71,7 +72,7 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
     before.assert_same(&host.snapshot());
     host.netpipe("bridge add br1 --address 10.0.0.1/24").status(0);
 
-    // The address of a container that is gone is free, and stays the bridge's if it comes back.
+    // A removed container's address is free, and the bridge keeps it if the container returns.
     host.remove_container(web);
     host.netpipe("bridge add br0 --address 10.0.0.1/24")
         .status(0)
@@ -81,7 +82,7 @@ fn a_bridge_gets_no_address_of_a_container_by_any_way() {
     let web = host.add_container("web");
     // The kernel deletes the old namespace in the background, and its link has no record meanwhile.
     until("the old link stays", || !host.sh("ip -o link").contains("netns:web/eth1"));
-    // Its record has gone with the address, and its other link returns.
+    // The record of `eth1` was removed with its address, so only `eth2` is repaired.
     host.netpipe("check --repair").status(0).stdout_lacks("eth1").stdout_has("eth2: repaired");
     assert!(!web.sh("ip -o address").contains("10.0.0.1/"));
 }
@@ -146,7 +147,8 @@ fn a_link_of_the_host_may_have_a_reserved_address() {
     apply(&host, "apply", "bridges: {br2: {address: 10.2.0.1/24}}").status(0);
     host.netpipe("check").status(0);
 
-    // The reservation does not lend the bridge's address to a container, and each ends without the other.
+    // The reservation does not let a container take the bridge's address, and each can be removed
+    // alone.
     for link in ["br0", "net:lab"] {
         host.netpipe(format!("attach netns:web {link} 10.0.0.1/24 --reserved --no-probe"))
             .status(3)
@@ -180,7 +182,7 @@ fn ports_and_tunnels_own_their_addresses() {
     let host = Host::new();
     create_lan(&host);
     host.add_container("web");
-    // The LAN is asked through the port that is about to join.
+    // The address is probed on the LAN through the port that is about to join.
     host.sh("ip link add eth1 up type veth peer name second netns switch && ip -n switch link set second master sw0 up");
     let before = host.snapshot();
     host.netpipe("bridge add br1 --port eth1 --address 192.168.7.9/24")
@@ -232,7 +234,7 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
     host.sh("ip address flush dev br0");
     let store = host.dump_store();
     without(&host, "/bridges/");
-    // The entries of a bridge that an earlier release has removed hold nobody up.
+    // Stale entries of a bridge that an earlier release removed do not block the address.
     host.netpipe("attach netns:web br0 10.0.0.1/24").status(0);
     host.netpipe("gc").stdout_has("address 10.0.1.1 of br0: freed");
     let (key, value) = store.iter().find(|(key, _)| key.contains("/bridges/")).unwrap();
@@ -248,7 +250,7 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
     host.netpipe("detach netns:web").status(0);
     host.netpipe("check --repair").status(0);
 
-    // An address that was added by hand has no record, and is found all the same.
+    // An address that was added by hand has no record, but is detected too.
     host.netpipe("attach netns:db br0 10.0.0.7/24").status(0);
     host.sh("ip address add 10.0.0.7/24 dev br0");
     host.netpipe("check netns:db").status(1).stdout_has("10.0.0.7 is a duplicate");

@@ -165,7 +165,7 @@ fn a_gateway_that_was_given_is_not_handed_out() {
         attach(&host, "a", "br0 auto 10.0.0.5/24@10.0.0.1 fd00::5/64@fd00::1"),
         ["10.0.0.5/24", "fd00::5/64", "10.0.0.2/24", "fd00::2/64"]
     );
-    // Nor is one that the interface has already.
+    // `auto` also skips an address that the interface already has.
     attach(&host, "c", "br0 10.0.0.7/24@10.0.0.1");
     let more = addresses(host.netpipe("attach netns:c br0 auto -i eth1 --json"));
     assert_eq!(more, ["10.0.0.7/24", "10.0.0.3/24", "fd00::1/64"]);

@@ -1,4 +1,4 @@
-//! Probes wait together, and no address is given without one.
+//! Address probes wait concurrently, and no address is assigned without a probe.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::fixtures::create_lan;
 use crate::support::{Host, RunOutput, TestCommand, needs};
 
-/// Has netpipe log each wait, with the addresses that were silent.
+/// Makes netpipe log each wait, with the addresses that did not answer.
 pub const PROBE_LOG: (&str, &str) = ("NETPIPE_LOG", "netpipe_host::address=debug");
 
 const CONTAINERS: [&str; 4] = ["a", "b", "c", "d"];

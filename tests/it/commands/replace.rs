@@ -1,4 +1,4 @@
-//! An attachment that is recreated: the new attachment, or the old one as it was.
+//! Replacing an attachment results in the new one, or leaves the old one unchanged.
 
 use crate::support::{Host, fixtures};
 
@@ -60,9 +60,9 @@ fn a_replace_that_fails_puts_the_old_one_back() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1").status(0);
     let before = host.snapshot();
     for (failing, status) in [
-        // An address that is taken: found out when it is reserved.
+        // An address in use fails at the reservation.
         ("br1 10.1.0.5/24", 3),
-        // A route that the kernel refuses: found out at the last step.
+        // A route that the kernel refuses fails at the last step.
         ("br1 10.1.0.6/24 --route 10.9.0.0/16,via=192.168.1.1", 1),
         ("up9 10.1.0.6/24", 4),
     ] {
@@ -75,7 +75,7 @@ fn a_replace_that_fails_puts_the_old_one_back() {
     assert_eq!(host.netpipe("check").code(), Some(0));
 }
 
-/// So many addresses of one subnet.
+/// One address of 10.7.0.0/16 for each number in `range`, separated by spaces.
 fn addresses(range: std::ops::Range<u32>) -> String {
     let all = range.map(|n| format!("10.7.{}.{}/16", n / 250, n % 250 + 1));
     all.collect::<Vec<_>>().join(" ")

@@ -1,4 +1,4 @@
-//! Attachments with addresses that were set aside: `attach --reserved`.
+//! `attach --reserved`: attachments that use a reserved address.
 
 use serde_json::json;
 
@@ -7,7 +7,6 @@ use crate::support::{Host, RunOutput};
 
 const USE: &str = "attach --reserved netns:blue br0 10.0.0.9/24";
 
-/// A host with a target and an address of `br0` that is set aside.
 fn scene() -> Host {
     let host = Host::new();
     host.add_container("blue");
@@ -15,7 +14,7 @@ fn scene() -> Host {
     host
 }
 
-/// Who has the address by `ip list`: owner, whether it is set aside, note.
+/// Each address in `ip list`: its owner, whether it is reserved, and its note.
 fn held(host: &Host) -> serde_json::Value {
     let all = host.netpipe("ip list --json").status(0).json();
     let one =
@@ -42,7 +41,7 @@ fn an_address_is_used_and_set_aside_again() {
         host.netpipe(again).status(0).stdout_has("unchanged");
         there.assert_same(&host.snapshot());
     }
-    // It is one attachment's, as any other address.
+    // Like any other address, it can belong to only one attachment.
     let red = host.add_container("red");
     host.netpipe("attach --reserved netns:red br0 10.0.0.9/24")
         .status(3)
@@ -96,14 +95,14 @@ fn an_attachment_is_extended_and_replaced_with_it() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe(format!("{USE} -i eth1").as_str()).status(0).stdout_has("extended");
-    // The option was for that address.
+    // --reserved applied only to the first address.
     host.netpipe("attach -i eth1 netns:blue br0 10.0.0.8/24")
         .status(3)
         .stderr_has("pass --reserved");
-    // One attachment takes it over from the other, whatever becomes of the rest.
+    // A replacement attachment takes over the reserved address.
     host.netpipe("attach --exact --host-ifname b0 -i eth1 netns:blue br0 10.0.0.9/24").status(0);
     assert_eq!(held(&host)[1], lent()[0]);
-    // Replaced by one with another address it is free of its owner again.
+    // A replacement with another address leaves the first one merely reserved again.
     host.netpipe("attach --exact --reserved --host-ifname b1 -i eth1 netns:blue br0 10.0.0.8/24")
         .status(0);
     assert_eq!(held(&host)[1], json!([null, true, "printer"]));

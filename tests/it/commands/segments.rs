@@ -1,4 +1,4 @@
-//! One address and one MAC have one holder on a segment, by whatever name it is called.
+//! An address or a MAC has one owner on a segment, by whichever name the segment is called.
 
 use netpipe_store::{Kv, LocalKv, Op, Txn};
 
@@ -51,7 +51,7 @@ fn a_link_by_another_name_is_the_same_link() {
 fn what_was_recorded_under_another_name_stays_valid() {
     let host = host();
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-    // As a netpipe wrote it that took the name that was typed.
+    // Earlier releases recorded the name that was typed.
     let store = LocalKv::open(&host.state_dir()).unwrap();
     for (key, value) in host.dump_store() {
         let (old, value) = (key.replace("br0", "brlan"), value.replace("br0", "brlan"));
@@ -128,7 +128,7 @@ fn an_attachment_keeps_its_address_in_another_network() {
         assert_eq!(all.as_array().unwrap().len(), 1, "{all}");
         assert_eq!(all[0]["network"], network);
         let before = host.snapshot();
-        // One that fails half-way leaves the address with whom it was.
+        // A replacement that fails half-way leaves the address with its old owner.
         host.command("attach netns:blue br0 10.0.0.5/24 --network lab2 -i eth1 --exact")
             .inject_fault("fail:6")
             .run()
@@ -352,7 +352,7 @@ fn a_second_network_does_not_get_the_vlan_of_the_first() {
     apply(&host, file).stderr_has("in VLAN 30 already");
     before.assert_same(&host.snapshot());
 
-    // 0.6.0 let them share it.
+    // Release 0.6.0 let two networks share a VLAN.
     host.rewrite_store_values(|value| value.replace("\"vlan\":20", "\"vlan\":10"));
     add("emca", "--vlan 10").status(0);
     add("emca", "--vlan 10 --gateway 10.0.0.254 --exact").status(0);

@@ -1,5 +1,5 @@
-//! `netpipe setup`: the files by which engines and systemd call netpipe. All of them are written below
-//! a directory of the test's own.
+//! `netpipe setup`: the files by which engines and systemd call netpipe, written below a temporary
+//! root.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -38,7 +38,6 @@ const SETTINGS: &str = "etc/netpipe/netpipe.toml";
 
 const DAEMON: &str = "etc/docker/daemon.json";
 
-/// A host, and a root directory to set up.
 struct Site {
     host: Host,
     root: PathBuf,
@@ -50,7 +49,7 @@ impl Site {
         let host = Host::new();
         let root = host.directory().join("root");
         fs::create_dir(&root).unwrap();
-        // With the link of a whole installation beside it.
+        // A complete installation also has a link beside the program.
         let program = host.directory().join("netpipe");
         let built = checkout::netpipe_binary();
         if fs::hard_link(built, &program).is_err() {
@@ -76,7 +75,7 @@ impl Site {
         serde_json::from_slice(&fs::read(self.root.join(name)).unwrap()).unwrap()
     }
 
-    /// All below the root: directories, and files with their permissions and contents.
+    /// Lists everything below the root, with the permissions and contents of files.
     fn tree(&self) -> String {
         let root = self.root.display();
         self.host.sh(&format!(
@@ -84,7 +83,7 @@ impl Site {
         ))
     }
 
-    /// The devices that containers can have now.
+    /// The names of the CDI devices.
     fn devices(&self) -> Vec<String> {
         let all = self.json(FILES[0])["devices"].clone();
         let names = all.as_array().unwrap().iter();
@@ -110,7 +109,7 @@ fn undo_all_leaves_the_networks_of_a_shared_store_to_the_other_hosts() {
     let shared = |line: &str| host.netpipe(format!("{line} --kv {}", etcd.url)).status(0);
     let links = || host.sh("ip -o link | cut -d: -f2");
     let before = links();
-    // The engine that the tests share has the networks of other tests.
+    // Avoid the shared engine, which has other tests' networks.
     let engine = format!("--engine unix://{}/none.sock", site.root.display());
     let undo = |options: &str| site.setup(&format!("--undo --all {options} {engine}"));
     site.setup(&format!("--kv {}", etcd.url)).status(0);
@@ -160,7 +159,7 @@ fn undo_all_leaves_a_bridge_that_has_come_to_carry_the_host() {
     assert!(!links.contains("netpipe") && !links.contains("br1"), "{links}");
 }
 
-/// What `setup` prints about its files, but for the settings.
+/// What `setup` prints about its files, except the settings file.
 fn told(word: &str, root: &Path) -> String {
     lines(word, root, &FILES)
 }
@@ -186,7 +185,7 @@ fn what_is_written_stays_unchanged_the_second_time() {
     let before = site.tree();
     site.setup("").status(0).stdout(&all("unchanged"));
     assert_eq!(site.tree(), before);
-    // It reads the networks, and makes no store for that.
+    // `setup` reads the networks without creating a store.
     assert!(!site.host.state_dir().join("kv.redb").exists());
 }
 
@@ -262,7 +261,7 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
         site.host.sh(&format!("rm -rf {root}/*; umask {umask}; {setup} --docker-runtime"));
         assert_eq!(site.host.sh(&modes).trim(), "d755\nf644", "umask {umask}");
     }
-    // As an earlier release has left them.
+    // An earlier release left the files with these permissions.
     site.host.sh(&format!(
         "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/netpipe*.s*[et]; {setup}"
     ));
@@ -312,7 +311,7 @@ fn undo_removes_all_and_leaves_the_other_settings_of_docker() {
     let runtime = site.program.with_file_name("netpipe-runc");
     let own = &with["runtimes"]["netpipe"];
     assert_eq!(own["path"], json!(runtime));
-    // Its hook works with the same records as this command.
+    // The runtime's hook uses the same state directory as this command.
     assert_eq!(own["runtimeArgs"][0], "--netpipe-hook=--state-dir");
     assert_eq!((&with["debug"], &with["runtimes"]["other"]["path"]), (&json!(true), &json!("/x")));
     site.setup("--docker-runtime").status(0).stdout_has("unchanged: ").stdout_lacks("written");
@@ -328,7 +327,7 @@ fn undo_removes_all_and_leaves_the_other_settings_of_docker() {
     let mode = fs::metadata(&daemon).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     assert!(FILES.iter().all(|name| !site.root.join(name).exists()));
-    // There are no devices any more that would follow the networks.
+    // After the undo, a new network creates no CDI device.
     site.host.netpipe("network add lan --bridge br0 --subnet 10.7.0.0/24").status(0).stderr("");
     assert!(!site.root.join(FILES[0]).exists());
     site.setup("--undo").status(0).stdout_has(&told("unchanged", &site.root));
@@ -337,7 +336,7 @@ fn undo_removes_all_and_leaves_the_other_settings_of_docker() {
 #[test]
 fn settings_of_docker_that_were_none_are_none_again() {
     let site = Site::new();
-    // They may be kept elsewhere.
+    // Docker's settings may be a link to a file elsewhere.
     let kept = site.write("kept.json", "");
     fs::create_dir_all(site.root.join("etc/docker")).unwrap();
     symlink(&kept, site.root.join(DAEMON)).unwrap();
@@ -363,7 +362,7 @@ fn settings_of_docker_that_cannot_be_read_are_refused() {
             .stderr_has(error)
             .stderr_has(&format!("hint: mend `{}` first", daemon.display()));
         assert_eq!(site.tree(), before);
-        // The rest can be taken back all the same, for the runtime is not in there.
+        // The undo still works, because that file does not name the runtime.
         site.setup("").status(0);
         site.setup("--undo").status(0);
         assert_eq!(fs::read_to_string(&daemon).unwrap(), text);
@@ -380,7 +379,7 @@ fn a_directory_that_cannot_be_written_leaves_everything_as_before() {
     let before = site.tree();
     site.setup("").status(1).stderr_has(&format!("cannot write `{units}/netpipe-member.service`"));
     assert_eq!(site.tree(), before);
-    // So does a state directory that cannot be made.
+    // A state directory that cannot be created has the same result.
     site.host.sh(&format!("umount {units}"));
     fs::write(site.host.state_dir(), "").unwrap();
     site.setup("").status(1);
@@ -395,7 +394,7 @@ fn the_devices_are_those_of_the_networks() {
     assert_eq!(site.devices(), ["label", "lan"]);
     site.host.netpipe("network add dmz --bridge br1 --subnet 10.8.0.0/24").status(0);
     assert_eq!(site.devices(), ["label", "dmz", "lan"]);
-    // What is made for another system changes nothing here.
+    // A setup for another root changes nothing on this host.
     let image = site.host.directory().join("image");
     let other = format!("setup --root {}", image.display());
     site.host.netpipe(&other).status(0);
@@ -441,7 +440,7 @@ fn doctor_tells_what_is_not_set_up_or_cannot_work() {
     site.setup("").status(0);
     let (files, agent) = checks();
     assert!(files.iter().all(|check| check["status"] == "ok"), "{files:?}");
-    // The agent is set up and does not run. This host has no systemd that could start it.
+    // The agent is installed but not running, because this host has no systemd.
     assert_eq!(agent["status"], "warn");
     assert!(agent["fix"].as_str().unwrap().contains("netpipe agent --docker-plugin"));
     fs::remove_file(&site.program).unwrap();

@@ -1,4 +1,4 @@
-//! `--route …,table=N`: packets from an attachment's own addresses by a table of their own.
+//! `--route …,table=N`: packets from an attachment's addresses use a separate routing table.
 
 use crate::support::{Container, Host};
 
@@ -74,7 +74,7 @@ fn each_interface_has_a_table_of_its_own() {
     host.netpipe(second(101)).status(0);
     let way = blue.sh("ip route get 192.0.2.1 from 10.1.0.5");
     assert!(way.contains("via 10.1.0.1 dev eth2"), "{way}");
-    // As an earlier netpipe recorded it, which left the route out.
+    // An earlier release could write this record, and then left the route out.
     host.rewrite_store_values(|value| value.replace("table=101", "table=100"));
     host.netpipe("check --repair")
         .status(1)

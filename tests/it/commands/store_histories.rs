@@ -1,4 +1,4 @@
-//! No history of moves between stores brings back what was deleted, or loses what was not.
+//! Random moves between stores never resurrect a deleted record, or lose a live one.
 //!
 //! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of seeds.
 

@@ -93,7 +93,7 @@ fn a_container_that_was_detached_after_leaving_a_dead_store_stays_detached() {
     move_to(&host, &etcd.url.replace("127.0.0.1", "localhost")).status(0);
     host.netpipe("check --repair").status(0);
     host.netpipe("network list").status(0).stdout_lacks("idle");
-    // The reservation could not come along, and nobody has released it.
+    // The reservation could not be moved, and nobody has released it.
     host.netpipe("ip list").status(0).stdout_lacks("web").stdout_has("10.0.0.9");
 }
 
@@ -371,7 +371,7 @@ fn a_conflict_or_a_dry_run_changes_nothing() {
         .stderr_has("nothing was changed");
     assert_eq!(dump_store(&etcd), stored);
 
-    // Such a member does not take the embedded store over.
+    // `--member` with --kv options does not take over the embedded store.
     let mut stopped = etcd;
     stopped.stop();
     move_to(&host, &format!("{} --member -- --data-dir data", stopped.url))

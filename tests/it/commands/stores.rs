@@ -1,8 +1,8 @@
-//! Two state directories on one host: each has its own, and leaves the other's alone.
+//! Two state directories on one host do not touch each other's objects.
 
 use crate::support::{Host, RunOutput, fixtures};
 
-/// Runs netpipe with another state directory than the host's own.
+/// Runs netpipe with a second state directory.
 #[track_caller]
 fn other(host: &Host, line: &str) -> RunOutput {
     let place = host.directory().join("other");

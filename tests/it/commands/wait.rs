@@ -12,7 +12,7 @@ use crate::support::{Container, Host, RunOutput, TestCommand};
 
 const SOON: Duration = Duration::from_secs(5);
 
-/// A call in the container as its entry point would make it: no privilege, no store.
+/// Runs `wait` as a container's entry point would: without privileges or a store.
 fn wait<'a>(container: &'a Container, args: &str) -> TestCommand<'a> {
     let program = checkout::netpipe_binary();
     TestCommand::new(container.namespaces(), program, format!("wait {args}"))
@@ -20,8 +20,7 @@ fn wait<'a>(container: &'a Container, args: &str) -> TestCommand<'a> {
         .env("NETPIPE_STATE_DIR", "/nonexistent")
 }
 
-/// The subscriptions to link events in the container, as the kernel lists them: the
-/// number of messages that each has lost.
+/// For each subscription to link events in the container, the number of messages that it has lost.
 fn subscriptions(container: &Container) -> Vec<u32> {
     let table =
         container.namespaces().run(|| fs::read_to_string("/proc/thread-self/net/netlink").unwrap());
@@ -33,7 +32,7 @@ fn subscriptions(container: &Container) -> Vec<u32> {
         .collect()
 }
 
-/// Starts the call and returns once it is subscribed.
+/// Starts `wait`, and returns once it has subscribed to link events.
 fn started(container: &Container, args: &str) -> Child {
     let child = wait(container, args).spawn_piped();
     let late = Instant::now() + SOON;

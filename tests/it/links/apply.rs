@@ -4,8 +4,8 @@ use super::traffic::assert_tcp_transfer;
 use crate::dhcp::server::{create_bridge_and_containers, start_dnsmasq};
 use crate::support::{Host, needs};
 
-/// Applies a file twice, sees that its export changes nothing, wipes the host and makes the
-/// same from the export; gives the host with all of it.
+/// Applies a file twice, checks that applying its export changes nothing, then wipes the host and
+/// recreates the same state from the export.
 fn round_trip(host: &Host, file: &str) {
     let path = host.directory().join("t.yaml");
     let path = path.to_str().unwrap();

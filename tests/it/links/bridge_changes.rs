@@ -36,7 +36,7 @@ fn a_bridge_in_use_follows_its_topology_file() {
 
     assert!(apply("stp: true").contains("stp_state 1"));
     assert!(apply("stp: false").contains("stp_state 0"));
-    // A command leaves the bridge to its topology.
+    // The topology still owns the bridge after a command has changed it.
     host.netpipe("bridge add br0 --mtu 1300 --exact").status(0);
     for (options, mtu) in [("mtu: 1400", 1400), ("mtu: 9000", 9000), ("", 1500)] {
         assert!(apply(options).contains(&format!(" mtu {mtu} ")));
@@ -157,7 +157,7 @@ fn a_routers_link_follows_the_mtu() {
         return;
     }
     let host = Host::new();
-    // Its VLANs need nothing of the kernel.
+    // Open vSwitch's VLANs need no kernel feature.
     host.start_ovs();
     host.netpipe("bridge add ovs0 --mtu 1400").status(0);
     host.netpipe("network add lab --tenant acme --bridge ovs0 --vlan 10 --subnet 10.9.0.0/24")

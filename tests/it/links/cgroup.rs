@@ -1,22 +1,22 @@
-//! Containers by their control group, as LXC's are known: version 1 and version 2.
+//! Containers that are named by their cgroup (v1 or v2), as LXC's are.
 
 use std::process::Child;
 
 use crate::support::{Container, Host, TestCommand, needs};
 
-/// A process in a container, and in control groups that go with the value.
+/// A process in a container, and its cgroups, which are removed on drop.
 struct Guest {
     process: Child,
     groups: Vec<String>,
     host: Host,
 }
 
-/// Where a hierarchy is mounted for these tests: in the test's own view of the file system,
-/// for a machine may have only one of the versions mounted, or none.
+/// The tests mount the hierarchies in their own mount namespace, because a machine may have only
+/// one version mounted, or none.
 const V2: &str = "/run/cgroup2";
 const V1: &str = "/run/devices";
 
-/// A part of a group's name that no other test has.
+/// Makes a cgroup's name unique among concurrent tests.
 fn unique(name: &str) -> String {
     format!("{name}-{}", std::process::id())
 }
@@ -35,7 +35,7 @@ impl Guest {
         (guest.within(groups), blue)
     }
 
-    /// The same process in further groups.
+    /// Adds the process to more cgroups.
     fn within(mut self, groups: &[String]) -> Self {
         for group in groups {
             self.host.sh(&format!(
@@ -58,7 +58,7 @@ impl Drop for Guest {
         let _ = self.process.kill();
         let _ = self.process.wait();
         for group in &self.groups {
-            // With the groups above it that are the test's own.
+            // Also remove the parent groups that the test created.
             let root = if group.starts_with(V2) { V2 } else { V1 };
             let below = group.trim_start_matches(root).trim_start_matches('/');
             self.host.try_sh(&format!("cd {root} && rmdir -p {below}"));
@@ -66,7 +66,7 @@ impl Drop for Guest {
     }
 }
 
-/// Attaches by the group's name, sees it recorded, and takes it away again.
+/// Attaches by the cgroup's name, checks the record, and detaches again.
 #[track_caller]
 fn serves(guest: &Guest, blue: &Container, name: &str) {
     let before = guest.host.snapshot();
@@ -90,7 +90,7 @@ fn serves(guest: &Guest, blue: &Container, name: &str) {
 #[test]
 fn a_container_of_lxc_is_found_in_version_2() {
     let name = unique("v2");
-    // As LXC 4 and later names it, and as older ones do; with what LXC keeps beside it.
+    // The names of LXC 4 and later, and of older releases, with LXC's sibling groups.
     for group in [format!("lxc.payload.{name}"), format!("lxc/{name}")] {
         let (guest, blue) = Guest::new(&[format!("{V2}/{group}")]);
         let monitor = format!("{V2}/lxc.monitor.{name}/{name}");
@@ -176,7 +176,7 @@ fn a_container_that_was_started_again_is_wired_again() {
     guest.host.netpipe("check").status(1);
     guest.host.netpipe("check --repair").status(0).stdout_has("repaired");
     assert!(blue.sh("ip address show eth1").contains("10.0.0.5/24"));
-    // The same line again is no error, whatever its process is called now.
+    // Repeating the command is not an error.
     guest.pipework(&format!("br1 {name} 10.0.0.5/24")).status(0);
     guest.host.netpipe(format!("detach cgroup:{name}")).status(0);
 }

@@ -1,4 +1,4 @@
-//! A command returns when its links are gone, and leaves the kernel's last wait to another process.
+//! A command returns once its links are deleted, and leaves the kernel's final wait to a child process.
 
 use crate::support::{Host, checkout, needs};
 
@@ -155,7 +155,7 @@ fn a_prune_takes_one_deletion_for_each_kind_and_few_writes() {
 
     std::fs::write(&file, kept).unwrap();
     let calls = trace_calls(&host, "-e trace=sendto,close_range,fdatasync", &apply);
-    // The bridge with a foreign port goes alone.
+    // The bridge with a foreign port is deleted in a separate request.
     assert_eq!(calls.matches("RTM_DELLINK").count(), 4);
     // One for the attachments, two for each tunnel, two for the bridges, one for the networks, and
     // one for the MTU of `db`.

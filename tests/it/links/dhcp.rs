@@ -1,4 +1,4 @@
-//! Leases on links that need the NIC's help, or a kernel that the running one is not.
+//! DHCP leases on links that depend on their parent NIC, or on kernel features that may be missing.
 
 use super::nic_scene::setup_host_with_nic;
 use crate::dhcp::server::{NO_RENEWAL_WARNING, start_dnsmasq};
@@ -20,7 +20,7 @@ fn an_ipvlan_asks_by_its_nic() {
         let leases = host.netpipe(format!("dhcp list netns:{name} --json"));
         leases.status(0).json()[0]["address"].clone()
     };
-    // One NIC, two clients.
+    // Two clients on one NIC get different addresses.
     assert_ne!(of("blue"), of("red"));
     assert!(blue.eventually_reaches("10.0.0.1"));
     assert!(red.eventually_reaches("10.0.0.1"));

@@ -1,4 +1,4 @@
-//! Links that lead nowhere.
+//! Dummy links.
 
 use crate::support::{Host, needs, tcp_transfer};
 
@@ -9,7 +9,7 @@ fn a_container_has_an_address_by_itself() {
     }
     let host = Host::new();
     let blue = host.add_container("blue");
-    // Packets to an own address go by the loopback interface.
+    // Packets to a local address pass through the loopback interface.
     blue.sh("ip link set lo up");
     let before = host.snapshot();
     let attach = "attach netns:blue dummy 10.1.1.1/32 fd01::1/128";
@@ -41,7 +41,7 @@ fn a_router_is_reached_by_two_names_of_it() {
     if !needs("dummy") {
         return;
     }
-    // Another container reaches the address through the one that has it.
+    // Another container reaches the dummy's address by routing through its owner.
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);

@@ -1,12 +1,12 @@
-//! Operations on links that are broken at every point, and what is left: the plans of
-//! `fault` in short, for kernels that are slow to run in.
+//! Injects a fault at every point of link operations, and checks what remains. A short version of
+//! the `fault` tests, for slow emulated kernels.
 
 use super::nic_scene::setup_host_with_nic;
 use crate::support::{Container, Host, needs};
 
-/// What an operation is seen by: the host's links and routes, the target's, and the records.
+/// The state to compare: the links and routes of the host and of the target, and the records.
 fn seen(host: &Host, blue: &Container) -> (String, String, Vec<String>) {
-    // Whether a link is known to be up, the kernel finds out in its own time.
+    // The kernel updates a link's operational state asynchronously, so it is left out.
     let all = "ip -o -d link | sed 's/^[0-9]*: //; s/ promiscuity [0-9]*//; s/[<].*[>]//; \
          s/ state [A-Z]*//; s/@if[0-9]*//; s/ numtxqueues .*alias/ alias/; s/ numtxqueues .*//' | \
          grep -v -e ^lo: -e @NONE: | sort; ip -o address | grep -v fe80 | sed 's/^[0-9]*: //' | sort; \
@@ -15,7 +15,7 @@ fn seen(host: &Host, blue: &Container) -> (String, String, Vec<String>) {
     (host.sh(all), blue.sh(all), keys)
 }
 
-/// Attaches and detaches, each broken at each point.
+/// Attaches and detaches with a fault at each point.
 fn survives(command: &str, least: u32) {
     let (host, lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
@@ -35,10 +35,10 @@ fn survives(command: &str, least: u32) {
     let after = seen(&host, &blue);
     host.netpipe("detach netns:blue").status(0);
     assert_eq!(seen(&host, &blue), before);
-    // At every third point, for each takes seconds in the emulated machine.
+    // Only every third point, because each takes seconds in the emulated machine.
     for nth in (1..=points).step_by(3) {
         host.command(command).inject_fault(&format!("kill:{nth}")).run().assert_killed();
-        // One is collected, the next is repeated.
+        // Alternate between gc and repeating the command.
         if nth % 2 == 0 {
             host.netpipe(command).status(0);
             assert_eq!(seen(&host, &blue), after, "kill:{nth}, repeated");
@@ -93,7 +93,6 @@ fn vlan_in_a_vlan() {
     }
 }
 
-/// A repair that is broken is repeated.
 #[test]
 fn repair_of_a_vlan() {
     if !needs("vlan") {
@@ -118,7 +117,7 @@ fn repair_of_a_vlan() {
 
 #[test]
 fn macvlan() {
-    // The same on every kernel, so that this file is tried where it is fast.
+    // A macvlan needs no emulated kernel, so this file also runs where it is fast.
     if needs("macvlan") {
         survives("attach netns:blue nic0 10.0.0.5/24 --host-shim", 12);
     }

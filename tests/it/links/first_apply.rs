@@ -1,4 +1,4 @@
-//! A first `apply` shares work between its objects, and still sees what they do to each other.
+//! A first `apply` batches the work for its objects, and still detects their conflicts.
 
 use std::fmt::Write as _;
 use std::fs;

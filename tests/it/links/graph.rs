@@ -1,4 +1,4 @@
-//! What is drawn is what there is, and other programs can read the drawing.
+//! `netpipe graph` shows the real state, in formats that other programs can parse.
 
 use netpipe_store::{Kv, LocalKv};
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ fn scene() -> (Host, Host) {
     (one, two)
 }
 
-/// The things of a graph: each with its state.
+/// The nodes of a graph, each with its state.
 fn nodes(graph: &Value) -> Vec<String> {
     let all = graph["nodes"].as_array().unwrap();
     let told = |node: &Value| {
@@ -165,7 +165,7 @@ fn what_is_missing_is_drawn_as_missing() {
     assert!(self::nodes(&graph).contains(&"bridge:h1/br0 missing".to_owned()));
 }
 
-/// What a program makes of a drawing.
+/// Pipes a graph through `program`, which must accept it, and returns the output.
 fn read_by(host: &Host, program: &str, args: &str, drawing: &str) -> String {
     let run = TestCommand::new(host.namespaces(), program, args).stdin_text(drawing).run();
     run.status(0).stderr("").out
@@ -177,7 +177,7 @@ fn other_programs_read_it() {
         return;
     }
     let (host, _two) = scene();
-    // A host's name comes from whoever shares the store.
+    // A host's name is untrusted: anyone who shares the store can choose it.
     let hostile = r#"x"]; <b>&amp;\n]]> --"#;
     let found = host
         .dump_store()

@@ -1,5 +1,5 @@
-//! What is particular to GRE and Geneve: the kernel takes their parameters as they are
-//! asked for, and says of each tunnel but that it exists.
+//! GRE and Geneve tunnels: the kernel gets the requested parameters, and conflicts are explained,
+//! although the kernel reports only that a tunnel exists.
 
 use crate::support::needs;
 use crate::support::wan::Wan;
@@ -12,7 +12,7 @@ fn the_commands_of_a_dry_run_make_the_same() {
     }
     let wan = Wan::new(1, 1500);
     let site = &wan.hosts[0];
-    // The marks name the store, so there has to be one.
+    // Owner marks name the store, so create one first.
     site.netpipe("gc").status(0);
     let before = site.host.snapshot();
     for (options, kernel) in [
@@ -56,7 +56,7 @@ fn the_commands_of_a_dry_run_make_the_same() {
     }
 }
 
-/// What the kernel says of the tunnel, without what differs each time.
+/// The tunnel's parameters as `ip -d link` prints them, without those that vary between runs.
 fn details(host: &crate::support::Host) -> String {
     let all = host.sh("ip -d link show tun1");
     let line = all.lines().find(|line| line.contains("remote") && !line.contains("link/")).unwrap();
@@ -86,7 +86,7 @@ fn one_tunnel_for_a_key_between_two_hosts() {
     site.netpipe("tunnel peer add one 192.0.3.2")
         .status(2)
         .stderr_has("a gretap tunnel without a bridge has no peers");
-    // Made here and moved into a container, it is in the way still.
+    // A tunnel that was created here and moved into a container still conflicts.
     let blue = site.host.add_container("blue");
     site.host.sh(&format!(
         "ip link add lost type gretap local 192.0.1.2 remote 192.0.2.9 key 9 && \
@@ -127,7 +127,7 @@ fn routes_and_addresses_are_checked_and_repaired() {
         site.netpipe("check --repair").status(0);
         good.assert_same_kernel(&site.host.snapshot());
     }
-    // A route of somebody else's is not taken over.
+    // A foreign route is not taken over.
     site.netpipe("tunnel del tun1").status(0);
     site.host.sh("ip route add 10.2.0.0/24 dev up0");
     let before = site.host.snapshot();

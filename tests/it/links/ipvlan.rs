@@ -1,4 +1,4 @@
-//! Links that share a NIC's MAC.
+//! ipvlan links, which share their NIC's MAC.
 
 use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::needs;
@@ -22,7 +22,7 @@ fn in_mode_l2_they_reach_each_other_and_the_lan() {
     assert_eq!(shown[0]["mode"], "l2");
     host.netpipe(attach).status(0).stdout_has("unchanged");
     host.netpipe("check").status(0);
-    // They go along with the NIC's address.
+    // The links follow a change of the NIC's MAC.
     host.sh("ip link set nic0 address 02:00:00:00:00:11");
     host.netpipe("check").status(0);
     host.sh("ip link set nic0 address 02:00:00:00:00:10");
@@ -40,7 +40,7 @@ fn routed(mode: &str) {
     }
     let (host, lan) = setup_host_with_nic();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
-    // What nobody answers ARP for, the LAN reaches by the host's NIC.
+    // Nothing answers ARP in this mode, so the LAN needs static entries for the host's NIC.
     lan.sh("ip route add 10.1.0.0/24 dev eth0 && ip route add 10.2.0.0/24 dev eth0 && \
          ip neigh add 10.1.0.5 lladdr 02:00:00:00:00:10 dev eth0 && \
          ip neigh add 10.2.0.6 lladdr 02:00:00:00:00:10 dev eth0");
@@ -51,7 +51,7 @@ fn routed(mode: &str) {
     host.netpipe(&attach).status(0).stderr("");
     host.netpipe(format!("attach netns:red ipvlan:nic0 10.2.0.6/24 --mode {mode} --default-route"))
         .status(0);
-    // The NIC's side routes: it has to know the LAN.
+    // The host routes for the containers, so it needs a route to the LAN.
     host.sh("ip address add 10.0.0.2/24 dev nic0");
     assert_two_way_transfer((&blue, "10.1.0.5"), (&red, "10.2.0.6"));
     assert_two_way_transfer((&blue, "10.1.0.5"), (&lan, "10.0.0.1"));
@@ -61,7 +61,7 @@ fn routed(mode: &str) {
     host.netpipe("attach netns:red ipvlan:nic0 none --mode l2")
         .status(3)
         .stderr_has("all ipvlans on a network interface have the same mode");
-    // A mode that somebody changed is changed for all of them, and so put right.
+    // The mode is shared by all of a NIC's ipvlans, so a change and its repair affect them all.
     blue.sh("ip link set eth1 type ipvlan mode l2");
     host.netpipe("check").status(1).stdout_has(&format!("the mode of `eth1` is l2, not {mode}"));
     host.netpipe("check --repair").status(0);
@@ -100,7 +100,7 @@ fn who_is_in_the_way_is_named() {
         )
         .stderr_has("netpipe detach netns:blue eth1");
     before.assert_same(&host.snapshot());
-    // What is gone is in nobody's way.
+    // A removed container's link causes no conflict.
     host.remove_container(blue);
     host.netpipe("attach netns:red ipvlan:nic0 10.0.0.6/24").status(0);
     host.netpipe("detach netns:red").status(0);

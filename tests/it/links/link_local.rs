@@ -1,4 +1,5 @@
-//! The host is out of reach on those of netpipe's links that have no address.
+//! Containers cannot reach the host through netpipe's links that have no address, not even by
+//! link-local IPv6.
 
 use crate::converge::agent::Agent;
 use crate::support::poll::until;

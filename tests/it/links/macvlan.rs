@@ -1,4 +1,4 @@
-//! Links with MACs of their own on a NIC.
+//! macvlan links, which have their own MACs on a NIC.
 
 use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::dhcp::server::LoggingProcess;
@@ -90,7 +90,7 @@ fn the_link_in_a_namespace_that_others_keep_makes_way() {
         let (host, lan) = setup_host_with_nic();
         let old = host.add_container("vpn");
         host.netpipe("attach netns:vpn nic0 10.0.0.5/24").status(0);
-        // Another container shares it, and the first one starts again with a new one.
+        // A sidecar keeps the old namespace, while the container restarts with a new one.
         host.sh(&format!("ln -s {} /run/netns/sidecar", old.netns_path()));
         let new = host.add_container("vpn");
         host.netpipe(command).status(0);
@@ -110,7 +110,7 @@ fn the_link_in_a_namespace_that_is_ending_is_waited_for() {
     let (host, _lan) = setup_host_with_nic();
     let old = host.add_container("vpn");
     host.netpipe("attach netns:vpn nic0 10.0.0.5/24 --no-probe").status(0);
-    // Without a name or a process, it stands for one that the kernel has not yet come to.
+    // A namespace without a name or a process simulates one that the kernel has not cleaned up yet.
     let ending = std::fs::File::open(old.netns_path()).unwrap();
     host.remove_container(old);
     let new = host.add_container("vpn");
@@ -128,7 +128,7 @@ fn a_nic_is_found_by_its_address() {
     }
     let (host, _lan) = setup_host_with_nic();
     let blue = host.add_container("blue");
-    // What has the NIC's address from it is not meant.
+    // A bridge that inherited the NIC's MAC must not be selected by that MAC.
     host.sh("ip link add br9 type bridge && ip link add nic1 type veth peer name nic2 && \
          ip link set nic1 address 02:00:00:00:00:20 && ip link set nic1 master br9");
     host.netpipe("attach netns:blue mac:02:00:00:00:00:10 10.0.0.5/24")

@@ -21,7 +21,8 @@ fn apply(site: &WanHost, options: &str, file: &str) -> RunOutput {
     site.netpipe(format!("apply {options} -f {}", path.display()))
 }
 
-/// Three hosts with these bridges, of which the first and then the second loses its tunnel.
+/// Joins three hosts with these bridges in a mesh, and then removes tunnels from the first and the
+/// second.
 fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
     let wan = Wan::new(3, 1500);
     let mut webs = Vec::new();
@@ -56,7 +57,7 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
         site.netpipe("check --repair").status(0);
     }
     all_reach();
-    // No host forwards between its peers, which is why nothing circles.
+    // No host forwards between its peers, which prevents loops.
     wan.hosts[0]
         .netpipe(format!("tunnel peer del wan {}", wan.hosts[1].underlay_ip(ipv6)))
         .status(0);

@@ -1,4 +1,4 @@
-//! The kinds of link: each carries packets, and goes as it came.
+//! The kinds of link: each carries traffic, and is removed without leftovers.
 
 mod apply;
 mod bridge_changes;

@@ -1,9 +1,9 @@
-//! What the modes of a macvlan do with frames.
+//! How each macvlan mode forwards frames.
 
 use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::{Container, Host, needs};
 
-/// The scene with two containers on the NIC, in one mode.
+/// Two containers on the NIC, both in `mode`. `None` if the kernel lacks macvlan.
 fn two(mode: &str) -> Option<(Host, Container, Container, Container)> {
     if !needs("macvlan") {
         return None;
@@ -43,7 +43,7 @@ fn in_mode_private_they_reach_the_lan_alone() {
     assert!(!blue.reaches("10.0.0.6") && !red.reaches("10.0.0.5"));
 }
 
-/// Makes the far end of the wire a switch that sends back what came from it.
+/// Turns the LAN's end of the wire into a switch in hairpin mode.
 fn hairpin(lan: &Container) {
     lan.sh("ip address flush dev eth0 && ip link add sw0 type bridge && \
          ip link set eth0 master sw0 && ip link set sw0 up && \
@@ -58,7 +58,7 @@ fn in_mode_vepa_they_reach_each_other_by_the_switch() {
     assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
     assert!(!blue.reaches("10.0.0.6") && !red.reaches("10.0.0.5"));
     hairpin(&lan);
-    // What was asked in vain is asked anew.
+    // Clear the failed neighbour entries, so that ARP is retried.
     for container in [&blue, &red] {
         container.sh("ip neigh flush dev eth1");
     }
@@ -110,7 +110,7 @@ fn in_mode_source_only_some_are_heard() {
     )
     .status(0);
     assert_two_way_transfer((&blue, "10.0.0.5"), (&lan, "10.0.0.1"));
-    // What was known a moment ago is not believed to have changed (`locktime` in arp(7)).
+    // The kernel ignores changes of a neighbour entry that is very recent (`locktime` in arp(7)).
     let set_mac = |mac: &str| {
         lan.sh(&format!("ip link set eth0 address 02:00:00:00:00:{mac}"));
         blue.sh("ip neigh flush dev eth1");
@@ -124,7 +124,7 @@ fn in_mode_source_only_some_are_heard() {
         shown[0]["source_macs"],
         serde_json::json!(["02:00:00:00:00:01", "02:00:00:00:00:02"])
     );
-    // Another list is put right in place.
+    // A changed list of source MACs is repaired in place.
     let index = blue.sh("cat /sys/class/net/eth1/ifindex 2>/dev/null; ip -o link show eth1");
     blue.sh("ip link set eth1 type macvlan macaddr set 02:00:00:00:00:03");
     assert!(lan.eventually_reaches("10.0.0.5"));

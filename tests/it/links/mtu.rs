@@ -1,4 +1,4 @@
-//! An MTU concerns only its own link, and the host's bridge keeps the one that it has.
+//! Setting an MTU affects only that link, and the host's bridge keeps its own.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -106,7 +106,7 @@ fn status_names_a_container_whose_card_has_shrunk() {
     for (card, container, problem) in [
         (1400, 1400, "the MTU of `eth1` is 1500"),
         (1500, 1500, "the MTU of `eth1` is 1400"),
-        // The container keeps its MTU until it restarts, but no longer holds the bridge down.
+        // The container keeps its MTU until it restarts, but no longer limits the bridge's.
         (9000, 1500, "call for 9000"),
     ] {
         host.sh(&format!("ip link set up0 mtu {card}"));
@@ -298,7 +298,7 @@ fn a_tunnel_lowers_the_containers_and_not_the_hosts_bridge() {
 
     host.netpipe("tunnel del wan").status(0);
     assert_eq!(read_mtus(host, links), [1500; 4]);
-    // The bridge still follows its card, so netpipe has not fixed its MTU.
+    // The bridge's MTU still follows its NIC's, so netpipe has not pinned it.
     host.sh("ip link set up0 mtu 1400");
     assert_eq!(read_mtus(host, ["br0"]), [1400]);
 }
@@ -319,7 +319,7 @@ fn a_container_that_returns_before_its_tunnel_fits_it() {
     assert_eq!(host.sh("ip -o link show type vxlan"), "");
     assert_eq!(read_mtus(host, ["br0", "web/eth1"]), [1500, 1450]);
 
-    // The same holds after the command has repaired a running link on that bridge.
+    // The MTU also stays unpinned after the command has repaired a running link on that bridge.
     host.netpipe("attach netns:web br0 none --ifname eth2").status(0);
     host.get_container("web").sh("ip link set eth1 down && ip link del eth2");
     host.netpipe("check --repair netns:web").status(0);

@@ -20,7 +20,7 @@ const IP_AND_UDP_HEADER_BYTES: u32 = 28;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bridge {
     Own,
-    /// netpipe's, with `--take-address` at some point.
+    /// netpipe's bridge, which takes the NIC with `--take-address` at some point.
     OwnWithCard,
     Foreign,
     ForeignWithCard,

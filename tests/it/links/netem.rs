@@ -1,4 +1,4 @@
-//! What a container sends is delayed, lost, doubled and spoiled, as ping feels it and tc tells.
+//! netem: a container's packets are delayed, lost, duplicated and corrupted, as ping and tc confirm.
 
 use serde_json::Value;
 
@@ -6,18 +6,17 @@ use super::shape::{list_qdiscs, setup_bridged_containers};
 use crate::support::tcp_transfer::measure_transfer_time;
 use crate::support::{Container, Host, needs, needs_no};
 
-/// What ping says of these pings from `blue` to `red`.
+/// Pings `red` from `blue`, and returns the output.
 fn ping(blue: &Container, options: &str) -> String {
     blue.try_sh(&format!("ping -n {options} 10.0.0.6")).out
 }
 
-/// The least time of a round trip, in milliseconds.
+/// Parses the minimum round-trip time from ping's output, in milliseconds.
 fn least(told: &str) -> f64 {
     let times = told.split("rtt min/avg/max/mdev = ").nth(1).unwrap_or_else(|| panic!("{told}"));
     times.split('/').next().unwrap().parse().unwrap()
 }
 
-/// How many answers came.
 fn received(told: &str) -> u32 {
     let count = told.split(" received").next().unwrap();
     count.rsplit(' ').next().unwrap().parse().unwrap()
@@ -27,7 +26,7 @@ fn shape(host: &Host, options: &str) {
     host.netpipe(format!("shape netns:blue eth1 {options}")).status(0);
 }
 
-/// The kernel has become what was asked for, as netpipe reads it.
+/// Asserts that netpipe finds the kernel's state equal to `options`.
 fn is_so(host: &Host, options: &str) {
     host.netpipe("check").status(0);
     host.netpipe(format!("shape netns:blue eth1 {options}")).status(0).stdout_has("unchanged");
@@ -57,7 +56,7 @@ fn each_disturbance_is_felt() {
     before.assert_same(&host.snapshot());
 }
 
-/// What the netem that tc tells of does.
+/// The netem qdisc's settings, as tc reports them.
 fn netem(blue: &Container) -> Value {
     let found = list_qdiscs(blue, "eth1");
     assert_eq!(found[0]["kind"], "netem", "{found:?}");
@@ -87,14 +86,14 @@ fn tc_tells_what_was_asked_for() {
     near(&told["reorder"]["reorder"], 0.25);
     assert_eq!(told["gap"], 1, "{told}");
     assert_eq!(told["limit"], 137_500, "{told}");
-    // What is not asked for any more goes, although the discipline stays.
+    // Options that are no longer requested are cleared, although the qdisc stays.
     shape(&host, "--delay 50ms");
     let told = netem(&blue);
     near(&told["delay"]["delay"], 0.05);
     for gone in ["loss-random", "duplicate", "corrupt", "reorder"] {
         assert!(told.get(gone).is_none(), "{gone}: {told}");
     }
-    // What somebody adds to it is seen and goes.
+    // Options that were added by hand are detected and removed.
     blue.sh("tc qdisc change dev eth1 root handle 6e70: netem delay 50ms rate 1mbit loss 1% 25%");
     host.netpipe("check").status(1).stdout_has("differs from the record");
     host.netpipe("check --repair").status(0);
@@ -141,7 +140,7 @@ fn a_rate_and_a_delay_come_together_and_part() {
     assert!(least(&told) >= 100.0, "{told}");
     let time = measure_transfer_time(blue.namespaces(), red.namespaces(), "10.0.0.6", 1_000_000);
     assert!(time.as_secs_f64() > 0.9, "{time:?}");
-    // Without its child it is mended, and so it is with another one.
+    // A missing or replaced child qdisc is repaired.
     for damage in [
         "tc qdisc del dev eth1 parent 6e70:1",
         "tc qdisc replace dev eth1 parent 6e70:1 handle 7: pfifo",
@@ -167,7 +166,7 @@ fn a_kernel_without_netem_is_told_so() {
         .stderr_has("kernel has no netem support")
         .stderr_has("hint: modprobe sch_netem");
     before.assert_same(&host.snapshot());
-    // The shape that was there comes back.
+    // The previous shaping is restored.
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     let before = host.snapshot();
     host.netpipe("shape netns:blue eth1 --rate 4mbit --loss 1%").status(1);

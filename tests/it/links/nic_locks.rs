@@ -1,4 +1,4 @@
-//! Commands at one NIC, by whatever name: each waits for the other.
+//! Commands on one NIC wait for each other, by whichever name they call it.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::commands::gc_races::{
 };
 use crate::support::{Host, RunOutput, lock, needs};
 
-/// Runs a command while the lock of a NIC is held, until it waits for that; its outcome.
+/// Asserts that a command blocks on the NIC's lock, then releases the lock and returns the result.
 #[track_caller]
 fn waits(host: &Host, words: &str, nic: &str) -> RunOutput {
     let held = lock::acquire(host, "bridge", nic);
@@ -42,7 +42,7 @@ fn a_vlan_whose_name_was_cut_stays_for_an_attach_under_way() {
     host.sh(&format!("ip link add {nic} type veth peer name far0 && ip link set {nic} up"));
     host.netpipe(format!("attach netns:blue {nic} none --vlan 10")).status(0);
     let before = host.snapshot();
-    // As an attach finds it that has looked, and not written its record yet.
+    // Simulate an attach that has inspected the NIC, but not written its record yet.
     let pairs = remove_matching_keys(&host, &["/attachments/", "/users/"]);
     run_gc_racing_with_write(&host, &pairs, "bridge", nic).status(0).stdout("nothing to collect\n");
     before.assert_same(&host.snapshot());

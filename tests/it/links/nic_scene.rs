@@ -1,4 +1,4 @@
-//! Packets between namespaces, and who sees them.
+//! Helpers for tests on a NIC: a host with a LAN, transfers, and packet captures.
 
 use std::io::{BufRead, BufReader};
 use std::process::{ChildStdout, Command, Stdio};
@@ -20,7 +20,7 @@ pub fn setup_host_with_nic() -> (Host, Container) {
     (host, lan)
 }
 
-/// Claims that each reaches the other, and that much goes through either way.
+/// Asserts that the containers reach each other, and that a large transfer passes each way.
 #[track_caller]
 pub fn assert_two_way_transfer(one: (&Container, &str), other: (&Container, &str)) {
     assert!(one.0.eventually_reaches(other.1), "{} is not reached", other.1);
@@ -29,14 +29,14 @@ pub fn assert_two_way_transfer(one: (&Container, &str), other: (&Container, &str
     tcp_transfer::assert_transfers(other.0.namespaces(), one.0.namespaces(), one.1);
 }
 
-/// A tcpdump in a container, ended with the test.
+/// A tcpdump in a container, killed on drop.
 pub struct Tcpdump {
     _process: ChildGuard,
     lines: BufReader<ChildStdout>,
 }
 
 impl Tcpdump {
-    /// Starts to listen, and returns when it does.
+    /// Returns once tcpdump is capturing.
     pub fn start(container: &Container, dev: &str) -> Self {
         let mut command = Command::new("tcpdump");
         command
@@ -52,7 +52,7 @@ impl Tcpdump {
         Self { _process: ChildGuard(child), lines }
     }
 
-    /// All frames up to the first that has this piece.
+    /// Returns the captured lines up to the first that contains `piece`.
     pub fn read_lines_until(mut self, piece: &str) -> Vec<String> {
         let mut seen = Vec::new();
         loop {

@@ -1,5 +1,5 @@
-//! Attachments to bridges of Open vSwitch, by a real database and daemon of the test's own:
-//! with the kernel's datapath where there is one, and else with the daemon's.
+//! Attachments to Open vSwitch bridges, with a private database and daemon. The kernel's datapath
+//! is used if there is one, and otherwise the userspace one.
 
 use crate::support::{Host, tcp_transfer};
 
@@ -156,7 +156,7 @@ fn a_port_that_the_switch_cannot_use_is_not_made() {
     host.add_container("red");
     host.netpipe("bridge add ovs0").status(0);
     let before = host.snapshot();
-    // A port of that name is in another bridge already, without its link.
+    // Another bridge already has a port of that name, without a link.
     host.vsctl("add-br ovs1 -- set Bridge ovs1 datapath_type=netdev");
     host.vsctl("--no-wait add-port ovs1 wire0");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname wire0")
@@ -184,7 +184,7 @@ fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
     bare.assert_same_kernel(&host.snapshot());
     host.set_vswitchd_running(true);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
-    // The database is gone: what it would have is collected once it is back.
+    // While the database is unreachable its port stays, and gc removes it afterwards.
     let socket = host.directory().join("ovs/db.sock");
     let aside = host.directory().join("ovs/aside");
     std::fs::rename(&socket, &aside).unwrap();

@@ -1,5 +1,4 @@
-//! `netpipe bridge` with bridges of Open vSwitch: a real database and daemon of the test's
-//! own, with the kernel's datapath where there is one.
+//! `netpipe bridge` on Open vSwitch, with a private database and daemon.
 
 use crate::support::{Host, needs};
 
@@ -9,7 +8,7 @@ fn host() -> Host {
     host
 }
 
-/// A port as ovs-docker makes it, and one as pipework does, whose containers are gone.
+/// Adds leftover ports of ovs-docker and of pipework, whose containers are gone.
 fn ports_of_others(host: &Host) {
     host.sh("ip link add 0123456789abc_l type veth peer name x0 && \
          ip link add veth1pl4242 type veth peer name x1");
@@ -158,7 +157,7 @@ fn a_daemon_that_does_not_run_is_told_of_and_all_is_undone() {
         .stderr_has("ovs-vswitchd has not configured `ovs0` within 10 s")
         .stderr_has("hint: check that ovs-vswitchd is running");
     before.assert_same(&host.snapshot());
-    // It makes up for what it missed, and does not hold a removal up for ever.
+    // The restarted daemon catches up, and does not block a removal for ever.
     host.set_vswitchd_running(true);
     host.netpipe("bridge add ovs0").status(0);
     host.set_vswitchd_running(false);

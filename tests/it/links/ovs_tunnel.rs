@@ -3,8 +3,8 @@
 use crate::support::wan::{Wan, WanHost, assert_path_mtu};
 use crate::support::{Host, ovs, tcp_transfer};
 
-/// Two hosts with a switch each. The daemon's own datapath wraps frames only if the way to
-/// the other host leaves by one of its bridges; the kernel's goes by the kernel's routes.
+/// Two hosts with an Open vSwitch each. The userspace datapath encapsulates only if the route to
+/// the peer leaves through one of its bridges; the kernel's datapath uses the kernel's routes.
 pub(super) fn setup_two_ovs_hosts() -> Wan {
     let wan = Wan::new(2, 1500);
     for (nth, site) in (1..).zip(&wan.hosts) {
@@ -26,8 +26,8 @@ pub(super) fn setup_two_ovs_hosts() -> Wan {
     wan
 }
 
-/// Joins containers of two hosts by a tunnel, and claims that packets of up to `mtu` bytes
-/// and a transfer pass both ways.
+/// Joins containers of two hosts by a tunnel, and asserts that packets of `mtu` bytes and a
+/// transfer pass both ways.
 fn joins(kind: &str, mtu: u32) {
     let wan = setup_two_ovs_hosts();
     let [one, two] = &wan.hosts[..] else {
@@ -45,7 +45,7 @@ fn joins(kind: &str, mtu: u32) {
     let (blue, red) = (one.host.add_container("blue"), two.host.add_container("red"));
     one.netpipe("attach netns:blue ovs0 10.0.0.1/24").status(0).stderr("");
     two.netpipe("attach netns:red ovs0 10.0.0.2/24").status(0).stderr("");
-    // The daemon drops what it has to ask for the next hop's address.
+    // ovs-vswitchd drops packets while it resolves the next hop.
     blue.sh("ping -n -q -c 1 -w 10 10.0.0.2");
     red.sh("ping -n -q -c 1 -w 10 10.0.0.1");
     assert_path_mtu(&blue, "10.0.0.2", mtu);

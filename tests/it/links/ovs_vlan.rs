@@ -8,10 +8,10 @@ fn host() -> Host {
     host
 }
 
-/// What a container sees of a kind of frame while something else goes on.
+/// Captures the container's frames that match `filter` while `meanwhile` runs.
 fn sees(container: &Container, filter: &str, meanwhile: impl FnOnce()) -> String {
     let directory = tempfile::tempdir().unwrap();
-    // AppArmor lets tcpdump write files of this ending.
+    // AppArmor lets tcpdump write files with this extension.
     let file = directory.path().join("frames.pcap").display().to_string();
     container.sh(&format!(
         "tcpdump -U -n -e -i eth1 -w {file} '{filter}' >{file}.log 2>&1 & echo $! >{file}.pid; \
@@ -46,7 +46,7 @@ fn vlans_with_the_same_addresses_never_meet() {
     let [a10, b10, a20, b20] = &all[..] else {
         panic!("four containers");
     };
-    // Of a neighbour's broadcasts nothing is seen, and each talks with its own.
+    // Each VLAN has connectivity, and sees none of the other's broadcasts.
     let seen = sees(b20, "arp or icmp or icmp6", || {
         a10.sh("ip neigh flush all; ping -n -q -c 2 -i 0.2 10.0.0.2");
         a10.try_sh("ping -n -q -c 1 -W 1 10.0.0.99");
@@ -104,8 +104,6 @@ fn an_attachment_in_another_vlan_is_another_one() {
     assert_eq!(host.vsctl("--columns=tag find Port tag=20").lines().count(), 1);
 }
 
-/// The VLAN links that a trunk is told apart by: `ip link … type vlan`, or where the kernel
-/// has none, frames are looked at as they come.
 #[test]
 fn a_trunk_carries_its_vlans_tagged_and_no_others() {
     let host = host();

@@ -1,11 +1,11 @@
-//! What the documentation shows of each kind of link, where the kernel has it.
+//! Runs the documentation's examples for each kind of link that the kernel supports.
 
 use crate::checkout::require_env_var;
 use crate::docs::scenes::run_page_script;
 use crate::docs::{list_page_features, run_feature_examples};
 use crate::support::needs;
 
-/// A test for each page and feature; the last one sees that none lacks its test.
+/// Defines a test for each page and feature, and one that checks that none is missing.
 macro_rules! features {
     ($($test:ident: $page:literal $feature:literal),* $(,)?) => {
         $(#[test]

@@ -1,12 +1,11 @@
-//! NICs of the host that move into a target, and come home. A veth stands in for the NIC:
-//! hardware is in `phys_hardware`.
+//! NICs that move into a target and back to the host. A veth stands in for the NIC; `phys_hardware`
+//! tests real ones.
 
 use crate::support::{Container, Host, TestCommand, tcp_transfer};
 
 const MOVE: &str = "attach netns:blue phys:nic0 10.0.0.5/24 fd00::5/64";
 
-/// A host with a NIC `nic0` that has all a NIC can have, and whose wire ends in a
-/// container `lan`; and a container `blue`.
+/// A host with a fully configured NIC `nic0`, wired to a container `lan`, and a container `blue`.
 fn scene() -> (Host, Container, Container) {
     let host = Host::new();
     let lan = host.add_container("lan");
@@ -24,7 +23,7 @@ fn scene() -> (Host, Container, Container) {
     host.sh("sysctl -qw net.ipv4.conf.nic0.rp_filter=2 net.ipv6.conf.nic0.accept_ra=0");
     lan.sh("ip address add 10.0.0.1/24 dev eth0 && ip -6 address add fd00::1/64 dev eth0 nodad");
     lan.sh("ip link set eth0 up");
-    // The kernel adds this one when it has seen the carrier.
+    // The kernel adds this route only after it has seen the carrier.
     lan.sh("timeout 5 sh -c 'until ip -6 route show table local | grep -q fd00::1; do :; done'");
     let blue = host.add_container("blue");
     (host, blue, lan)
@@ -122,7 +121,7 @@ fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
 #[test]
 fn what_is_named_alike_is_in_nobodys_way() {
     let (host, blue, lan) = scene();
-    // In the target there is another of the NIC's own name, on the host of its new one.
+    // The NIC's old name is taken in the target, and its new name on the host.
     blue.sh("ip link add nic0 type veth peer name nic1");
     host.sh("ip link add eth1 type veth peer name eth2");
     let before = host.snapshot();
@@ -135,7 +134,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
         .status(3)
         .stderr_has("the target already has an interface `eth1`")
         .stderr_has("--ifname");
-    // Its name on the host is taken while it is away.
+    // The NIC's name on the host is taken while it is away.
     host.netpipe(format!("{MOVE} -i eth3")).status(0);
     host.sh("ip link add nic0 type veth peer name nic9");
     host.netpipe("detach netns:blue")
@@ -143,7 +142,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
         .stderr_has("cannot return `nic0` to the host")
         .stderr_has("another link of the host is now named");
     host.netpipe("check").status(0);
-    // Nor is it lost if it is on the host already.
+    // A NIC that is already back on the host is not lost either.
     let home = host.namespaces().netns_path();
     blue.sh(&format!("ip link set eth3 netns {home}"));
     host.netpipe("detach netns:blue").status(1).stderr_has("another link of the host is now named");
@@ -177,7 +176,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
     let (host, blue, lan) = scene();
     host.netpipe(MOVE).status(0);
     host.remove_container(blue);
-    // The other end goes when the kernel has taken this one away.
+    // The veth's peer disappears once the kernel has deleted this end.
     while lan.try_sh("ip link show eth0").code() == Some(0) {
         std::thread::yield_now();
     }
@@ -265,7 +264,7 @@ fn a_nic_without_a_record_gets_its_name_back() {
 fn a_route_that_cannot_come_back_holds_nobody() {
     let (host, _blue, _lan) = scene();
     host.netpipe(MOVE).status(0);
-    // The route's own place is taken by another link now.
+    // Another link has taken over the route meanwhile.
     host.sh("ip link add other0 type veth peer name other1 && ip link set other0 up");
     host.sh("ip address add 192.168.1.9/24 dev other0");
     host.sh("ip route add 10.1.0.0/16 via 192.168.1.1 metric 77");
@@ -307,7 +306,7 @@ fn routes_of_every_table_and_beside_others_come_home() {
     host.netpipe(MOVE).status(0).stderr_has("the route `10.7.0.0/16 via 192.168.1.1");
     host.netpipe("detach netns:blue").status(0).stderr("");
     let after = host.sh("ip route; ip -6 route; ip route show table 77");
-    // Neither those of the link itself nor the one that was warned of.
+    // Ignore the link's own routes, and the one that netpipe warned about.
     let by_nic0 = |text: &str| -> Vec<String> {
         let own = text.lines().filter(|line| line.contains("dev nic0"));
         let own =
@@ -323,7 +322,7 @@ fn a_dry_run_shows_how_a_nic_that_waits_on_the_host_gets_back_what_it_had() {
     let seen = "ip -o -d link show nic0 | sed 's/^[0-9]*//'; ip -o address show nic0";
     let before = host.sh(seen);
     host.netpipe(MOVE).status(0);
-    // As the kernel does it with a real NIC.
+    // The kernel returns a real NIC to the host when its namespace is destroyed.
     host.sh("nsenter --net=/run/netns/blue ip link set eth1 netns $$");
     host.remove_container(blue);
     let waiting = host.snapshot();

@@ -1,5 +1,5 @@
-//! Real NICs: those of the emulated machine, in its own first namespace, where the kernel
-//! brings them back to when a namespace dies.
+//! Real NICs, in the emulated machine's initial namespace, to which the kernel returns them when
+//! their namespace is destroyed.
 
 use std::fs::File;
 
@@ -13,7 +13,7 @@ pub fn lock_real_host() -> (Host, File) {
 }
 
 struct Scene {
-    // Goes after the containers, which give the NICs back.
+    // Dropped after the containers, which return the NICs.
     host: Host,
     nic: String,
     lan: Container,
@@ -39,7 +39,7 @@ impl Scene {
             "ip address add 10.0.0.1/24 dev {other} && ip link set {other} up && ip link set lo up"
         ));
         let scene = Self { host, nic, lan, other, _alone: alone };
-        // Routes to IPv6 addresses come with the carrier.
+        // Routes to IPv6 addresses appear only with the carrier.
         let nic = &scene.nic;
         scene.host.sh(&format!(
             "timeout 20 sh -c 'until ip -6 route show table local | grep -q \"fd07::5 dev {nic}\"; \
@@ -102,7 +102,7 @@ fn a_nic_comes_home_when_its_namespace_dies() {
         .stdout("netns:blue nic9: released, the target no longer exists\n");
     before.assert_same(&host.snapshot());
 
-    // Its name in the target is taken on the host, so the kernel calls it otherwise.
+    // The NIC's name in the target is taken on the host, so the kernel renames it.
     let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
     host.sh("ip link add nic9 type dummy");
@@ -111,7 +111,7 @@ fn a_nic_comes_home_when_its_namespace_dies() {
     host.sh("ip link del nic9");
     before.assert_same(&host.snapshot());
 
-    // Or its own name is: nothing is lost, and it gets it back when that is free.
+    // If the NIC's original name is taken, it gets that name back once it is free.
     let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
     host.sh(&format!("ip link add {nic} type dummy"));
@@ -133,18 +133,18 @@ fn the_next_command_on_a_nic_finds_it_home() {
     let blue = host.add_container("blue");
     host.netpipe(scene.attach("blue")).status(0);
     host.remove_container(blue);
-    // Another container gets it.
+    // Another container can take the NIC.
     let green = host.add_container("green");
     host.netpipe(scene.attach("green")).status(0).stderr("");
     assert!(green.eventually_reaches("10.0.0.1"));
     host.netpipe("list").status(0).stdout_lacks("netns:blue");
-    // One that came back is repaired.
+    // A restarted container is repaired.
     host.remove_container(green);
     let green = host.add_container("green");
     host.netpipe("check").status(1);
     host.netpipe("check --repair").status(0);
     assert!(green.eventually_reaches("10.0.0.1") && lan.eventually_reaches("10.0.0.5"));
-    // And one that is gone is detached.
+    // A removed container can be detached.
     host.remove_container(green);
     host.netpipe("detach netns:green").status(0).stderr("");
     before.assert_same(&host.snapshot());

@@ -1,5 +1,5 @@
-//! pipework's command line: each example of its README.md, and the forms beside them. What
-//! the script itself leaves behind is compared by scripts/compare-pipework.
+//! pipework's command line: each example of its README.md, and variants. scripts/compare-pipework
+//! compares the results with those of the original script.
 
 use std::os::unix::fs::symlink;
 
@@ -7,7 +7,7 @@ use super::nic_scene::setup_host_with_nic;
 use crate::checkout;
 use crate::support::{Container, Host, RunOutput, TestCommand, needs, tcp_transfer};
 
-/// Runs a line of pipework by that name: the program is a link's then.
+/// Runs netpipe through a symbolic link named `pipework`.
 #[track_caller]
 fn by_name(host: &Host, line: &str) -> RunOutput {
     let link = host.directory().join("pipework");
@@ -17,14 +17,14 @@ fn by_name(host: &Host, line: &str) -> RunOutput {
     host.command_as(&link, line).run()
 }
 
-/// Runs a line as a subcommand that must do it without a word.
+/// Runs `netpipe pipework`, which must succeed silently.
 #[track_caller]
 fn pipework(host: &Host, line: &str) {
     host.netpipe(format!("pipework {line}")).status(0).stdout("").stderr("");
 }
 
-/// One form: what it is, and what the container and the host must then show, as commands of
-/// a shell that must succeed.
+/// A pipework command line, with shell commands that must then succeed in the container and on the
+/// host.
 struct Form {
     line: &'static str,
     inside: &'static str,
@@ -35,15 +35,15 @@ const fn form(line: &'static str, inside: &'static str, outside: &'static str) -
     Form { line, inside, outside }
 }
 
-/// Runs each form in a scene: what it makes is as wanted, known to `list` and `check`, made
-/// again after it was broken, and gone after `detach`.
+/// Runs each form, and asserts that its link is as expected, known to `list` and `check`, repaired
+/// after damage, and gone after `detach`.
 fn run_all((host, blue): (&Host, &Container), forms: &[Form]) {
     let before = host.snapshot();
     for Form { line, inside, outside } in forms {
         pipework(host, line);
         blue.sh(&format!("set -e; {inside}"));
         host.sh(&format!("set -e; {outside}"));
-        // The same again is no error, and nothing.
+        // Repeating the command succeeds and changes nothing.
         let made = host.snapshot();
         pipework(host, line);
         made.assert_same(&host.snapshot());
@@ -218,7 +218,7 @@ fn a_vlan_of_a_nic_is_made_and_goes_with_its_last_user() {
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
     }
-    // One that is there already moves as a whole.
+    // An existing VLAN link is moved itself.
     host.sh("ip link add link nic0 name nic0.10 type vlan id 10");
     let before = host.snapshot();
     pipework(&host, "--direct-phys nic0 netns:blue 10.1.0.5/24 @10");
@@ -235,7 +235,7 @@ fn a_linux_bridge_has_vlans_too() {
     }
     let host = Host::new();
     let all = ["blue", "red", "green"].map(|name| host.add_container(name));
-    // On a bridge that is made for it, and on somebody else's.
+    // On a bridge that netpipe creates, and on a foreign one.
     host.sh("ip link add br9 address 02:00:00:00:00:09 type bridge && ip link set br9 up");
     let before = host.snapshot();
     for bridge in ["br0", "br9"] {
@@ -262,7 +262,7 @@ fn open_vswitch_has_a_bridge_made_with_vlans() {
     host.start_ovs();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     let before = host.snapshot();
-    // The kernel's module may be missing: then the daemon switches by itself.
+    // Without the kernel module, ovs-vswitchd switches in userspace.
     let kernel = needs_module();
     if !kernel {
         host.vsctl("add-br ovsbr0 -- set bridge ovsbr0 datapath_type=netdev");
@@ -281,7 +281,7 @@ fn open_vswitch_has_a_bridge_made_with_vlans() {
     before.assert_same(&host.snapshot());
 }
 
-/// Whether the kernel can switch for Open vSwitch. Either way the test has something to say.
+/// Whether the kernel has Open vSwitch's datapath. The test runs either way.
 fn needs_module() -> bool {
     crate::support::has_feature("openvswitch")
 }
@@ -397,7 +397,7 @@ fn a_dry_run_and_json_are_netpipes() {
     before.assert_same(&host.snapshot());
     let shown = by_name(&host, "--json br1 netns:blue 10.0.0.5/24").status(0).json();
     assert_eq!((&shown["change"], &shown["ifname"]), (&"attached".into(), &"eth1".into()));
-    // Another link in the same place is refused.
+    // Another LINK for the same interface is refused.
     host.netpipe("pipework br2 netns:blue 10.0.0.5/24")
         .status(1)
         .stdout("")

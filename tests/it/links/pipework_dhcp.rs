@@ -1,4 +1,4 @@
-//! pipework's DHCP clients: whichever is named, netpipe's own asks a real server.
+//! pipework's DHCP forms: netpipe uses its own client, whichever one is named. The server is real.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use nix::unistd::Pid;
 use super::nic_scene::setup_host_with_nic;
 use crate::support::{Container, Host, TestCommand, needs};
 
-/// A DHCP server in a container, ended with the value.
+/// A DHCP server in a container, killed on drop.
 struct Server(Child);
 
 impl Server {
-    /// On an interface that has 10.0.0.1/24; it gives 10.0.0.100 to 10.0.0.120.
+    /// Serves 10.0.0.100 to 10.0.0.120 on `dev`, which must have 10.0.0.1/24.
     fn start(host: &Host, place: &Container, dev: &str) -> Self {
         let file = |name: &str| host.directory().join(name).display().to_string();
         let (settings, leases) = (file("udhcpd.conf"), file("leases"));
@@ -38,7 +38,7 @@ impl Drop for Server {
     }
 }
 
-/// The addresses of an interface, and where its default route leads.
+/// The addresses of `eth1`, and the default route.
 fn given(blue: &Container) -> String {
     given_to(blue, "eth1")
 }
@@ -80,7 +80,7 @@ fn every_client_is_netpipes_own() {
         host.netpipe("detach netns:blue").status(0);
         before.assert_same(&host.snapshot());
     }
-    // What has no equivalent does not keep the container from its address.
+    // Client options without an equivalent do not prevent the lease.
     let words = ["pipework", "nic0", "netns:blue", "dhcp:-x hostname:db -V acme -n"];
     let run = host.netpipe(words).status(0);
     let warning = "warning: dhcp has `-V acme`, which netpipe's DHCP client has no equivalent for";
@@ -107,12 +107,12 @@ fn a_client_that_stays_is_one_in_the_background() {
             list[0]["holder"].as_u64()
         };
         let first = holder().unwrap_or_else(|| panic!("{word}: nobody holds the lease"));
-        // The same line again leaves it alone.
+        // Repeating the command keeps the renewer.
         host.netpipe(&line).status(0).stderr("");
         assert_eq!(holder(), Some(first), "{word}");
         assert!(blue.reaches("10.0.0.1"));
         host.netpipe("detach netns:blue").status(0);
-        // It sees that and ends.
+        // The renewer notices that and exits.
         let late = Instant::now() + Duration::from_secs(10);
         while std::path::Path::new(&format!("/proc/{first}/ns/net")).exists()
             && std::fs::read_link(format!("/proc/{first}/ns/net")).is_ok()
@@ -128,8 +128,8 @@ fn a_client_that_stays_is_one_in_the_background() {
 const BRIDGE: &str = "ip link add br7 address 02:00:00:00:00:77 type bridge && \
                       ip link set br7 up && ip link set nic0 master br7";
 
-/// Runs lines that each ask a server, and claims what the interface then has; they leave
-/// nothing.
+/// Runs each DHCP command line, checks what the interface then has, and that nothing is left
+/// afterwards.
 fn each_gets_an_address((host, blue): (&Host, &Container), lines: &[(&str, &str, &str)]) {
     let before = host.snapshot();
     for (line, dev, has) in lines {
@@ -204,7 +204,7 @@ fn after_a_restart_there_is_a_client_again() {
     };
     host.netpipe(line).status(0).stderr("");
     let first = holder().unwrap();
-    // It has no time to see that the container is gone before there is another.
+    // Stop the renewer, so that it cannot notice the container's removal before a new one exists.
     let signal = |signal| kill(Pid::from_raw(first.cast_signed() as i32), signal).unwrap();
     signal(Signal::SIGSTOP);
     host.remove_container(blue);

@@ -1,4 +1,4 @@
-//! VLANs in a provider's VLAN of a NIC (802.1ad).
+//! VLANs nested in a provider's VLAN on a NIC (802.1ad).
 
 use super::nic_scene::{assert_two_way_transfer, setup_host_with_nic};
 use crate::support::needs;
@@ -26,7 +26,7 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["network"], "nic0.100.10");
     assert_eq!((&shown[0]["svlan"], &shown[0]["vlan"]), (&100.into(), &"10".into()));
-    // Another one in the same provider's VLAN: that one stays as long as either.
+    // The provider's VLAN link stays as long as either attachment uses it.
     host.netpipe("attach netns:red nic0 10.6.0.5/24 --svlan 100 --vlan 20").status(0);
     host.netpipe("detach netns:blue").status(0).stderr("");
     assert!(!host.sh("ip -br link").contains("nic0.100.10"));
@@ -34,7 +34,7 @@ fn a_vlan_in_a_vlan_is_made_and_goes_with_its_last_user() {
     host.sh("ip link del nic0.100");
     host.netpipe("check --repair").status(0);
     host.sh("ip link show nic0.100.20");
-    // 802.1Q and 802.1ad of one number are two VLANs, but they want one name.
+    // 802.1Q and 802.1ad VLANs with one ID are distinct, but would need the same link name.
     host.netpipe("attach netns:blue nic0 none --vlan 100")
         .status(3)
         .stderr_has("`nic0.100` is VLAN 100 (802.1ad) of `nic0`");

@@ -1,12 +1,12 @@
-//! What a container sends is limited, as tc tells and as a transfer feels. What needs netem is
-//! in `disturb`.
+//! Rate limits on a container's traffic, checked with tc and with transfers. `netem` tests the
+//! options that need netem.
 
 use serde_json::{Value, json};
 
 use crate::support::tcp_transfer::measure_transfer_time;
 use crate::support::{Container, Host, needs};
 
-/// What tc says of the disciplines of a link, the root first.
+/// A link's qdiscs as tc reports them, the root first.
 pub fn list_qdiscs(container: &Container, dev: &str) -> Vec<Value> {
     let out = container.sh(&format!("tc -j qdisc show dev {dev}"));
     let all: Vec<Value> = serde_json::from_str(&out).unwrap();
@@ -54,7 +54,7 @@ fn a_rate_is_kept() {
     after.assert_same(&host.snapshot());
     host.netpipe("check").status(0);
 
-    // A new shape is the whole of it.
+    // New shaping options replace all the old ones.
     host.netpipe("shape netns:blue eth1 --rate 80mbit --burst 64kb --latency 10ms").status(0);
     let options = &list_qdiscs(&blue, "eth1")[0]["options"];
     assert_eq!(options["rate"], 10_000_000, "{options}");
@@ -147,11 +147,11 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
         .status(0)
         .stdout("shaped: netns:blue eth1: rate 8mbit\n");
     assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
-    // An attach that finds the link as asked for puts it right as well.
+    // Repeating the attach also repairs the shaping.
     blue.sh("tc qdisc del dev eth1 root");
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0).stdout_has("repaired");
     assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
-    // What looks like netpipe's and is not recorded goes.
+    // A qdisc with netpipe's handle but no record is removed.
     host.netpipe("shape netns:blue eth1 --clear").status(0);
     blue.sh("tc qdisc add dev eth1 root handle 6e71: tbf rate 1mbit burst 10kb latency 50ms");
     host.netpipe("check").status(1).stdout_has("`eth1` has traffic shaping that is not recorded");
@@ -176,7 +176,7 @@ fn a_discipline_of_somebody_elses_stays() {
     host.netpipe("shape netns:blue eth1 --clear").status(0).stdout_has("unchanged");
     host.netpipe("check --repair").status(0);
     before.assert_same(&host.snapshot());
-    // One that took the place of netpipe's stays as well.
+    // A foreign qdisc that replaced netpipe's stays too.
     blue.sh("tc qdisc del dev eth1 root");
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     blue.sh("tc qdisc replace dev eth1 root handle 7: tbf rate 1mbit burst 10kb latency 50ms");
@@ -185,7 +185,7 @@ fn a_discipline_of_somebody_elses_stays() {
     assert_eq!(list_qdiscs(&blue, "eth1")[0]["handle"], "7:");
     host.netpipe("shape netns:blue eth1 --clear").status(0);
     assert_eq!(list_qdiscs(&blue, "eth1")[0]["handle"], "7:");
-    // Beside an ingress discipline there is room.
+    // An ingress qdisc is no conflict.
     blue.sh("tc qdisc del dev eth1 root && tc qdisc add dev eth1 ingress");
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     host.netpipe("shape netns:blue eth1 --clear").status(0);
@@ -201,7 +201,7 @@ fn a_shape_comes_back_with_its_link() {
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     let shaped = list_qdiscs(&blue, "eth1");
     let address = |container: &Container| container.sh("ip -br address show dev eth1");
-    // The link alone, then all of the namespace.
+    // Lose first the link, and then the whole namespace.
     host.sh("for port in $(ip -br link show master br0 | cut -d@ -f1); do ip link del $port; done");
     host.netpipe("check --repair").status(0);
     assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
@@ -251,7 +251,7 @@ fn each_end_of_a_wire_has_its_own() {
         .stdout_has("at the other end, `eth1` has lost its traffic shaping");
     host.netpipe("check --repair").status(0);
     assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
-    // Made anew, both have it.
+    // Both are shaped again after the link is recreated.
     blue.sh("ip link del eth1");
     host.netpipe("check --repair").status(0);
     assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
@@ -306,7 +306,7 @@ fn what_takes_its_place_keeps_the_shape() {
     host.netpipe(AGAIN).status(0).stdout_has("replaced");
     assert_eq!(list_qdiscs(&blue, "eth1")[0]["options"]["rate"], 1_000_000);
     host.netpipe("shape netns:blue eth1").status(0).stdout("netns:blue eth1: rate 8mbit\n");
-    // Both ends of a wire.
+    // Both ends of a veth pair.
     const WIRE: &str = "attach netns:blue veth:netns:red 10.3.0.1/30 -i w0 --peer-ifname w1";
     host.netpipe(WIRE).status(0);
     host.netpipe("shape netns:red w1 --rate 16mbit").status(0);
@@ -340,18 +340,18 @@ fn a_file_without_a_shape_clears_only_its_own_and_if_it_prunes() {
         host.netpipe([&["apply", "-f", path], more].concat().as_slice())
     };
     let rate = || list_qdiscs(&blue, "eth1").first().map(|one| one["options"]["rate"].clone());
-    // Made by hand: an address and a shape more are nothing to this file.
+    // The file ignores an address and shaping that were added by hand.
     host.netpipe("attach netns:blue br0 10.0.0.9/24 -i eth1").status(0);
     apply(&file(""), &["--prune"])
         .status(0)
         .stdout_has("0 added, 0 changed, 0 removed, 1 unchanged");
     assert_eq!(rate(), Some(json!(1_000_000)));
-    // Made anew for the file it keeps the shape, ...
+    // An attachment that the file recreates keeps its shaping.
     apply(&file(", mtu: 1400"), &["--replace"]).status(0).stdout_has("replaced");
     assert_eq!(rate(), Some(json!(1_000_000)));
     apply(&file(", mtu: 1300"), &[]).status(0).stdout_has("replaced");
     assert_eq!(rate(), Some(json!(1_000_000)));
-    // ... also if the file prunes, until the file itself has set one.
+    // Pruning keeps the shaping too, unless the file itself has set it.
     apply(&file(", mtu: 1300"), &["--prune"]).status(0);
     assert_eq!(rate(), Some(json!(1_000_000)));
     apply(&file(", mtu: 1300, shape: {rate: 16mbit}"), &[]).status(0);

@@ -1,9 +1,9 @@
-//! The host's way to its own containers on a NIC.
+//! `--host-shim`: the link through which the host reaches its own containers on a NIC.
 
 use super::nic_scene::setup_host_with_nic;
 use crate::support::{Container, Host, needs, tcp_transfer};
 
-/// The scene with addresses of the host's own on the NIC.
+/// A host with its own addresses on the NIC, and the LAN.
 fn on_the_lan() -> (Host, Container) {
     let (host, lan) = setup_host_with_nic();
     host.sh("ip address add 10.0.0.2/24 dev nic0 && ip address add fd00::2/64 dev nic0 nodad");
@@ -37,12 +37,12 @@ fn reaches_with_a_shim_alone(link: &str) {
             assert!(blue.eventually_reaches(address), "{address}");
             tcp_transfer::assert_transfers(blue.namespaces(), host.namespaces(), address);
         }
-        // The container speaks first, with nothing known of the host.
+        // The container sends first, with empty neighbour caches.
         blue.sh("ip neigh flush all");
         host.sh("ip neigh flush all");
         assert!(blue.eventually_reaches("10.0.0.2") && blue.eventually_reaches("fd00::2"));
     }
-    // The LAN knows the host by its NIC, as before.
+    // The LAN still sees the host at the NIC's MAC.
     lan.sh("ip neigh flush all");
     assert!(lan.eventually_reaches("10.0.0.2") && lan.eventually_reaches("fd00::2"));
     let known = lan.sh("ip neigh show 10.0.0.2; ip neigh show fd00::2");

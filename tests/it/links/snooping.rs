@@ -32,7 +32,7 @@ fn a_querier_leaves_ipv6_of_another_vlan_alone() {
     let host = Host::new();
     let [router, web, _db] = ["router", "web", "db"].map(|name| host.add_container(name));
     host.netpipe("attach netns:router br0 fd10::1/64 --vlan 10").status(0);
-    // As release 0.5.0 left it, but it forgets the members of groups at once.
+    // A bridge as release 0.5.0 left it, except that group memberships expire at once.
     host.sh("ip link set br0 type bridge mcast_snooping 1 mcast_membership_interval 1");
     host.netpipe("check").status(0);
     host.netpipe("status --json").stdout_has("multicast-snooping");

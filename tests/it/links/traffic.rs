@@ -1,4 +1,4 @@
-//! Frames seen and sent, and bytes carried, to prove what a link does.
+//! Helpers that send and capture raw frames, and transfer data, to show what a link passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,31 +13,28 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use crate::support::{Container, tcp_transfer};
 
-/// A hardware address.
 pub type Mac = [u8; 6];
 
-/// What a container has seen on its links.
 #[derive(Debug, Default)]
 pub struct SniffedFrames {
-    /// How many frames came or went, by the sender's MAC.
+    /// The number of frames sent or received, by source MAC.
     pub senders: BTreeMap<Mac, usize>,
-    /// How many of them were of ARP.
+    /// The number of ARP frames, by source MAC.
     pub arps: BTreeMap<Mac, usize>,
     /// The marks of the frames that [`send_marked_frame`] made.
     pub marks: BTreeSet<u8>,
 }
 
-/// Every frame of a container, of links to come too, until it is stopped.
+/// Captures a container's frames on all links, including those that are added later.
 pub struct Sniffer {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<SniffedFrames>,
 }
 
-/// Stands in front of the mark in a frame's payload.
+/// Precedes the mark in a frame's payload.
 pub const PAYLOAD_MARKER: &[u8] = b"netpipe-frame-";
 
 impl Sniffer {
-    /// Sees from now on.
     pub fn start(container: &Container) -> Self {
         let socket = container.namespaces().run(|| {
             let kind = (AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC);
@@ -52,7 +49,6 @@ impl Sniffer {
         Self { stop, thread }
     }
 
-    /// What it has seen until now.
     pub fn stop(self) -> SniffedFrames {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().unwrap()
@@ -63,7 +59,7 @@ fn see(socket: &OwnedFd, stopped: &AtomicBool) -> SniffedFrames {
     let mut seen = SniffedFrames::default();
     let mut buffer = vec![0; 1 << 17];
     loop {
-        // Read before the socket is: what came before the stop is in it then.
+        // Read the flag before the socket, so that all frames from before the stop are still received.
         let last = stopped.load(Ordering::SeqCst);
         match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_TRUNC) {
             Ok(size) => seen.note(&buffer[..size.min(buffer.len())]),
@@ -84,7 +80,7 @@ impl SniffedFrames {
         if frame.get(12..14) == Some(&[0x08, 0x06]) {
             *self.arps.entry(sender).or_default() += 1;
         }
-        // Behind at most two tags, IPv6 and a few short headers.
+        // The marker follows at most two tags, IPv6 and a few short headers.
         let found =
             frame.windows(PAYLOAD_MARKER.len()).take(128).position(|at| at == PAYLOAD_MARKER);
         let mark = found.and_then(|at| frame.get(at + PAYLOAD_MARKER.len()));
@@ -92,11 +88,9 @@ impl SniffedFrames {
     }
 }
 
-/// A frame to everybody.
 pub const BROADCAST_MAC: Mac = [0xff; 6];
 
-/// Sends one frame from a container's interface: to `to`, with these tags (type and VLAN),
-/// and a mark to know it by.
+/// Sends one frame to `to`, with VLAN tags (EtherType and ID) and a mark that identifies it.
 pub fn send_marked_frame(
     container: &Container,
     ifname: &str,
@@ -110,7 +104,7 @@ pub fn send_marked_frame(
         frame.extend(kind.to_be_bytes());
         frame.extend(id.to_be_bytes());
     }
-    // For experiments (IEEE 802, table of EtherTypes).
+    // The local experimental EtherType (IEEE 802).
     frame.extend([0x88, 0xb5]);
     frame.extend(PAYLOAD_MARKER);
     frame.push(mark);
@@ -148,22 +142,19 @@ pub fn send_frame(container: &Container, ifname: &str, frame: &[u8]) {
     });
 }
 
-/// The MAC of a container's interface.
 pub fn read_mac(container: &Container, ifname: &str) -> Mac {
     // Not from /sys, which shows the interfaces of the namespace that it was mounted in.
     let text = container.sh(&format!("ip -br link show {ifname} | awk '{{print $3}}'"));
     parse_mac(text.trim())
 }
 
-/// A MAC from its text.
 pub fn parse_mac(text: &str) -> Mac {
     let bytes: Vec<u8> =
         text.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
     bytes.try_into().unwrap()
 }
 
-/// Carries so many bytes by TCP from one container to another that MTU and checksum faults
-/// show, and sees each of them arrive.
+/// Transfers enough data over TCP to expose MTU and checksum faults, and verifies it.
 pub fn assert_tcp_transfer(from: &Container, to: &Container, address: &str) {
     tcp_transfer::assert_transfers(from.namespaces(), to.namespaces(), address);
 }

@@ -1,4 +1,4 @@
-//! Tunnels made, listed, removed; and what they do to a bridge's MTU.
+//! Adding, listing and deleting tunnels, and their effect on a bridge's MTU.
 
 use serde_json::json;
 
@@ -7,7 +7,6 @@ use crate::support::{Host, needs};
 
 const VXLAN: &str = "tunnel add vxlan vx10 --local 192.0.1.2 --remote 192.0.2.2 --vni 10";
 
-/// One host of several, which can make tunnels to the others.
 fn scene() -> Option<Wan> {
     needs("vxlan").then(|| Wan::new(1, 1500))
 }
@@ -103,7 +102,7 @@ fn a_repeat_changes_only_the_options_that_it_names() {
 fn the_commands_of_a_dry_run_make_the_same() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
-    // The marks name the store, so there has to be one.
+    // Owner marks name the store, so create one first.
     site.netpipe("gc").status(0);
     let before = site.host.snapshot();
     for line in [
@@ -115,11 +114,11 @@ fn the_commands_of_a_dry_run_make_the_same() {
         before.assert_same(&site.host.snapshot());
         site.host.sh(&format!("set -e\n{commands}"));
         let by_hand = site.host.snapshot();
-        // What they made has netpipe's marks and no record: gc takes it away.
+        // The printed commands created a link with netpipe's marks but no record, so gc removes it.
         site.netpipe("gc").status(0).stdout_has("link vx10: removed");
         before.assert_same(&site.host.snapshot());
         site.netpipe(&line).status(0);
-        // The firewall's table follows the records, and has no command.
+        // The nftables table is derived from the records, and the dry run prints no command for it.
         let rules = site.host.sh("nft list ruleset && nft flush ruleset");
         assert_eq!(rules.is_empty(), line.contains("--group"));
         by_hand.assert_same_kernel(&site.host.snapshot());
@@ -169,7 +168,8 @@ fn a_bridge_of_netpipes_takes_the_tunnels_mtu_and_gets_its_own_back() {
         netpipe(narrow).status(0);
         assert_eq!(mtu(host, "lan0"), 1430);
         netpipe("check").status(0);
-        // The wider one goes first: the narrower one knows what there was before it.
+        // Delete the tunnel with the larger MTU first. The other one remembers the bridge's
+        // original MTU.
         netpipe("tunnel del vx10").status(0);
         assert_eq!(mtu(host, "lan0"), 1430);
         netpipe("tunnel del vx11").status(0);
@@ -195,7 +195,7 @@ fn ports_get_the_mtu_that_fits() {
     assert!(inside.contains(" mtu 1450 "), "{inside}");
     assert_eq!(site.netpipe("list --json").json()[0]["mtu"], 1450);
     site.netpipe("check").status(0);
-    // The MTU becomes its own, and it has as much of it as the tunnel allows.
+    // The attachment records the requested MTU, but gets only as much as the tunnel allows.
     for verb in ["updated", "unchanged"] {
         site.netpipe("attach netns:blue lan0 10.0.0.5/24 --mtu 1500").status(0).stdout_has(verb);
     }
@@ -234,7 +234,7 @@ fn the_holder_of_a_vni_is_named() {
             "VNI 10 on UDP port 4789 is already in use by the link `vx10`, which is a netpipe tunnel",
         )
         .stderr_has("hint: specify another --key or --vni, or remove that one: netpipe tunnel del vx10");
-    // Another port is another network.
+    // The same VNI on another UDP port is no conflict.
     site.netpipe(format!("{other} --port 4790")).status(0);
     site.netpipe("tunnel del vx11").status(0);
     site.host
@@ -243,7 +243,7 @@ fn the_holder_of_a_vni_is_named() {
         .run()
         .status(3)
         .stderr_has("which is managed by netpipe with another state directory");
-    // Recorded and gone, it would come back with a repair.
+    // A recorded tunnel whose link is missing still conflicts, because a repair would recreate it.
     site.host.sh("ip link del vx10");
     site.netpipe(other)
         .status(3)
@@ -267,7 +267,7 @@ fn the_holder_of_a_vni_is_found_in_a_container_too() {
     let Some(wan) = scene() else { return };
     let site = &wan.hosts[0];
     let blue = site.host.add_container("blue");
-    // As an overlay network of Docker's does: made on the host, moved, and left behind.
+    // Like a Docker overlay network's link: created on the host, moved, and left behind.
     site.host.sh(&format!(
         "ip link add lost type vxlan id 10 remote 192.0.2.9 dstport 4789 && \
          ip link set lost netns {}",

@@ -48,7 +48,7 @@ fn assert_no_loss(ends: [(&Container, &str); 2], change: impl FnOnce()) {
     traffic.join().unwrap();
 }
 
-/// The first host changes everything around its second peer.
+/// Applies `changes` to the first host's tunnel, which must not disturb its second peer.
 fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
     let wan = Wan::new(3, 1500);
     let mut webs = Vec::new();
@@ -167,7 +167,7 @@ fn the_other_peer_of_open_vswitch_loses_no_packet() {
 /// From linux/personality.h.
 const UNAME26: u32 = 0x2_0000;
 
-/// Returns the thread's earlier one.
+/// Returns the thread's previous personality.
 #[expect(unsafe_code, reason = "nix is built without this call")]
 fn set_personality(persona: u32) -> u32 {
     // SAFETY: personality(2) takes and returns only numbers.
@@ -180,7 +180,7 @@ fn the_other_peer_loses_no_packet_before_linux_6_2() {
     if !needs("gretap") || !needs("ip6gretap") {
         return;
     }
-    // The kernel calls itself 2.6 to this thread's children.
+    // This thread's children now see the kernel version as 2.6.
     let usual = set_personality(UNAME26);
     for (options, first) in [("", "192.0.9.2"), ("--dev up0", "192.0.9.2"), ("", "fd00:9::2")] {
         let wan = Wan::new(2, 1500);

@@ -24,7 +24,7 @@ fn forget_paths_as_0_6_0(host: &Host) {
     host.sh("nft flush ruleset");
 }
 
-/// Has nft save and load the rules, after which netpipe must see no difference.
+/// Saves and reloads the ruleset with nft, after which netpipe must see no drift.
 #[track_caller]
 fn reload_rules(host: &Host) {
     host.sh("rules=$(nft list ruleset) && nft flush ruleset && echo \"$rules\" | nft -f -");

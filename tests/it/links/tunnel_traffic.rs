@@ -1,5 +1,5 @@
-//! What tunnels are for: hosts whose containers share a subnet, hosts with a subnet each,
-//! and several tenants over one pair of hosts. The hosts are joined by a router.
+//! Traffic through tunnels: hosts whose containers share a subnet, hosts with a subnet each, and
+//! several tenants over one pair of hosts. The hosts are joined by a router.
 
 use crate::support::wan::{Wan, WanHost, assert_connected, assert_path_mtu};
 use crate::support::{Container, fixtures, needs};
@@ -28,7 +28,7 @@ fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
         assert_path_mtu(&all[0], "fd10::2", mtu);
     }
     for (number, site, before) in [(1, h1, &before[0]), (2, h2, &before[1])] {
-        // The other way round than with attachments first.
+        // Remove the tunnel first here, and the attachments afterwards.
         site.netpipe("tunnel del tun1").status(0).stderr("");
         site.netpipe(format!("detach netns:c{number}")).status(0);
         before.assert_same_kernel(&site.host.snapshot());
@@ -113,8 +113,7 @@ fn subnet_each(over_ipv6: bool, key: &str, mtu: u32) {
     assert!(all[0].eventually_reaches("10.3.0.2"));
 }
 
-/// Hosts with Docker's firewall, which drops what it does not know: a direct route through the
-/// tunnel lets its packets pass.
+/// Docker's firewall drops forwarded packets by default.
 #[test]
 fn dockers_firewall_lets_direct_routes_over_gre_pass() {
     if !needs("iptables") || !needs("gre") {
@@ -196,8 +195,8 @@ fn tenant(hosts: [&WanHost; 2], name: &str, vlan: u32) -> Vec<Container> {
     all.collect()
 }
 
-/// As OpenStack has it: each tenant is a VLAN of the hosts' bridge, whose number may differ
-/// from host to host, and a GRE key between the hosts.
+/// As in OpenStack, each tenant is a VLAN of the hosts' bridge, whose ID may differ from host to
+/// host, and a GRE key between the hosts.
 fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     let wan = Wan::new(2, 1500);
     let [h1, h2] = &wan.hosts[..] else { panic!() };
@@ -214,8 +213,8 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     for all in &both {
         assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
     }
-    // The same addresses, and never the other tenant's answer: with its own peer gone,
-    // nobody answers.
+    // The tenants have the same addresses. With its own peer gone, a container must get no answer
+    // from the other tenant.
     for site in [h1, h2] {
         site.netpipe("check").status(0);
     }
@@ -223,13 +222,13 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
     both[0][0].sh("ip neigh flush all");
     assert!(!both[0][0].reaches("10.0.0.2"));
     assert!(both[1][0].eventually_reaches("10.0.0.2"));
-    // The port of a tunnel is put back into its VLAN.
+    // A repair returns the tunnel's port to its VLAN.
     h1.host.sh("bridge vlan del dev emca vid 20 && bridge vlan add dev emca vid 10 pvid untagged");
     h1.netpipe("check").status(1).stdout_has("port `emca` is not in VLAN 20 alone");
     assert!(both[0][0].eventually_reaches("10.0.0.2"));
     h1.netpipe("check --repair").status(0);
     h1.netpipe("check").status(0);
-    // Whose answer it was believes for a while that 10.0.0.1 is who asked.
+    // The second tenant's container may have cached the first tenant's MAC for 10.0.0.1.
     for container in &both[1] {
         container.sh("ip neigh flush all");
     }

@@ -80,7 +80,7 @@ fn a_boot_leaves_the_records_and_a_repair_makes_the_links() {
     let site = &wan.hosts[0];
     add(site);
     let good = site.host.snapshot();
-    // What a boot does to the kernel and to what the records say of it.
+    // Simulate a reboot: the links are gone, and the records have an old boot ID.
     site.host.sh("for link in vx10 vx11 br0; do ip link del $link; done");
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     site.host.rewrite_store_values(|value| {
@@ -109,7 +109,7 @@ fn a_link_that_lost_its_record_is_collected_and_others_are_not() {
     let site = &wan.hosts[0];
     let before = site.host.snapshot();
     add(site);
-    // Another host's name and another store judge their own.
+    // A gc with another host name or another store leaves these tunnels alone.
     let other = |name: &str, value: &str| {
         let call = site.host.command("gc").env("NETPIPE_HOST", "h1").env(name, value);
         call.run().status(0).stdout("nothing to collect\n");

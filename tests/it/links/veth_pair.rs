@@ -1,4 +1,4 @@
-//! Wires between two targets.
+//! veth pairs between two targets.
 
 use std::thread;
 
@@ -7,14 +7,13 @@ use crate::support::{Container, Host, tcp_transfer};
 const WIRE: &str = "attach netns:blue veth:netns:red 10.0.0.1/30 fd00::1/64 \
     --peer-address 10.0.0.2/30 --peer-address fd00::2/64";
 
-/// A host with the containers `blue` and `red`.
 fn scene() -> (Host, Container, Container) {
     let host = Host::new();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     (host, blue, red)
 }
 
-/// Both ends reach each other, by both families, and carry 10 MB each way.
+/// Asserts that both ends reach each other over IPv4 and IPv6, and transfer 10 MB each way.
 #[track_caller]
 fn is_connected(blue: &Container, red: &Container) {
     for address in ["10.0.0.2", "fd00::2"] {
@@ -130,7 +129,7 @@ fn wires_have_addresses_of_their_own() {
     host.netpipe("attach netns:green veth:netns:white 10.0.0.1/30 --peer-address 10.0.0.2/30")
         .status(0);
     assert!(blue.eventually_reaches("10.0.0.2") && green.eventually_reaches("10.0.0.2"));
-    // Within one namespace they may not be told apart.
+    // One namespace cannot have the same address on two wires.
     host.netpipe("attach netns:blue veth:netns:green 10.0.0.1/30").status(3).stderr_has("10.0.0.1");
     host.netpipe("attach netns:blue veth:netns:green 10.0.8.1/30 --peer-address 10.0.0.2/30")
         .status(3)
@@ -142,7 +141,7 @@ fn wires_have_addresses_of_their_own() {
         .status(3)
         .stderr_has("`eth2` already exists in `netns:green`")
         .stderr_has("specify another name with --peer-ifname");
-    // One network for several wires, if that is asked for.
+    // --network puts several wires into one network.
     host.netpipe(
         "attach netns:red veth:netns:white 10.0.7.1/30 --peer-address 10.0.7.2/30 --network lab",
     )
@@ -225,7 +224,7 @@ fn a_container_that_comes_back_is_wired_again() {
     let blue = host.add_container("blue");
     host.netpipe("check --repair").status(0);
     is_connected(&blue, &red);
-    // Both at once.
+    // Both ends restart at once.
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
     host.netpipe("check netns:red --repair").status(0);
     is_connected(&blue, &red);
@@ -319,7 +318,7 @@ fn the_far_end_keeps_its_name_while_its_container_is_away() {
     host.netpipe(WIRE).status(0);
     host.remove_container(red);
     let red = host.add_container("red");
-    // The far end is missing, but recorded.
+    // The peer end is missing, but its record still reserves the name.
     host.netpipe("attach netns:red br0 10.7.0.1/24").status(0).stdout_has("netns:red eth2");
     host.netpipe("attach netns:red br0 10.8.0.1/24 -i eth1").status(3).stderr_has(
         "`eth1` of `netns:red` is the other end of the veth pair of `eth1` of `netns:blue`",
@@ -340,7 +339,6 @@ fn settings_of_the_far_end_come_back() {
     before.assert_same(&host.snapshot());
 }
 
-/// Whichever of those that need a setting goes last puts back what the first one found.
 #[test]
 fn settings_of_a_target_that_others_need_too_come_back_with_the_last_one() {
     let (host, blue, red) = scene();

@@ -1,4 +1,4 @@
-//! VLANs of bridges and their ports, said by hand.
+//! `netpipe vlan`: the VLANs of bridges and their ports.
 
 use serde_json::json;
 
@@ -12,7 +12,7 @@ fn host(options: &str) -> Host {
     host
 }
 
-/// What the kernel says of a port's VLANs, on one line.
+/// A port's VLANs as the kernel reports them, on one line.
 fn vlans(host: &Host, port: &str) -> String {
     let text = host.sh(&format!("bridge -compressvlans vlan show dev {port}"));
     let words = text.lines().skip(1).map(|line| {
@@ -111,7 +111,7 @@ fn a_port_that_would_be_cut_off_is_named() {
         .stderr_has("its port `port0` would be cut off: it is not in VLAN 1, untagged")
         .stderr_has("hint: add it to a VLAN: netpipe vlan add br0 port0 1 --pvid --untagged");
     before.assert_same(&host.snapshot());
-    // The hint leads out, a port at a time.
+    // Following the hint works, one port at a time.
     host.netpipe("vlan add br0 port0 1 --pvid --untagged")
         .status(0)
         .stderr_has("warning: VLAN filtering stays off")
@@ -158,7 +158,7 @@ fn add_and_del_do_what_they_say_and_once() {
     host.netpipe("vlan del br0 port0 10").status(0).stdout("unchanged: port0 of br0, VLANs 10\n");
     host.netpipe("vlan add br0 port0 1 --pvid --untagged").status(0);
     before.assert_same_kernel(&host.snapshot());
-    // All that there are, in one go, with the one of untagged frames among them.
+    // All VLANs at once, including the PVID.
     host.netpipe("vlan add br0 port0 1-4094 --untagged").status(0);
     assert_eq!(vlans(&host, "port0"), "1 PVID Egress Untagged; 2-4094 Egress Untagged");
 }
@@ -251,7 +251,7 @@ fn list_tells_who_is_where() {
         "pvid": 1, "untagged": "1", "target": "netns:blue", "ifname": "eth1",
     });
     assert_eq!(listed[3], blue);
-    // One that does not tell them apart is listed if it is named.
+    // A bridge without VLAN filtering is listed only if it is named.
     host.netpipe("bridge add br1").status(0);
     host.netpipe("vlan list").stdout_lacks("br1");
     host.netpipe("vlan list br1")
@@ -274,7 +274,7 @@ fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
         "bridge vlan add dev port0 vid 10\n\
              ip link set br0 type bridge vlan_filtering 1\n",
     );
-    // Half way it is undone, and the same command completes it after a crash.
+    // A failure half-way is rolled back, and repeating the command completes it after a crash.
     let before = host.snapshot();
     for fault in ["fail:1", "fail:2", "int:1", "int:2"] {
         let run = host.command("vlan add br0 port0 10").inject_fault(fault).run();

@@ -1,4 +1,4 @@
-//! Hosts without a shared store choose no address twice in a VLAN that joins them.
+//! Hosts without a shared store never choose the same address in a VLAN that joins them.
 
 use super::ovs_tunnel::setup_two_ovs_hosts;
 use crate::plugin::cni::FakeCniRuntime;

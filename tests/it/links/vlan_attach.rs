@@ -3,7 +3,7 @@
 use super::traffic::assert_tcp_transfer;
 use crate::support::{Host, needs, needs_no};
 
-/// What the kernel says of the VLANs of a container's port.
+/// A port's VLANs as the kernel reports them.
 fn vlans(host: &Host, port: &str) -> String {
     let text = host.sh(&format!("bridge -compressvlans vlan show dev {port}"));
     let rows = text.lines().skip(1);
@@ -84,7 +84,7 @@ fn an_access_port_comes_and_goes() {
     let listed = host.netpipe("vlan list br0 --json").json();
     assert_eq!(listed[1]["target"], "netns:blue");
     assert_eq!(listed[1]["vlans"], "10");
-    // Another VLAN in its place.
+    // Move the attachment to another VLAN.
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --vlan 20 --host-ifname blue0")
         .status(0)
         .stdout_has("replaced: ");
@@ -124,10 +124,10 @@ fn a_trunk_port_has_its_vlans_and_no_other() {
     }
     assert_tcp_transfer(&router, &ten, "10.10.0.2");
     assert_tcp_transfer(&twenty, &router, "10.20.0.1");
-    // 30 is no VLAN of the trunk's.
+    // The trunk does not carry VLAN 30.
     host.netpipe("attach netns:five br0 10.30.0.2/24 --vlan 30").status(0);
     assert!(!router.reaches("10.30.0.2"));
-    // Without a native VLAN nothing untagged comes in.
+    // A trunk without a native VLAN accepts no untagged frames.
     host.add_container("bare");
     host.netpipe("attach netns:bare br0 none --trunk 10 --host-ifname bare0").status(0);
     assert_eq!(vlans(&host, "bare0"), "10");
@@ -148,7 +148,7 @@ fn a_port_without_any_is_in_the_default_one() {
     assert_eq!(vlans(&host, "one0"), "1 PVID Egress Untagged");
     assert!(one.eventually_reaches("10.0.0.2") && two.eventually_reaches("10.0.0.1"));
     assert!(!ten.reaches("10.0.0.1") && !one.reaches("10.0.0.3"));
-    // What its administrator says of it is no drift.
+    // A VLAN that the administrator adds to the port is not drift.
     host.sh("bridge vlan add dev one0 vid 7");
     host.netpipe("check").status(0);
 }
@@ -167,7 +167,7 @@ fn the_first_one_turns_it_on_where_netpipe_may_and_nobody_is_cut_off() {
     assert!(filters(&host, "br0"));
     assert!(one.eventually_reaches("10.0.0.2") && !ten.reaches("10.0.0.1"));
     drop(two);
-    // It stays on, for others may count on it by now.
+    // VLAN filtering stays on, because others may rely on it by now.
     host.netpipe("detach netns:ten").status(0);
     assert!(filters(&host, "br0"));
 }
@@ -191,13 +191,13 @@ fn a_bridge_of_somebody_elses_is_asked_for_and_given_back() {
     host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering").status(0);
     host.netpipe("attach netns:red br9 10.0.0.6/24 --vlan 10").status(0);
     host.netpipe("attach netns:black br9 10.0.0.7/24").status(0);
-    // The first one goes, the second one needs it still, and so it is with a replacement.
+    // Filtering stays on while the second attachment needs it, also across a replacement.
     host.netpipe("detach netns:blue").status(0);
     assert!(filters(&host, "br9"));
     host.netpipe("attach netns:red br9 10.0.0.6/24 -i eth1 --vlan 20").status(0);
     assert!(filters(&host, "br9"));
     host.netpipe("check").status(0);
-    // Somebody turned it off: a repair may turn it on again.
+    // A repair turns filtering on again.
     host.sh("ip link set br9 type bridge vlan_filtering 0");
     host.netpipe("check --repair").status(0).stdout_has("bridge `br9` has VLAN filtering off");
     assert!(filters(&host, "br9"));
@@ -223,12 +223,12 @@ fn one_of_somebody_elses_that_is_used_otherwise_stays_on() {
     host.netpipe("vlan add br9 port0 10").status(0);
     host.netpipe("detach netns:blue").status(0);
     assert!(filters(&host, "br9"));
-    // One that was on already is not turned off.
+    // Filtering that was already on is not turned off.
     host.netpipe("vlan del br9 port0 10").status(0);
     host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10").status(0);
     host.netpipe("detach netns:blue").status(0);
     assert!(filters(&host, "br9"));
-    // And where a replacement has none, nobody needs it.
+    // A replacement without a VLAN no longer needs filtering.
     host.sh("ip link set br9 type bridge vlan_filtering 0");
     host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1 --exact").status(0);
@@ -264,7 +264,7 @@ fn drift_is_told_and_mended() {
         good.assert_same_kernel(&host.snapshot());
         assert!(blue.eventually_reaches("10.0.0.6"), "{damage}");
     }
-    // All of it gone.
+    // Repair after both the link and the bridge were deleted.
     host.sh("ip link del blue0; ip link del br0");
     host.netpipe("check --repair").status(0);
     assert!(blue.eventually_reaches("10.0.0.6"));

@@ -1,5 +1,4 @@
-//! VLANs of a bridge keep their frames to themselves: tenants with the same addresses never
-//! see each other's, whatever they send.
+//! A bridge's VLANs are isolated: tenants with the same addresses never see each other's frames.
 
 use std::thread;
 
@@ -11,19 +10,16 @@ use crate::support::{Container, Host, needs};
 const DOT1Q: u16 = 0x8100;
 const DOT1AD: u16 = 0x88a8;
 
-/// A frame to send: to whom, with which tags, and whether the tenant's other container
-/// gets it.
+/// A frame to send: its destination, its tags, and whether the tenant's other container receives it.
 type Frame<'a> = (Mac, &'a [(u16, u16)], bool);
 
-/// Two containers that are one tenant's.
 struct Tenant {
     containers: [Container; 2],
-    /// The MACs of their interfaces.
     macs: [Mac; 2],
     sniffers: Vec<Sniffer>,
 }
 
-/// Has both see all frames from the start.
+/// Starts a capture in both containers.
 fn sniffed(containers: [Container; 2]) -> Tenant {
     Tenant {
         sniffers: containers.iter().map(Sniffer::start).collect(),
@@ -37,7 +33,7 @@ impl Tenant {
         self.macs = self.containers.each_ref().map(|one| read_mac(one, "eth1"));
     }
 
-    /// Both families, both ways, and enough bytes for faults to show.
+    /// Checks connectivity over both families and both ways, including a large transfer.
     fn talks(&self) {
         let [one, two] = &self.containers;
         for (from, address) in [(one, "10.0.0.2"), (two, "10.0.0.1"), (one, "fd00::2")] {
@@ -46,8 +42,8 @@ impl Tenant {
         assert_tcp_transfer(one, two, "10.0.0.2");
     }
 
-    /// Sends what could come through to others; gives the marks of the frames that the
-    /// tenant's other container gets.
+    /// Sends frames that might leak into other VLANs. Returns the marks of those that the tenant's
+    /// other container should receive.
     fn attacks(&self, own: u16, other: u16, victims: [Mac; 2], first: u8) -> Vec<u8> {
         let from = &self.containers[0];
         let multicast = [1, 0, 0x5e, 0, 0, 1];
@@ -57,7 +53,7 @@ impl Tenant {
             (multicast, &[], true),
             (unknown, &[], true),
             (victims[0], &[], true),
-            // With priority only, it is in the port's own VLAN.
+            // A priority-tagged frame belongs to the port's own VLAN.
             (BROADCAST_MAC, &[(DOT1Q, 0)], true),
             (BROADCAST_MAC, &[(DOT1Q, own)], true),
             (BROADCAST_MAC, &[(DOT1Q, other)], false),
@@ -75,19 +71,20 @@ impl Tenant {
         sibling
     }
 
-    /// Claims that its containers saw its own frames, with these marks, and nobody else's.
+    /// Asserts that the containers saw the tenant's own frames, with these marks, and no others.
     fn saw_only_its_own(self, ends: &[Mac], marks: &[u8], name: &str) {
         for (nth, sniffer) in self.sniffers.into_iter().enumerate() {
             let seen = sniffer.stop();
             for (sender, count) in &seen.senders {
-                // The loopback has none, and the host's end of the pair speaks for itself.
+                // The loopback's MAC is all zeros, and the host's end of the veth pair sends its
+                // own frames.
                 let known = *sender == [0; 6] || self.macs.contains(sender);
                 let known = known || ends.contains(sender);
                 assert!(known, "{name} {nth}: {count} frames of {sender:02x?}");
             }
             assert!(seen.senders[&self.macs[1 - nth]] > 50, "{name} {nth}: {seen:?}");
             if nth == 1 {
-                // The other one sent them, and so saw all of them go.
+                // The sending container captured all of its outgoing frames.
                 let seen: Vec<u8> = seen.marks.into_iter().collect();
                 assert_eq!(seen, marks, "{name}");
             }
@@ -95,7 +92,7 @@ impl Tenant {
     }
 }
 
-/// The MACs of the host's ends of a container's interface.
+/// The MAC of the host's end of a container's veth pair.
 fn end(host: &Host, container: &str) -> Mac {
     let shown = host.netpipe(format!("show netns:{container}")).status(0).out;
     let line = shown.lines().find(|line| line.contains("host end")).unwrap();
@@ -138,9 +135,9 @@ fn on_one_bridge() {
     at_once(&red, &blue);
     let in_red = red.attacks(10, 20, blue.macs, 0);
     let in_blue = blue.attacks(20, 10, red.macs, 100);
-    // What was sent before these has arrived where it could.
+    // Once this traffic has passed, all earlier frames have been delivered.
     at_once(&red, &blue);
-    // The host is in neither, whatever its address.
+    // The host is in neither VLAN, whatever its address.
     assert!(!containers[0].reaches("10.0.0.9"));
     let ends = ["r1", "r2", "b1", "b2"].map(|name| end(&host, name));
     red.saw_only_its_own(&ends[..2], &in_red, "red");
@@ -181,7 +178,7 @@ fn across_two_hosts_over_a_trunk() {
     let on = |nth: usize, name: &str| hosts[nth].add_container(name);
     let mut red = sniffed([on(0, "r1"), on(1, "r2")]);
     let mut blue = sniffed([on(0, "b1"), on(1, "b2")]);
-    // The store is the host's own here, so that each knows only its own addresses.
+    // Each host has its own store, and so knows only its own addresses.
     for (host, name, nth, vlan) in [
         (&hosts[0], "r1", 1, 10),
         (&hosts[1], "r2", 2, 10),
@@ -226,7 +223,7 @@ fn in_vlans_that_have_vlans_in_them() {
     }
     assert!(here.eventually_reaches("10.0.0.2") && there.eventually_reaches("10.0.0.1"));
     assert_tcp_transfer(&here, &there, "10.0.0.2");
-    // The customer's own VLANs go through the provider's, and not into another's.
+    // The customer's VLANs pass through its provider VLAN, and not into another customer's.
     let sniffers = [Sniffer::start(&there), Sniffer::start(&other)];
     for (mark, id) in [(1, 10), (2, 100), (3, 200)] {
         send_marked_frame(&here, "eth1", BROADCAST_MAC, &[(DOT1Q, id)], mark);

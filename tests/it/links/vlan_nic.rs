@@ -1,10 +1,9 @@
-//! VLANs of a NIC.
+//! Attachments to VLANs of a NIC.
 
 use super::nic_scene::{Tcpdump, assert_two_way_transfer, setup_host_with_nic};
 use crate::support::{Container, Host, needs, needs_no};
 
-/// The scene with the LAN's side in VLAN 10 and 20, each a container of its own that has
-/// the same address.
+/// A host whose LAN has a container in VLAN 10 and one in VLAN 20, both with the same address.
 fn trunk() -> (Host, Container, Container) {
     let (host, lan) = setup_host_with_nic();
     let (ten, twenty) = (host.add_container("ten"), host.add_container("twenty"));
@@ -38,7 +37,7 @@ fn a_vlan_is_made_and_goes_with_its_last_user() {
     let shown = host.netpipe("show netns:blue --json").status(0).json();
     assert_eq!(shown[0]["network"], "nic0.10");
     assert_eq!((&shown[0]["link"], &shown[0]["parent"]), (&"nic0".into(), &"nic0.10".into()));
-    // By the VLAN's own name it is the same one, with the same addresses.
+    // The VLAN link's name denotes the same segment, with the same addresses.
     host.netpipe("attach netns:red nic0.10 10.0.0.5/24").status(3);
     host.netpipe("attach netns:red nic0.10 10.0.0.6/24").status(0);
     assert_two_way_transfer((&blue, "10.0.0.5"), (&red, "10.0.0.6"));
@@ -146,11 +145,11 @@ fn ipvlans_and_the_host_use_a_vlan_too() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue ipvlan:nic0 10.0.0.5/24 --vlan 10").status(0).stderr("");
     assert_two_way_transfer((&blue, "10.0.0.5"), (&ten, "10.0.0.1"));
-    // Another VLAN of the NIC may have the other kind, and a way for the host.
+    // Another VLAN of the NIC may have the other kind of link, and a host shim.
     host.netpipe("attach netns:red nic0 10.0.1.6/24 --vlan 20 --host-shim").status(0);
     host.sh("ip address add 10.0.1.2/24 dev nic0.20 && ping -n -q -c 1 -W 2 10.0.1.6");
     assert!(red.eventually_reaches("10.0.1.2"));
-    // It has an address of the administrator's now, and stays for that.
+    // The VLAN link stays, because the administrator has given it an address.
     host.netpipe("detach netns:red").status(0).stderr("");
     host.sh("ip link show nic0.20 && ip address del 10.0.1.2/24 dev nic0.20");
     host.netpipe("gc").status(0);
@@ -188,14 +187,14 @@ fn vlans_of_one_wire_never_see_each_other() {
         host.netpipe(format!("attach netns:{name} nic0 10.0.0.5/24 fd00::5/64 --vlan {vlan}"))
             .status(0);
     }
-    // VLANs of one NIC have its MAC, and so the same one, unless they are told.
+    // By default, all VLAN links of a NIC inherit its MAC.
     ten.sh("ip link set eth1 address 02:00:00:00:aa:10");
     twenty.sh("ip link set eth1 address 02:00:00:00:aa:20");
-    // The same addresses on both; who answers is told by the MAC.
+    // Both VLANs have the same addresses, so the MAC shows who answered.
     for (near, far, id) in [(&blue, &ten, 10), (&red, &twenty, 20)] {
         let others = if id == 10 { [&red, &twenty] } else { [&blue, &ten] };
         let watch: Vec<_> = others.iter().map(|one| Tcpdump::start(one, "eth1")).collect();
-        // A network that only this VLAN uses, so that its frames are known.
+        // A subnet that only this VLAN uses identifies its frames.
         let net = format!("10.77.{id}");
         near.sh(&format!("ip address add {net}.5/24 brd + dev eth1"));
         far.sh(&format!("ip address add {net}.1/24 brd + dev eth1"));
@@ -208,7 +207,7 @@ fn vlans_of_one_wire_never_see_each_other() {
         near.try_sh("ping -n -q -c 1 -W 1 -I eth1 ff02::1");
         near.try_sh(&format!("ping -n -q -c 1 -W 1 -I {net}.5 224.0.0.1"));
         assert_two_way_transfer((near, "10.0.0.5"), (far, "10.0.0.1"));
-        // What ends the captures comes behind all of that.
+        // The marker that ends the captures is sent last.
         let marker = "10.99.99.99";
         let sender = others[1];
         sender.try_sh(&format!("ip route add {marker} dev eth1; ping -n -q -c 1 -W 1 {marker}"));

@@ -1,4 +1,4 @@
-//! What `vlan add` and `vlan del` have set up is restored, and what others have set up stays.
+//! VLANs from `vlan add` and `vlan del` are restored by a repair, and foreign ones stay.
 
 use std::fs;
 

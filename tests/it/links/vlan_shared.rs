@@ -1,9 +1,9 @@
-//! VLANs of a NIC that others than one store's attachments use.
+//! A NIC's VLAN links that another store or another program also uses.
 
 use super::nic_scene::setup_host_with_nic;
 use crate::support::{Container, Host, RunOutput, needs};
 
-/// Runs netpipe with another state directory than the host's own.
+/// Runs netpipe with a second state directory.
 #[track_caller]
 fn other(host: &Host, line: &str) -> RunOutput {
     let place = host.directory().join("other");
@@ -50,7 +50,7 @@ fn one_that_somebody_elses_container_is_on_stays() {
     let before = host.snapshot();
     let attach = "attach netns:blue nic0 10.9.0.5/24 --svlan 7 --vlan 10";
     host.netpipe(attach).status(0);
-    // As an engine does it: made on the host, and moved.
+    // Like an engine, create the link on the host and then move it.
     let parents = ["nic0.7.10", "nic0.7"];
     for parent in parents {
         host.sh(&format!(

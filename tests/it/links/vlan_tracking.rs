@@ -1,4 +1,4 @@
-//! The host does not track what it only bridges in a VLAN.
+//! Frames that the host only bridges within a VLAN bypass its connection tracking.
 
 use std::net::UdpSocket;
 
@@ -138,7 +138,7 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
 
     await_large_pings(&client, 2);
 
-    // The kernel takes each frame from GRE over IPv6 for one to the host.
+    // The kernel treats each frame from GRE over IPv6 as addressed to the host.
     for (host, remote) in [(first, "fd00:2::2"), (second, "fd00:1::2")] {
         host.netpipe(format!("tunnel add gretap six --remote {remote} --bridge br0 --vlan 30"))
             .status(0);

@@ -3,7 +3,6 @@
 use crate::support::wan::{Wan, assert_connected};
 use crate::support::{Container, needs};
 
-/// A container on each host.
 fn containers(wan: &Wan) -> Vec<Container> {
     let all = wan.hosts.iter().zip(1..);
     all.map(|(site, number)| site.host.add_container(&format!("c{number}"))).collect()
@@ -79,7 +78,7 @@ fn peers(over_ipv6: bool) {
     assert_connected((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);
     assert_connected((&all[1], "10.0.0.2"), (&all[2], "10.0.0.3"), mtu);
     assert!(all[2].eventually_reaches("10.0.0.1"));
-    // A host that is no peer any more hears no broadcast, and so cannot be found.
+    // A removed peer gets no broadcasts, so ARP cannot find it.
     let h1 = &wan.hosts[0];
     let third = wan.hosts[2].underlay_ip(over_ipv6);
     h1.netpipe(format!("tunnel peer del vx10 {third}"))
@@ -104,7 +103,7 @@ fn three_hosts_are_peers_over_ipv6() {
     peers(true);
 }
 
-/// Hosts on one segment, for multicast between networks takes a routing daemon.
+/// The hosts share one segment, because multicast between subnets needs a routing daemon.
 fn group(group: &str, mtu: u32) {
     if !needs("vxlan") {
         return;

@@ -7,7 +7,7 @@ use crate::support::{Container, Host, needs};
 const DONE: &str = "ip link set wlan0 down; ip address flush dev wlan0; ip link set wlan1 down; \
     ip address flush dev wlan1; rm -f /run/netns/*";
 
-/// Joins an open network without a base station, on a radio's interface.
+/// Joins an open ad-hoc network on the interface `IF`.
 const JOIN: &str = "ip link set IF down && iw dev IF set type ibss && ip link set IF up && \
     iw dev IF ibss join netpipe 2412 fixed-freq 02:00:00:00:00:aa";
 
