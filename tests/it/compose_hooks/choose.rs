@@ -1,4 +1,5 @@
-//! Draws edits of a Compose file, and commands. Names and addresses are few, so that each file collides with the last.
+//! Generates random commands and edits of a Compose file. Names and addresses are few, so that each
+//! file collides with the last.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +50,7 @@ pub enum HookTargets {
 
 #[derive(Clone)]
 pub enum ProjectStep {
-    /// The whole file, so that any other step can be left out.
+    /// Holds the whole file, so that shrinking can drop any other step.
     Edit(RandomComposeFile),
     Command(String),
     UpAndCompare,
@@ -119,7 +120,7 @@ impl DrawnAddress {
 }
 
 impl DrawnLink {
-    /// What no other link of the file may have too.
+    /// The resources that no other link of the file may use.
     fn list_claims(&self) -> Vec<String> {
         let service = self.service;
         let mut claims =

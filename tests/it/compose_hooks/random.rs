@@ -1,10 +1,7 @@
-//! Random edits of a Compose file, among random commands. After `up`, the host must equal a fresh one with that file,
-//! and no container outside the project may have changed. tests/hooks/random.sh runs and judges the steps.
-//!
-//! Default interface names, MAC addresses and assigned IP addresses may differ.
-//!
-//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
-//! NETPIPE_TEST_PROGRAM names another netpipe.
+//! Random edits of a Compose file among random commands, run by tests/hooks/random.sh. After `up`,
+//! the host must equal a fresh one with that file, apart from default interface names, MACs and
+//! assigned addresses. Containers outside the project must not change. NETPIPE_TEST_SEED gives the
+//! first seed, NETPIPE_TEST_ROUNDS the number of seeds, and NETPIPE_TEST_PROGRAM another netpipe.
 
 use std::env;
 use std::time::{Duration, Instant};
@@ -15,12 +12,12 @@ use crate::checkout;
 use crate::model::shrink_failing_steps;
 use crate::support::{RunOutput, env_number, needs};
 
-/// It removes a tunnel, options and a service, among a `stop` and a `restart`.
+/// This seed removes a tunnel, options and a service, between a `stop` and a `restart`.
 const SHORT_SEED: u64 = 10;
 const SHORT_COMPARISONS: usize = 2;
 const LONG_COMPARISONS: usize = 10;
 
-/// Shrinking ends after so many seconds, so that the test reports before the runner's limit ends it.
+/// The time limit for shrinking, in seconds, so that the test reports before the runner kills it.
 const SHRINKING: u64 = 300;
 
 #[test]

@@ -35,7 +35,7 @@ fn first(site: &DriverFixture, options: &str, probes: &str) -> RunOutput {
     script(site, &format!("run --rm {options} local/busybox"), probes)
 }
 
-/// Starts a container that answers at the ports 80 and 81, after these probes.
+/// Starts a container that runs `probes` and then serves on the ports 80 and 81.
 #[track_caller]
 fn serve(site: &DriverFixture, name: &str, options: &str, probes: &str) {
     let verb = format!("run -d --stop-timeout 0 --name {name} {options} local/busybox");
@@ -50,7 +50,7 @@ fn listens(site: &DriverFixture, name: &str) {
 
 #[track_caller]
 fn comes_to(site: &DriverFixture, name: &str, probes: &str) {
-    // The count of repeated packets is that of the container's whole life.
+    // The retransmission counter covers the container's whole life, so `yes` cannot be used here.
     let probes = probes.replace("yes ", "reach ");
     let probes = format!("reach() {{ nc -w 1 \"$@\" -e true; }}\n{probes}");
     until(&probes, || script(site, &format!("exec {name}"), &probes).into_result());
@@ -103,7 +103,7 @@ fn labels_hold_before_the_first_instruction() {
     docker(&site, "restart db").status(0);
     listens(&site, "db");
 
-    // A name is lost with a rename, and only then.
+    // The container loses its old name in access lists only when it is renamed.
     serve(&site, "web", "--network shop", "no 10.1.0.9 80");
     docker(&site, "rename web api").status(0);
     comes_to(&site, "api", "yes 10.1.0.9 80");
@@ -125,7 +125,7 @@ fn labels_hold_before_the_first_instruction() {
     let doctor = netpipe(&site, "doctor").stdout_has("`side`: its");
     doctor.stdout_lacks("`db`: its");
 
-    // The list of an image narrows. Its other labels have no effect, and a warning says so.
+    // An image's list restricts the container. Its other labels have no effect, and cause a warning.
     let labels = "-c 'LABEL netpipe.out=none' -c 'LABEL netpipe.inn=x'";
     docker(&site, &format!("commit --pause=false {labels} web local/own")).status(0);
     let run = "run -d --name copy --network shop local/own";
@@ -222,7 +222,7 @@ fn the_hook_and_attach_obey(site: &DriverFixture) {
     comes_to(site, "hand", "yes 192.0.2.2 444; no 192.0.2.2 443");
 }
 
-/// Claims that a container which is on the network `shop` has its lists on a bridge of Docker's too.
+/// Asserts that the access lists of a container on the network `shop` also apply on a Docker bridge.
 fn lists_hold_on_dockers_bridge(site: &DriverFixture) {
     docker(site, "network create --subnet 10.8.0.0/24 other").status(0);
     serve(site, "stranger", "--network other --ip 10.8.0.9", "");
@@ -383,7 +383,7 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
     added.status(0);
     let world = create_external_netns(&site);
     let _servers = [443, 444].map(|port| world.run(|| TcpListener::bind(("::", port)).unwrap()));
-    // A failed probe leaves a file, and no later start serves.
+    // A failed probe leaves /tried behind, so that every later start fails too.
     let probes = "test ! -e /tried; touch /tried; no 192.0.2.2 444; rm /tried";
     let always = "--restart always --network shop";
     serve(&site, "db", &format!("{always} {DB} {OUT}"), probes);

@@ -1,4 +1,4 @@
-//! The agent, and engines that stop and come back.
+//! The agent, with engines that stop and restart.
 
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::proxy;
 use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 
-/// systemd keeps Docker's socket open, and starts Docker for whoever asks.
+/// systemd keeps Docker's socket open, and starts Docker on any connection.
 #[test]
 fn nobody_asks_an_engine_that_was_stopped() {
     let (engine, host) = (Engine::docker(), Host::new());
@@ -37,7 +37,8 @@ fn nobody_asks_an_engine_that_was_stopped() {
         host.sh(&format!("ip link del {name}"));
     };
     let agent = LoggingProcess::start(host.command("agent"));
-    // Who has to wait for no engine comes first: the second time is after all that happened before.
+    // Repairs that need no engine run first, so only the second one proves that all earlier events
+    // were handled.
     let settle = || {
         for _ in 0..2 {
             delete("netns:other");

@@ -85,7 +85,8 @@ fn is_stored(site: &DriverFixture, text: &str) -> bool {
     site.host.dump_store().iter().any(|(_, value)| value.contains(text))
 }
 
-/// Claims that the engine's answer has each field of discovery's with the same type, unless one of them is null.
+/// Asserts that each field of discovery's response has the same type in the engine's, unless either
+/// is null.
 #[track_caller]
 fn has_the_shape(own: &Value, engines: &Value, path: &str) {
     match (own, engines) {
@@ -189,7 +190,8 @@ fn gives_nothing_away(site: &DriverFixture, asker: &Namespaces, web: &Namespaces
     does(site, "rm -f pretender large outside");
 }
 
-/// Both ends of connections on which a request and its answer, and in two of them the next request, follow at once.
+/// Opens connections that each carry a request and its response, and in two cases the next request
+/// at once. Returns both ends.
 fn reused_connections(asker: &Namespaces, web: &Namespaces, ip: &str) -> impl Sized + use<> {
     let listener = web.run(|| TcpListener::bind("0.0.0.0:81")).unwrap();
     let all = [&[9, 9][..], &[9, 9, 9], &[9, 9, 4000]].map(|sizes| {
@@ -206,7 +208,7 @@ fn reused_connections(asker: &Namespaces, web: &Namespaces, ip: &str) -> impl Si
     (listener, all)
 }
 
-/// An asker keeps idle connections, and some whose request has no answer yet.
+/// A discovery client keeps idle connections, and some whose request has no response yet.
 fn only_a_request_holds_up_a_drain(site: &DriverFixture, asker: &Namespaces) {
     let link = &get(asker, "/containers/web/json")["NetworkSettings"]["Networks"]["shop"];
     let server = (link["IPAddress"].as_str().unwrap(), 80);
@@ -221,7 +223,7 @@ fn only_a_request_holds_up_a_drain(site: &DriverFixture, asker: &Namespaces) {
     let _reused = reused_connections(asker, &web, server.0);
     let failed = netpipe(site, "host drain --timeout 11").status(1);
     site.host.sh(&format!("{sysctl} -w {key}={usual}"));
-    // This has the router track the connection again, so that a reset passes.
+    // This write makes the router track the connection again, so that a reset passes.
     busy.write_all(b"x").unwrap();
     failed.stderr_has("within 11 s: 3 connections are open").stderr_has("raise --timeout");
     let closed = netpipe(site, "host drain --timeout 0 --close --json").status(0);

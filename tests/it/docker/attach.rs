@@ -1,4 +1,4 @@
-//! Attaching containers, by whatever names them.
+//! Attaching Docker containers by each kind of name.
 
 use super::engine::{Container, Engine};
 use crate::support::Host;
@@ -180,7 +180,7 @@ fn podman_answers_alike() {
     host.netpipe(format!("--engine {} detach {}", engine.url, web.name)).status(0);
 }
 
-/// Two containers of the engine whose ids start with the same digit: of 17, two do.
+/// Starts containers until two have IDs with the same first digit, which takes at most 17.
 fn namesakes(engine: &Engine) -> [Container<'_>; 2] {
     let mut all: Vec<Container<'_>> = Vec::new();
     loop {

@@ -1,5 +1,4 @@
-//! Engines that cannot be had here, by what they answer: those of other machines, and words that
-//! only other releases have.
+//! Mocks of engines that cannot run here: remote ones, and other releases with different responses.
 
 use netpipe_store::{Kv, LocalKv};
 use serde_json::{Value, json};
@@ -7,7 +6,7 @@ use serde_json::{Value, json};
 use crate::support::Host;
 use crate::support::mock_engine::start;
 
-/// The container that these engines have, with this process of the host's for its own.
+/// The mock engines' container, whose process is one of the host's.
 fn running() -> Value {
     json!({
         "Id": "5e".repeat(32), "Name": "/web",
@@ -23,7 +22,7 @@ fn an_engine_with_an_empty_data_directory_frees_nothing() {
         let info = json!({ "Images": images, "Containers": 0 });
         let (url, _) = start(&host, json!({ "ApiVersion": "1.43", "Info": info }), Value::Null);
         host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
-        // The same record, of the container `db`.
+        // Rewrite the record as if it belonged to the engine's container `db`.
         let socket = url.strip_prefix("unix://").unwrap();
         let of_engine = format!(r#""engine":"{socket}","container":"{}","state""#, "5e".repeat(32));
         let store = LocalKv::open(&host.state_dir()).unwrap();
@@ -82,9 +81,9 @@ fn a_state_that_only_podman_has_is_one_to_wait_in() {
     call.run().status(1).stderr_has("container `web` is not running");
     let line = "attach web br0 10.0.0.5/24 --wait=1";
     let call = host.command(line).env("NETPIPE_ENGINE", &url);
-    // It knows no events either, which is no fault of the state.
+    // The mock has no events API either, which must not be reported as a bad state.
     call.run().stderr_has("no such container: web");
-    // What it is asked is in the version that it has.
+    // Requests use the engine's own API version.
     let asked: Vec<_> = told.try_iter().collect();
     let events = asked.iter().find(|line| line.contains("/events")).unwrap();
     assert!(events.starts_with("GET /v1.41/events?"), "{asked:?}");

@@ -41,7 +41,7 @@ fn the_agents_start_does_not_list_the_namespaces_for_each_backend() {
         return;
     }
     let host = with_backends(20);
-    // The first pass takes this one last.
+    // The agent's first pass reaches this container last.
     host.sh("ip -n c29 link set eth1 down");
     let (agent, calls) = traced(&host, "", &[]);
     agent.wait_for_line("repaired: netns:c29");
@@ -68,7 +68,7 @@ fn a_start_looks_at_no_other_container() {
         let labels = format!("-l 'netpipe.in=80 from other and web0' -l netpipe.service=of-{name}");
         let run = format!("run -d --name {name} --network shop {labels} local/busybox");
         docker(&site, &run).status(0);
-        // The warning about the doubtful list is the agent's last work for a start.
+        // The warning about the suspicious list is the agent's last action for a start.
         agent.wait_for_line(&format!("container `{name}`"));
     };
     start("other");
@@ -151,7 +151,7 @@ fn a_change_of_one_port_of_a_router_is_still_repaired() {
         "ip address add 10.9.0.2/32 dev PORT",
         "ip address add 10.9.0.3/32 dev lo",
     ] {
-        // This outlasts the look that follows the router's last repair.
+        // Wait out the check that follows the router's last repair.
         agent.break_sentinel_and_wait();
         let before = agent.events_about("repaired", "router of shop").len();
         host.sh(&format!("{router} {}", damage.replace("PORT", port.trim())));
@@ -160,7 +160,7 @@ fn a_change_of_one_port_of_a_router_is_still_repaired() {
     host.netpipe("check").status(0);
 }
 
-/// Has the record of a container pruned while Docker is too busy to take its link back.
+/// Gets a container's record pruned while Docker is too busy to remove its link.
 fn end_unnoticed(site: &DriverFixture, name: &str) {
     docker(site, &format!("run -d --name {name} --network shop local/busybox")).status(0);
     site.agent.wait_for_line(&format!("attached: {name} "));

@@ -396,7 +396,7 @@ fn netpipe_does_not_remove_a_network_that_docker_made() {
 fn a_name_in_several_networks_is_answered_in_dockers_order() {
     let mut machine = Machine::new("h1");
     machine.start_agent();
-    // The last is longer than the name of one of netpipe's networks may be.
+    // The last name exceeds netpipe's limit for network names.
     let long = "z".repeat(70);
     for (name, options) in [
         ("own", ""),

@@ -1,11 +1,11 @@
-//! The engine is found as its own tools find it.
+//! netpipe finds the engine in the same way as the engine's own tools.
 
 use std::fs;
 
 use super::engine::Engine;
 use crate::support::{Host, TestCommand};
 
-/// Attaches a container with the engine named by the environment alone.
+/// Attaches a container, with only the environment to locate the engine.
 fn finds_it(change: impl for<'a> FnOnce(&Host, &str, TestCommand<'a>) -> TestCommand<'a>) {
     let (engine, host) = (Engine::docker(), Host::new());
     let web = engine.run("--network none");

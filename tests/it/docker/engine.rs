@@ -1,4 +1,4 @@
-//! The tests' engine, and containers that go with the test.
+//! The shared test engine, and containers that are removed when the test ends.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,40 +8,38 @@ use tempfile::TempDir;
 use crate::checkout::{self, require_env_var};
 use crate::support::{Host, Namespaces, RunOutput, TestCommand};
 
-/// An engine's socket.
 pub struct Engine {
-    /// Its address.
+    /// The URL of the engine's socket.
     pub url: String,
     place: Namespaces,
 }
 
-/// A container of it, removed with the value.
+/// A container that is removed on drop.
 pub struct Container<'a> {
     pub engine: &'a Engine,
-    /// Its name, unlike any other test's.
+    /// Unique among the tests.
     pub name: String,
-    /// Its full id.
+    /// The full ID.
     pub id: String,
 }
 
-/// Ends a quick test as not run where `scripts/test` has had to take the Docker of Debian's stable release.
+/// Skips a quick test if `scripts/test` had to fall back to the Docker of Debian's stable release.
 #[track_caller]
 pub fn skip_unless_docker_28() {
     require_env_var("NETPIPE_TEST_DOCKER28");
 }
 
 impl Engine {
-    /// Docker.
     pub fn docker() -> Self {
         Self::at("NETPIPE_TEST_ENGINE")
     }
 
-    /// Podman, by the same interface.
+    /// Podman, through its Docker-compatible API.
     pub fn podman() -> Self {
         Self::at("NETPIPE_TEST_PODMAN")
     }
 
-    /// One that `scripts/engine start` made in a directory.
+    /// The engine that `scripts/engine start` started in `directory`.
     pub fn in_directory(directory: &Path) -> Self {
         Self {
             url: format!("unix://{}", directory.join("docker.sock").display()),
@@ -61,18 +59,17 @@ impl Engine {
         Host::in_namespaces(Namespaces::open(&self.place.netns_path()))
     }
 
-    /// The engine's own network namespace.
     pub fn namespaces(&self) -> &Namespaces {
         &self.place
     }
 
-    /// Runs the engine's client.
     #[track_caller]
     pub fn run_cli(&self, line: &str) -> RunOutput {
         TestCommand::new(&self.place, "docker", format!("-H {} {line}", self.url)).run()
     }
 
-    /// A request about a container to the API, for what is not under test: the client takes ten times as long.
+    /// Calls the containers API directly, which is ten times faster than the client. For steps that
+    /// are not under test.
     fn request(&self, method: &str, path: &str) -> RunOutput {
         let socket = self.url.trim_start_matches("unix://");
         let line = format!(
@@ -81,14 +78,13 @@ impl Engine {
         TestCommand::new(&self.place, "curl", line).run()
     }
 
-    /// A name that no other test has.
     pub fn unique_name() -> String {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let nth = COUNT.fetch_add(1, Ordering::Relaxed);
         format!("it-{}-{nth}", std::process::id())
     }
 
-    /// A container that runs, with these options.
+    /// Creates and starts a container.
     #[track_caller]
     pub fn run(&self, options: &str) -> Container<'_> {
         let made = self.create(options);
@@ -96,13 +92,11 @@ impl Engine {
         made
     }
 
-    /// A container that does not run yet.
     #[track_caller]
     pub fn create(&self, options: &str) -> Container<'_> {
         self.create_named(&Self::unique_name(), options)
     }
 
-    /// The same under a name.
     #[track_caller]
     pub fn create_named(&self, name: &str, options: &str) -> Container<'_> {
         let line = format!("create --name {name} {options} local/busybox");
@@ -112,33 +106,33 @@ impl Engine {
 }
 
 impl Container<'_> {
-    /// Runs the engine's client on this container: `stop -t 2`.
+    /// Runs a client command, such as `stop -t 2`, on this container.
     #[track_caller]
     pub fn run_cli(&self, verb: &str) {
         self.engine.run_cli(&format!("{verb} {}", self.name)).status(0);
     }
 
-    /// The same with words after its name: `rename`, `web2`.
+    /// Like `run_cli`, with `words` after the container's name: `rename`, `web2`.
     #[track_caller]
     pub fn run_cli_with_args(&self, verb: &str, words: &str) {
         self.engine.run_cli(&format!("{verb} {} {words}", self.name)).status(0);
     }
 
-    /// Its network namespace as it is now.
+    /// The container's current network namespace.
     pub fn namespaces(&self) -> Namespaces {
         let told = self.engine.request("GET", &format!("{}/json", self.name));
         let pid = &told.status(0).json()["State"]["Pid"];
         Namespaces::open(&format!("/proc/{pid}/ns/net"))
     }
 
-    /// Runs a shell command of the host's in its network, which must succeed.
+    /// Runs a host shell command in the container's network namespace, and asserts success.
     #[track_caller]
     pub fn sh(&self, command: &str) -> String {
         let place = self.namespaces();
         TestCommand::new(&place, "sh", ["-c", command]).run().status(0).out
     }
 
-    /// Whether it gets an answer from an address at once.
+    /// Whether `address` answers a single ping.
     pub fn can_ping(&self, address: &str) -> bool {
         let place = self.namespaces();
         let line = format!("-n -q -c 1 -W 2 {address}");
@@ -152,7 +146,7 @@ impl Drop for Container<'_> {
     }
 }
 
-/// A second Docker engine, which ends with the value.
+/// A Docker engine for one test, stopped on drop.
 pub struct PrivateEngine {
     directory: TempDir,
     /// The programs of another version of Docker.

@@ -28,7 +28,8 @@ fn a_docker_network_gives_its_tenant_an_exit() {
     assert_eq!(listener.accept().unwrap().1.ip().to_string(), "192.0.2.11");
     create("-o tenant=mail -o exit=out0 more").status(1).stderr_has("has the exit `192.0.2.11`");
 
-    // Docker's server asks a resolver on the loopback from the host, so it stays closed without netpipe's.
+    // Docker's DNS server queries a loopback resolver from the host, so it stays blocked even
+    // without netpipe's server.
     let run =
         "run -d --stop-timeout 0 --name web --network mail --dns 192.0.2.2 local/busybox sleep 999";
     site.engine.run_cli(run).status(0);

@@ -1,4 +1,4 @@
-//! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
+//! Docker's own networks with addresses from netpipe (`--ipam-driver netpipe`).
 
 use super::engine::{Container, Engine, PrivateEngine, skip_unless_docker_28};
 use crate::commands::probe_waits::PROBE_LOG;
@@ -6,7 +6,7 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::Host;
 use crate::support::poll::until;
 
-/// An engine of its own, which asks the agent for addresses.
+/// A private engine that gets its addresses from the agent.
 struct Site {
     private: PrivateEngine,
     engine: Engine,
@@ -21,7 +21,6 @@ impl Site {
         Self { private, engine, host }
     }
 
-    /// An agent that serves Docker.
     fn agent(&self) -> LoggingProcess {
         self.agent_with_env(&[])
     }
@@ -78,7 +77,7 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     assert!(web.sh("ip route").contains("default via 10.91.0.1"));
     site.host.netpipe("ip list lab").status(0).stdout_has("Docker container web");
 
-    // While it is down its address is not free, and the agent may restart.
+    // A stopped container keeps its address, also across a restart of the agent.
     web.run_cli("stop -t 2");
     drop(agent);
     let _agent = site.agent();
@@ -127,7 +126,7 @@ fn gc_frees_the_address_of_a_removed_container_at_once() {
         call.env("NETPIPE_ENGINE", &engine.url).run().status(0)
     };
     let freed = "address 10.91.0.2 of lab: freed, its container web no longer exists";
-    // Another Docker knows neither of the two.
+    // Another Docker knows neither container, but must not free their addresses.
     gc("", &Engine::docker()).stdout_has("nothing to collect");
     gc("--dry-run", &site.engine).stdout_has(freed);
     taken().stdout_has("10.91.0.2");

@@ -1,4 +1,4 @@
-//! The Docker networks that netpipe keeps, through prunes and changes.
+//! The Docker networks that mirror netpipe's, across prunes and changes.
 
 use super::access::{docker, netpipe};
 use super::engine::skip_unless_docker_28;

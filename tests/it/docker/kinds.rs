@@ -1,4 +1,4 @@
-//! Wires and whole NICs in containers of a real engine, over restarts and removals.
+//! veth pairs and moved NICs in Docker containers, across restarts and removals.
 
 use super::engine::Engine;
 use crate::support::Host;
@@ -23,7 +23,7 @@ fn a_wire_of_two_containers_lives_on_over_a_restart_of_either() {
         assert!(web.can_ping("10.0.0.2") && db.can_ping("10.0.0.1"));
         netpipe("check").status(0);
     }
-    // Neither end can do without the other.
+    // One end of a veth pair cannot exist without the other.
     drop(db);
     netpipe("gc").status(0).stdout_has("released");
     netpipe("list --json").status(0).stdout("[]\n");

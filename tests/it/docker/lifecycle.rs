@@ -1,4 +1,4 @@
-//! Containers restart, stop, go, and come back under the same name.
+//! Attachments of containers that restart, stop, are removed, or are recreated under the same name.
 
 use super::engine::{Container, Engine};
 use crate::support::{Host, RunOutput};
@@ -101,7 +101,7 @@ fn one_that_was_made_anew_is_plugged_in_again() {
         .status(1)
         .stdout_has("another container has its name now, and is not running: start it");
     new.run_cli("start");
-    // What it is to get again is not taken away before.
+    // gc keeps the records of links that the container will get again.
     netpipe(&host, &engine, "gc").status(0).stdout("nothing to collect\n");
     netpipe(&host, &engine, "check")
         .status(1)
@@ -162,7 +162,7 @@ fn gc_without_the_engine_judges_no_container() {
     before.assert_same(&host.snapshot());
 }
 
-/// Whoever cannot be asked about is not one that is gone: his address stays his.
+/// An unreachable engine does not prove that the container is gone.
 #[test]
 fn an_address_half_added_to_a_container_whose_engine_is_down_stays_its_own() {
     let (engine, host) = (Engine::docker(), Host::new());
@@ -177,7 +177,7 @@ fn an_address_half_added_to_a_container_whose_engine_is_down_stays_its_own() {
     std::fs::remove_file(host.directory().join("proxy.sock")).unwrap();
     let other = "attach netns:red br0 10.0.0.6/24";
     through(other).run().status(3).stderr_has(&format!("belongs to `eth1` on `{}`", web.name));
-    // The next one that can ask settles it.
+    // The next command that reaches the engine resolves it.
     let _again = super::proxy::start(&host, &engine, |_| {});
     through(&extend).run().status(0);
     through(other).run().status(3);

@@ -1,5 +1,6 @@
-//! While an engine starts a container, it answers questions about it only once netpipe's hook has
-//! ended, and the hook waits for the lock of the target: so no command asks while it has that.
+//! No command queries the engine about a container while it holds the target's lock. That would
+//! deadlock: a starting engine answers only after netpipe's hook has ended, and the hook waits for
+//! that lock.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -17,7 +18,8 @@ fn is_locked(locks: &Path) -> bool {
     files.any(|file| file.try_lock_shared().is_err())
 }
 
-/// An engine's address, and what it was asked of containers while a target was locked.
+/// Returns the proxy's address, and the requests about containers that were made while a target was
+/// locked.
 pub fn start_lock_checking_proxy(
     host: &Host,
     engine: &Engine,

@@ -1,4 +1,4 @@
-//! A link that is in the container alone: nothing on the host tells of it.
+//! A macvlan in a Docker container, which has no link on the host to identify it by.
 
 use super::engine::Engine;
 use crate::support::{Host, needs};

@@ -1,5 +1,4 @@
-//! Containers of a real engine. `scripts/engine` starts one and names it in the
-//! environment; without it these tests fail.
+//! Tests with a real engine, which `scripts/engine` starts and names in the environment.
 
 mod access;
 mod agent;

@@ -1,4 +1,4 @@
-//! Networks of Docker whose links netpipe makes (`docker network create -d netpipe`).
+//! netpipe as Docker's network driver (`docker network create -d netpipe`).
 
 use std::time::{Duration, Instant};
 
@@ -9,24 +9,23 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::until;
 use crate::support::{Host, Namespaces, TestCommand};
 
-/// An engine of its own, with an agent that serves it.
+/// A private engine, with an agent as its network driver.
 pub struct DriverFixture {
     pub agent: LoggingProcess,
     pub engine: Engine,
     pub host: Host,
-    /// Last, for the others are in it.
+    /// Dropped last, because the other fields depend on it.
     pub private: PrivateEngine,
 }
 
 impl DriverFixture {
-    /// The host has a /run of its own, because other sites run at the same time and have the same names there.
+    /// The host has a private /run, because concurrent tests use the same names there.
     pub fn new(programs: Option<String>) -> Self {
         Self::with_host(programs, |engine| {
             Host::in_namespaces(engine.namespaces().with_mounts_of(&Namespaces::new_host()))
         })
     }
 
-    /// The same with another view of the engine's host.
     pub fn with_host(programs: Option<String>, host: fn(&Engine) -> Host) -> Self {
         let private = PrivateEngine::start(programs);
         let engine = Engine::in_directory(&private.directory());
@@ -36,7 +35,7 @@ impl DriverFixture {
         Self { agent, engine, host, private }
     }
 
-    /// Another agent in the place of this one, which is killed. At its Nth step it has the `fault`.
+    /// Kills the agent, and starts another with `fault` injected.
     pub fn restart_agent(&mut self, fault: &str) {
         self.agent.kill();
         self.agent = agent(&self.private, &self.engine, &self.host, fault);
@@ -60,7 +59,7 @@ fn agent(private: &PrivateEngine, engine: &Engine, host: &Host, fault: &str) -> 
     LoggingProcess::start(call.env("NETPIPE_ENGINE", &engine.url).env("NETPIPE_FAULT", fault))
 }
 
-/// All that a network is for, on one version of Docker.
+/// Tests a network's main features on one version of Docker.
 fn a_network_does_what_people_expect(programs: Option<String>) {
     let site = DriverFixture::new(programs);
     let before = site.host.snapshot();
@@ -114,8 +113,8 @@ fn the_world_sees_only_the_host(site: &DriverFixture) {
     site.engine.run_cli("exec web ping -c 1 -W 20 192.0.2.2").status(0);
 }
 
-/// The host and others reach what is published, and containers reach the world, by Docker's own
-/// gateway network. A router in the LAN is the containers' own way out, and then nothing is published.
+/// Docker's gateway network carries published ports and outbound traffic. With a router in the LAN,
+/// containers leave through that router instead, and nothing is published.
 fn ports_are_published(programs: Option<String>) {
     let site = DriverFixture::new(programs);
     site.host.netpipe("bridge add br92 --address 10.92.0.1/24").status(0);
@@ -133,7 +132,7 @@ fn ports_are_published(programs: Option<String>) {
         assert!(got.len() > 1, "{address}");
     }
     the_world_sees_only_the_host(&site);
-    // Its interface in `docker_gwbridge` is not in `lan`.
+    // The container's interface in `docker_gwbridge` does not count as part of `lan`.
     let stats = site.host.command("stats web --json");
     let stats = stats.env("NETPIPE_ENGINE", &site.engine.url).run().json();
     let all = stats["containers"][0]["interfaces"].as_array().unwrap();
@@ -150,7 +149,7 @@ fn ports_are_published(programs: Option<String>) {
     let db = site.engine.run("--network far");
     assert!(db.sh("ip route").contains("default via 10.93.0.1 dev eth0"));
     site.wait_until_recorded(&db);
-    // Docker takes the way out from one network to another as it sees fit.
+    // Docker may move the default route to another network.
     let connect = format!("network connect bridge {}", db.name);
     site.engine.run_cli(&connect).status(0);
     let way = db.sh("ip route show default");
@@ -204,7 +203,6 @@ fn two_networks_at_once_of_docker_20_10() {
     two_networks_at_once(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
-/// Networks with the same addresses in two VLANs of one switch.
 #[test]
 fn vlans_of_a_switch_never_meet() {
     let mut site = DriverFixture::new(None);
@@ -262,7 +260,7 @@ networks:
     assert_eq!(site.host.dump_store(), []);
 }
 
-/// Who replaces a container puts the old one aside, and removes it once the new one runs.
+/// Tools that replace a container rename the old one, and remove it once the new one runs.
 #[test]
 fn a_renamed_container_keeps_its_link() {
     let mut site = DriverFixture::new(None);
@@ -288,7 +286,7 @@ fn a_renamed_container_keeps_its_link() {
         (all == ["old", "web"]).ok_or(all)
     });
 
-    // What Docker does while no agent listens holds all the same.
+    // Changes that Docker makes while no agent runs are picked up later.
     site.agent.kill();
     let docker = |line: &str| site.engine.run_cli(line).status(0).out;
     docker("rename web newer");
@@ -303,7 +301,6 @@ fn a_renamed_container_keeps_its_link() {
     docker("rm -f newer web");
 }
 
-/// Machines in the LAN, and attachments by hand, have addresses too.
 #[test]
 fn free_addresses_are_free_everywhere() {
     let site = DriverFixture::new(None);
@@ -339,7 +336,7 @@ fn free_addresses_are_free_everywhere() {
     assert!(web.sh("ip -o address").contains(" 10.100.0.2/24 "));
     assert!(web.can_ping("10.100.0.1"));
 
-    // The register that was made for the network goes with the last who has an address there.
+    // The address records that were created for the network are removed with its last address.
     drop(web);
     site.engine.run_cli("network rm own").status(0);
     site.host.netpipe("detach netns:hand").status(0);
@@ -393,7 +390,7 @@ fn a_registered_network_and_dockers_macvlan_have_netpipes_addresses() {
     engine.run_cli(&line).status(0);
     let _db = engine.run("--network far --ip 10.109.0.9");
     assert!(engine.run("--network far").can_ping("10.109.0.9"));
-    // Docker does not say who asks for this one, and no link of netpipe's tells.
+    // Docker does not say which container requests this address, and no netpipe link identifies it.
     let line = "network connect --ip 10.109.0.7 far web";
     engine.run_cli(line).status(0);
     let is_named =

@@ -1,4 +1,4 @@
-//! Docker's networks of netpipe while containers, engine and agent end at any moment.
+//! netpipe's Docker networks while containers, the engine and the agent are killed at any moment.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use super::network::DriverFixture;
 use crate::support::poll::{until, until_within};
 use crate::support::{TestCommand, fixtures};
 
-/// So many containers of so many groups: to one of each group something happens at once.
+/// The number of groups of containers. One container of each group is operated on concurrently.
 const AT_ONCE: usize = 4;
 const OF_GROUP: usize = 3;
 const ROUNDS: usize = 50;
@@ -27,7 +27,7 @@ fn chance(random: &mut fastrand::Rng, name: &str) -> String {
     }
 }
 
-/// The addresses of the running containers that are in the network, by Docker's word and their own.
+/// The addresses of the network's running containers, which Docker and the containers must agree on.
 fn addresses(site: &DriverFixture) -> BTreeSet<String> {
     let running = site.engine.run_cli("ps --format {{.Names}}").status(0).out;
     let mut all = BTreeSet::new();
@@ -64,7 +64,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
             site.restart_agent("");
         }
         for child in begun {
-            // Much of it fails, for its container is not there, or is there already.
+            // Many commands fail, because their container is missing or already exists.
             child.wait_with_output().unwrap();
         }
         if round == ROUNDS / 2 {
@@ -90,12 +90,11 @@ fn at_the_end_engine_kernel_and_records_agree() {
         .collect();
     assert_eq!(recorded, there);
     site.host.netpipe("check").status(0);
-    // While the agent is there, for Docker would wait for it.
+    // Remove the containers while the agent runs, because Docker would wait for it otherwise.
     let all = site.engine.run_cli("ps -aq").status(0).out.replace('\n', " ");
     site.engine.run_cli(&format!("rm -f {all}")).status(0);
 }
 
-/// The agent is killed at each step of making a link, and started again as systemd does.
 #[test]
 fn an_agent_that_is_killed_leaves_nothing() {
     let mut site = DriverFixture::new(None);
@@ -113,7 +112,7 @@ fn an_agent_that_is_killed_leaves_nothing() {
         site.engine.run_cli("rm -f web").status(0);
         site.host.netpipe("gc").status(0);
     }
-    // A link that was complete might still be taken, so that it stays for a while.
+    // Docker might still take a complete link, so it stays for a while.
     let end = Instant::now() + Duration::from_secs(60);
     while site.host.sh("ip -o link | grep -c npi || true") != "0\n" {
         assert!(Instant::now() < end, "{}", site.host.sh("ip link"));
@@ -124,7 +123,8 @@ fn an_agent_that_is_killed_leaves_nothing() {
     before.assert_same(&site.host.snapshot());
 }
 
-/// The same at each step of making and of removing a network. Docker forgets it either way.
+/// Kills the agent at each step of creating and of removing a network. Docker forgets the network
+/// either way.
 #[test]
 fn a_network_that_a_killed_agent_left_half_done_goes() {
     let mut site = DriverFixture::new(None);
@@ -203,7 +203,8 @@ fn an_address_is_released_after_a_retried_removal_of_its_link() {
     site.engine.run_cli("rm -f web").status(0);
 }
 
-/// With `live-restore`, Docker ends and its containers run on: it asks for none of their links again.
+/// With `live-restore`, containers keep running while Docker restarts, and it does not request
+/// their links again.
 #[test]
 fn containers_outlive_docker() {
     let site = DriverFixture::new(None);
@@ -232,7 +233,7 @@ fn containers_outlive_docker() {
     assert_eq!(site.host.dump_store(), []);
 }
 
-/// Waits until a call of Docker's lies unread at the socket of an agent that is stopped.
+/// Waits until a call from Docker is pending at the socket of a stopped agent.
 fn is_asked(site: &DriverFixture) {
     let unread = "ss -xaH | awk '$3 > 0 && /netpipe.sock/ {n++} END {exit !n}'";
     site.host.sh(&format!("until {unread}; do sleep 0.02; done"));
@@ -255,7 +256,6 @@ fn an_answer_that_comes_late_counts() {
     site.engine.run_cli("rm -f web").status(0);
 }
 
-/// Stopped in the middle of a call, as when the package is upgraded, the agent ends that call first.
 #[test]
 fn an_agent_that_is_stopped_answers_before() {
     let mut site = DriverFixture::new(None);
@@ -277,7 +277,7 @@ fn an_agent_that_is_stopped_answers_before() {
     }
 }
 
-/// The power fails: engine, agent, containers and links are gone at once, and nobody told the driver.
+/// As in a power failure, the engine, agent, containers and links vanish without a call to the driver.
 #[test]
 fn containers_have_their_addresses_again_after_a_reboot() {
     let mut site = DriverFixture::new(None);
@@ -292,7 +292,7 @@ fn containers_have_their_addresses_again_after_a_reboot() {
         site.engine.run_cli(&line).status(0);
         site.agent.wait_for_line(&format!("attached: {name} eth0"));
     }
-    // Who starts at the same moment may get the other's address: Docker 28 does not say who asks.
+    // Containers that start together may swap addresses, because Docker 28 does not say which one asks.
     let told = |site: &DriverFixture| {
         let of = |name: &str| {
             let line = format!("exec {name} ip -o -4 address show eth0");
@@ -310,7 +310,7 @@ fn containers_have_their_addresses_again_after_a_reboot() {
     site.private.run_engine_script(&["crash"]);
     let pids = pids.out.replace('\n', " ");
     site.host.sh(&format!("kill -9 {pids}"));
-    // Those of the containers have gone with them.
+    // The containers' links have vanished with the containers.
     site.host.sh("ip link delete br103");
     fixtures::set_stale_boot_id_in_records(&site.host);
     site.restart_agent("");

@@ -90,7 +90,7 @@ networks:
     let project = Project::new(&site.engine, &site.host, text);
     project.compose_ok("up -d");
     let guest = start_tenant_container(&site);
-    // The name of an existing tenant is no way into it.
+    // Using an existing tenant's name gives no access to that tenant.
     add_network(&site, "vault --tenant acme");
     site.create_network("acme");
     let namesake = start_container(&site, "namesake", "--network acme");

@@ -1,4 +1,4 @@
-//! Containers on a network of Docker's find by name what Docker knows, and what netpipe knows.
+//! Containers on a Docker network resolve both Docker's names and netpipe's.
 
 use std::net::UdpSocket;
 
@@ -10,7 +10,7 @@ use crate::dns::process::wait_for_dns_exit;
 use crate::dns::start_dnsmasq;
 use crate::support::poll::until;
 
-/// The answer of the server that a container asks first.
+/// Looks up `name` at the container's first name server.
 fn asked(container: &Container<'_>, name: &str) -> String {
     let line = format!("exec {} nslookup -type=a {name}.", container.name);
     container.engine.run_cli(&line).out
@@ -55,7 +55,7 @@ fn both_are_asked(programs: Option<String>) {
             site.engine.run_cli(&line).stdout_has(&format!("Address: {address}\n"));
         }
     }
-    // With `ndots`, Docker says of all unknown names that they have no such address.
+    // With `ndots`, Docker answers every unknown name with an empty result.
     let dotted = run("--dns-option ndots:1");
     let line = format!("exec {} nslookup -type=aaaa log.", dotted.name);
     site.engine.run_cli(&line).stdout_has("fd93::51");
@@ -77,7 +77,7 @@ fn both_are_asked(programs: Option<String>) {
     assert_eq!(servers(&mounted), ["127.0.0.11"]);
     assert!(asked(&mounted, "far").contains("10.92.0.50"));
 
-    // Docker passes questions on to the agent, which does not pass them back for ever.
+    // Docker forwards queries to the agent, which must not forward them back in a loop.
     let given = run("--dns 10.92.0.1");
     assert_eq!(servers(&given), ["127.0.0.11"]);
     assert!(asked(&given, "far").contains("10.92.0.50"));
@@ -112,7 +112,7 @@ fn both_are_asked_of_docker_20_10() {
     both_are_asked(Some(require_env_var("NETPIPE_TEST_DOCKER20")));
 }
 
-/// An agent for which the host's server is on the loopback interface.
+/// Starts an agent whose upstream DNS server is on the loopback interface.
 fn agent_with_local_server(site: &DriverFixture) -> LoggingProcess {
     let host = &site.host;
     let line = format!(
@@ -130,7 +130,7 @@ fn agent_with_local_server(site: &DriverFixture) -> LoggingProcess {
     agent
 }
 
-/// Docker's own server finds no outside name here: the engine's namespace has no way out.
+/// Docker's own server resolves no external name here, because the engine's namespace has no uplink.
 #[test]
 fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
     let mut site = DriverFixture::new(None);

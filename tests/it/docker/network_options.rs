@@ -1,4 +1,4 @@
-//! Networks of Docker's own drivers that change only the driver's name.
+//! Network definitions for Docker's own drivers work when only the driver's name is changed to netpipe.
 
 use super::compose::project::Project;
 use super::network::DriverFixture;
@@ -59,7 +59,7 @@ fn a_macvlan_network_keeps_its_options() {
     let routes = first_look(&site, &named("wan0"));
     assert!(routes.contains("default via 10.120.0.1 dev wan0"), "{routes}");
     assert!(routes.contains("src 10.120.0.2") && !routes.contains("eth"), "{routes}");
-    // Docker cannot make this name, and has to find the link all the same.
+    // Docker cannot assign this interface name, but must still find the link.
     if renames_links_that_are_up(host) {
         let routes = first_look(&site, &named("wan"));
         assert!(routes.contains("default via 10.120.0.1 dev wan "), "{routes}");
@@ -74,7 +74,7 @@ fn a_macvlan_network_keeps_its_options() {
     refused.stderr_has("`vlan` is not an");
     engine.run_cli("network rm lan").status(0);
 
-    // A gateway that Docker makes up is no way out unless it is the router.
+    // A gateway that Docker invents becomes the default route only if it is the router.
     for (more, way) in [
         ("10.120.0.0/24 --ip-range 10.120.0.100/30", "172."),
         ("10.120.0.0/24 --ipam-driver netpipe", "172."),
@@ -133,7 +133,7 @@ networks:
     let before = addresses();
     project.assert_reaches("a", "10.122.0.1");
     project.exec("a", "ip link").stdout_has("mtu 1400");
-    // The agent has to know whose the addresses are.
+    // Wait until the agent has recorded the right owner for each address.
     until("an address has another's name", || {
         let all = site.host.dump_store();
         let is_named = |(service, address): (&str, &String)| {

@@ -1,4 +1,4 @@
-//! Docker's networks of netpipe while the shared store does not answer.
+//! netpipe's Docker networks while the shared store is unreachable.
 
 use nix::sys::signal::Signal;
 
@@ -82,7 +82,8 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     let new = docker("run --rm --network lan local/busybox ip -o -4 address");
     assert!(new.contains(" 10.3.0.3/24 "), "{new}");
 
-    // The address of `web` is gone, as when Docker 28 has got it for another container that started with it.
+    // Release the address of `web`, as happens when Docker 28 assigns it to a container that
+    // started concurrently.
     docker("stop web db");
     let listed = call("ip list --json").run().json();
     let space = listed[0]["network"].as_str().unwrap();

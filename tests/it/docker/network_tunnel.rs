@@ -1,4 +1,4 @@
-//! A network of Docker's over two hosts, each with an engine of its own.
+//! A Docker network across two hosts, each with its own engine.
 
 use super::compose::gre::Underlay;
 use super::network::DriverFixture;
@@ -21,7 +21,7 @@ fn containers_of_two_hosts_share_a_network_in_a_vxlan() {
     }
     let far = "ping -c 1 -w 10 10.110.0.12";
     containers[0].run_cli_with_args("exec", far);
-    // Whole packets of its interface fit into the tunnel.
+    // Packets of the interface's full MTU fit into the tunnel.
     containers[0].run_cli_with_args("exec", "ping -c 1 -w 10 -s 1422 10.110.0.12");
     one.host.netpipe("tunnel list").status(0).stdout_has("192.0.2.2");
     drop(containers);

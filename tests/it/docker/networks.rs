@@ -1,16 +1,16 @@
-//! Docker goes on connecting its own networks to a container that netpipe has attached.
+//! Docker can still connect its own networks to a container that netpipe has attached.
 
 use super::engine::{Container, Engine};
 use crate::support::{Host, RunOutput};
 
-/// A network of Docker's, removed with the value.
+/// A Docker network that is removed on drop.
 struct Network<'a> {
     engine: &'a Engine,
     name: String,
 }
 
 impl<'a> Network<'a> {
-    /// One whose gateway comes before that of `bridge`, for its name does.
+    /// The name sorts before `bridge`, so Docker prefers this network's gateway.
     fn new(engine: &'a Engine) -> Self {
         let name = format!("a{}", Engine::unique_name());
         engine.run_cli(&format!("network create {name}")).status(0);

@@ -8,7 +8,7 @@ use crate::checkout;
 use crate::dhcp::server::start_dnsmasq;
 use crate::support::{Host, RunOutput};
 
-/// A host beside an engine, which the script's environment names.
+/// A host and an engine, which pipework finds through the environment.
 struct Scene<'a> {
     engine: &'a Engine,
     host: Host,
@@ -21,7 +21,7 @@ impl<'a> Scene<'a> {
         Self { engine, host }
     }
 
-    /// Runs a line by the name of pipework, which finds the engine as docker does.
+    /// Runs netpipe under the name `pipework`, which finds the engine as docker does.
     fn pipework(&self, line: &str) -> RunOutput {
         let link = self.host.directory().join("pipework");
         let call = self.host.command_as(link, line);
@@ -57,7 +57,7 @@ fn the_lamp_stack_has_a_private_network() {
     scene.host.sh("ip addr add 192.168.1.254/24 dev br1");
     assert!(apache.can_ping("192.168.1.254"));
     scene.host.sh("ip addr del 192.168.1.254/24 dev br1");
-    // The host's ends have the script's names.
+    // The host's ends have the names that the original script gives them.
     let ports = scene.host.sh("ip -br link show master br1");
     let line = format!("inspect --format {{{{.State.Pid}}}} {}", apache.name);
     let pid = engine.run_cli(&line).status(0).out;
@@ -83,7 +83,7 @@ fn outbound_traffic_goes_by_the_gateway_and_comes_back_after_a_restart() {
     scene.pipework(&format!("route {} add 10.0.5.0/24 via 192.168.4.7", web.name)).status(0);
     assert!(web.sh("ip route").contains("10.0.5.0/24 via 192.168.4.7"));
     web.run_cli("restart -t 2");
-    // The line of a boot script, again: what the record has is put back.
+    // Repeating the line, as a boot script would, restores what was recorded.
     scene.pipework(&line).status(0).stderr("");
     assert!(web.sh("ip route show default").contains("via 192.168.4.1 dev eth1"));
     scene.netpipe("check").status(0);
@@ -114,7 +114,7 @@ fn a_container_by_the_name_of_its_group_is_the_container() {
     let engine = Engine::docker();
     let scene = Scene::new(&engine);
     let web = scene.web();
-    // Its group is called by its id, or with that in the name: the engine comes first.
+    // The container's cgroup also has the ID in its name, but the engine takes precedence.
     scene.pipework(&format!("br1 {} 192.168.1.1/24", web.id)).status(0);
     let shown = scene.netpipe("list --json").status(0).json();
     assert_eq!(shown[0]["target"], web.name.as_str());
@@ -134,7 +134,7 @@ fn a_dhcp_client_stays_for_as_long_as_its_container_runs() {
     };
     let line = format!("br1 {} dhcp:-f", web.id);
     scene.pipework(&line).status(0).stdout("").stderr("");
-    // The container's own name is its host name.
+    // The DHCP request has the container's name as its host name.
     let given = server.wait_for_line("DHCPACK(eth0) 10.9.0.50");
     assert!(given.ends_with(&format!(" {}", web.name)), "{given}");
     let first = holder().unwrap();

@@ -149,7 +149,7 @@ fn the_users_own_networks_stay() {
     netpipe(&site, "network del taken").status(0);
     assert_eq!(id_of(&site, "taken"), foreign);
 
-    // A second name with options of its own keeps its way out through the host.
+    // A second Docker network with its own options keeps its default route through the host.
     site.create_network(&format!(
         "-o network=lan --ipam-driver netpipe --ipam-opt network=lan {SUBNET} outward"
     ));

@@ -108,7 +108,7 @@ fn withhold_calls_about_ports(site: &DriverFixture) {
         agent.write_all(&[head.as_bytes(), &body].concat())?;
         std::io::copy(&mut agent, &mut docker).map(drop)
     };
-    // It ends with the test's process.
+    // The thread runs until the test process exits.
     std::thread::spawn(move || listener.incoming().flatten().map(relay).for_each(drop));
 }
 

@@ -1,4 +1,4 @@
-//! A socket between netpipe and the engine, to see what is asked and to act in between.
+//! A proxy between netpipe and the engine, to observe requests and to act between them.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -9,17 +9,16 @@ use std::thread;
 use super::engine::Engine;
 use crate::support::Host;
 
-/// What to do with a piece of a request before it is passed on.
+/// Called with each piece of a request before it is forwarded.
 type Watch = dyn Fn(&str, &UnixStream) + Send + Sync;
 
-/// Starts a proxy on a socket of the host's directory; gives its address.
+/// Starts a proxy on a socket in the host's directory, and returns its address.
 pub fn start(host: &Host, engine: &Engine, watch: impl Fn(&str) + Send + Sync + 'static) -> String {
     let path: PathBuf = host.directory().join("proxy.sock");
     serve(UnixListener::bind(&path).unwrap(), engine, watch);
     format!("unix://{}", path.display())
 }
 
-/// The same on a socket that is there.
 pub fn serve(
     listener: UnixListener,
     engine: &Engine,
@@ -28,7 +27,7 @@ pub fn serve(
     serve_with_client(listener, engine, move |text, _| watch(text));
 }
 
-/// The same for a watcher that also gets the client's connection.
+/// Like `serve`, but the watcher also gets the client's connection.
 pub fn serve_with_client(
     listener: UnixListener,
     engine: &Engine,

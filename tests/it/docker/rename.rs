@@ -1,4 +1,4 @@
-//! A container is known by its id: names change, and may be another one's later.
+//! netpipe identifies a container by its ID, because names change and are reused.
 
 use super::engine::{Container, Engine};
 use crate::support::{Host, RunOutput};
@@ -7,8 +7,7 @@ fn netpipe(host: &Host, engine: &Engine, line: &str) -> RunOutput {
     host.command(line).env("NETPIPE_ENGINE", &engine.url).run()
 }
 
-/// A container with a link, that has been renamed since: the container under its old
-/// name, which is the one recorded, and its new name.
+/// Attaches a container and renames it. Returns it under the old, recorded name and under the new one.
 fn renamed<'a>(host: &Host, engine: &'a Engine) -> (Container<'a>, Container<'a>) {
     let mut web = engine.run("--network none");
     let line = format!("attach {} br0 10.0.0.5/24", web.name);
@@ -134,10 +133,10 @@ fn of_a_record_without_an_engine_the_kernel_has_a_say() {
     }
     before.assert_same(&host.snapshot());
     web.sh("ip link show eth1");
-    // The engine that knows it does not need to be named.
+    // netpipe finds the engine that has the container without being told.
     netpipe(&host, &engine, "check").status(0);
     netpipe(&host, &engine, "gc").status(0).stdout("nothing to collect\n");
-    // Without the link there is nothing that speaks against it.
+    // Without the link, nothing shows that the container still exists.
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     netpipe(&host, &podman, "gc").status(0).stdout_has("released, the target no longer exists");
     assert_eq!(host.dump_store(), []);

@@ -53,7 +53,7 @@ fn becomes(site: &DriverFixture, name: &str, wanted: &str) {
     });
 }
 
-/// Waits until exactly these answer at a URL. `client` runs a shell script.
+/// Waits until exactly the backends in `wanted` answer at `url`. `client` runs a shell script.
 #[track_caller]
 fn answers(client: impl Fn(&str) -> RunOutput, url: &str, wanted: &str) {
     let once = format!("busybox timeout 3 busybox wget -qO- {url} || {{ echo none; break; }}");
@@ -119,7 +119,7 @@ fn only_healthy_backends_get_connections() {
     becomes(&site, "one", "shop:stopping");
     serve_at(&world, 8080, "two");
 
-    // A new agent keeps what the last one has recorded, and finds the signal that nobody has seen.
+    // A new agent keeps what the last one recorded, and detects the signal that it missed.
     does(&site, "restart one");
     becomes(&site, "one", "shop:healthy");
     site.agent.kill();

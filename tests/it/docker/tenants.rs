@@ -1,4 +1,4 @@
-//! Docker's containers in served networks: those of tenants, and those with NAT.
+//! Docker containers in managed networks: those of tenants, and those with NAT.
 
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -20,7 +20,6 @@ pub(super) fn start_fixture() -> DriverFixture {
     start_fixture_with_docker(None)
 }
 
-/// The same with other programs of Docker.
 pub(super) fn start_fixture_with_docker(programs: Option<String>) -> DriverFixture {
     DriverFixture::with_host(programs, |engine| {
         let keeper = engine.url["unix://".len()..].replace("docker.sock", "keeper");
@@ -66,7 +65,7 @@ pub(super) fn run_in_new_container(site: &DriverFixture, options: &str, script: 
     TestCommand::new(site.host.namespaces(), "docker", words.as_slice()).run()
 }
 
-/// The source with which a connection to an address arrives at a container's port.
+/// The source address that a container's port sees for a connection to `to`.
 #[track_caller]
 pub(super) fn probe_source_address(
     from: &Namespaces,
@@ -153,7 +152,7 @@ fn tenants_share_a_subnet_and_publish_ports() {
     probe_source_address(&world, "192.0.2.1:8080", &web, 80);
     until("web is recorded again", || read_published_ports(&site, "web").pop().ok_or(()));
 
-    // The router takes the containers' links along.
+    // Deleting the router also deletes the containers' links.
     site.host.sh("ip netns del $(basename /run/netns/netpipe-acme-*)");
     until("the router is back", || site.host.netpipe("check").into_result());
     probe_source_address(&world, "192.0.2.1:8080", &web, 80);
@@ -216,7 +215,7 @@ fn the_way_out_follows_a_containers_networks() {
     let script = "ping -c 1 -W 20 10.1.0.9; ! ping -c 1 -W 1 192.0.2.2";
     run_in_new_container(&site, "--network back", script).status(0);
 
-    // Docker would take the gateways of both families for the better way out.
+    // Docker would prefer a network with gateways of both families for the default route.
     site.engine.run_cli("network connect back web").status(0);
     assert!(web.sh("ip route get 192.0.2.2").contains("via 10.1.0.1"));
     probe_source_address(&world, "192.0.2.1:8080", &web, 80);
@@ -292,7 +291,7 @@ networks:
     apply(file);
     run_in_new_container(&site, "--network red", "ping -c 1 -W 20 10.4.0.1").status(0);
 
-    // The network of `ipMasq` gets none, which would keep it after its last container.
+    // The network for `ipMasq` gets no mirror, which would keep it after its last container.
     let pod = site.host.add_container("pod");
     let ipam = serde_json::json!({ "type": "netpipe", "subnet": "10.6.0.0/24" });
     let options = serde_json::json!({ "bridge": "cni0", "ipMasq": true, "ipam": ipam });

@@ -1,4 +1,4 @@
-//! `--wait`: until the container runs, by the engine's events, and not for ever.
+//! `--wait` waits for the container to run, using the engine's events, with a timeout.
 
 use std::process::Child;
 use std::sync::mpsc::{Receiver, channel};
@@ -13,7 +13,7 @@ use crate::support::{Host, RunOutput};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts an attach that waits, through a proxy that tells of each request.
+/// Starts `attach --wait` through a proxy that reports each request.
 fn waiting(host: &Host, engine: &Engine, web: &Container<'_>) -> (Child, Receiver<String>) {
     let (tell, told) = channel();
     let url = proxy::start(host, engine, move |text| {
@@ -25,7 +25,6 @@ fn waiting(host: &Host, engine: &Engine, web: &Container<'_>) -> (Child, Receive
     (call.spawn_piped(), told)
 }
 
-/// Waits for a request for this path.
 fn await_request(told: &Receiver<String>, path: &str) {
     let end = Instant::now() + LIMIT;
     loop {
@@ -46,7 +45,7 @@ fn it_returns_when_the_container_starts() {
     web.run_cli("start");
     RunOutput::wait(child, "attach", LIMIT).status(0).stdout_has("attached:");
     assert!(web.sh("ip -br address show eth1").contains("10.0.0.5/24"));
-    // No polling: it looks again only when there was an event.
+    // netpipe does not poll: it inspects the container again only after an event.
     let further = told.try_iter().filter(|line| line.contains("/json"));
     assert!(further.count() <= 2);
 }

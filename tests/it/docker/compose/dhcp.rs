@@ -9,8 +9,7 @@ use crate::docker::engine::Engine;
 use crate::support::poll::until;
 use crate::support::{Host, TestCommand};
 
-/// The LAN: a NIC of the engine's host, and at its other end a server that gives out
-/// 10.80.0.100 to 10.80.0.109.
+/// The LAN: a NIC of the engine's host, wired to a DHCP server for 10.80.0.100 to 10.80.0.109.
 struct Lan<'a> {
     inside: &'a Host,
     outside: Host,
@@ -71,7 +70,7 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
     for again in ["up -d", "restart -t 1"] {
         project.compose_ok(again);
         project.wait_until_wired(2);
-        // The server knows them again.
+        // The server recognises the clients, and leases the same addresses.
         assert_eq!([address("web"), address("printer")], first, "{names}");
         project.assert_reaches("web", "10.80.0.1");
         let printer = first[1].split('/').next().unwrap();

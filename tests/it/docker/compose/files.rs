@@ -1,5 +1,4 @@
-//! The files that the projects and the image are made of, as far as they can be checked without
-//! a registry.
+//! Checks the example projects and the Dockerfile, as far as possible without a registry.
 
 use std::fs;
 
@@ -8,7 +7,6 @@ use tempfile::TempDir;
 use crate::checkout::{repo_root, require_env_var};
 use crate::support::{Host, TestCommand};
 
-/// What the build copies is there, and all that cargo needs to find its way.
 #[test]
 fn the_image_is_built_of_what_is_here() {
     let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
@@ -38,7 +36,7 @@ fn the_image_is_built_of_what_is_here() {
             if to.display().to_string().ends_with('/') {
                 fs::create_dir_all(&to).unwrap();
             }
-            // As Docker does: without what .dockerignore names.
+            // Like Docker, leave out what .dockerignore lists.
             let ignored = repo_root().join(".dockerignore");
             host.sh(&format!(
                 "tar -C {} --exclude-from={} -c . | tar -C {} -x",
@@ -52,7 +50,7 @@ fn the_image_is_built_of_what_is_here() {
     assert_eq!(run, Some("cargo build --release --locked"));
     let ignored = fs::read_to_string(repo_root().join(".dockerignore")).unwrap();
     assert!(ignored.lines().any(|line| line == "target"));
-    // Its targets, and what they take in, are all there.
+    // All of cargo's targets, and the files that they include, must be present.
     TestCommand::new(
         host.namespaces(),
         env!("CARGO"),
@@ -64,7 +62,6 @@ fn the_image_is_built_of_what_is_here() {
     .stdout_has("\"name\":\"netpipe\"");
 }
 
-/// Each project is one that Compose takes, has its page, and names nothing that is not there.
 #[test]
 fn every_project_is_whole() {
     let directory = repo_root().join("examples/compose/provider");
@@ -92,7 +89,6 @@ fn every_project_is_whole() {
     assert_eq!(count, 2);
 }
 
-/// So are those that the manual shows.
 #[test]
 fn the_projects_of_the_page_are_ones_that_compose_takes() {
     let read = |name| fs::read_to_string(repo_root().join("docs").join(name)).unwrap();

@@ -6,7 +6,7 @@ use super::project::{Project, import_image};
 use crate::docker::engine::{Engine, PrivateEngine};
 use crate::support::{Host, Namespaces, needs_no, ovs, tcp_transfer};
 
-/// The way between two hosts, which goes with the value.
+/// The link between two hosts, deleted on drop.
 pub struct Underlay<'a>(&'a Host);
 
 impl<'a> Underlay<'a> {
@@ -24,13 +24,12 @@ impl<'a> Underlay<'a> {
 
 impl Drop for Underlay<'_> {
     fn drop(&mut self) {
-        // The daemon's own links outlive it.
+        // ovs-vswitchd's links outlive the daemon.
         let _ = self.0.try_sh("ip link del wan0; ip link del phy; ip link del sw-wan");
     }
 }
 
-/// The daemon's own datapath wraps frames only if the way to the other host leaves by one of
-/// its bridges.
+/// The userspace datapath encapsulates only if the route to the peer leaves through one of its bridges.
 fn start_switch(host: &Host, nth: u32) {
     host.start_ovs();
     if ovs::has_kernel_datapath() {
@@ -84,11 +83,11 @@ fn two_hosts_share_a_subnet() {
         }
         here.assert_wired(2);
         there.assert_wired(2);
-        // The daemon drops what it has to ask for the next hop's address.
+        // ovs-vswitchd drops packets while it resolves the next hop.
         here.assert_reaches("node", "10.70.0.2");
         there.assert_reaches("node", "10.70.0.1");
     }
-    // What the tunnel leaves is the MTU of both ends; the key is what the other host has.
+    // The container's MTU is the underlay's less the tunnel's overhead.
     let link = here.exec("node", "ip -o link show eth1").status(0).out;
     assert!(link.contains("mtu 1454 "), "{link}");
     let (first, last) = (place(&here, &engine), place(&there, &other));
@@ -101,12 +100,11 @@ fn two_hosts_share_a_subnet() {
     assert_eq!(links(&two), before);
 }
 
-/// The links of a host whose engine nobody else uses.
+/// Lists the links of a host whose engine no other test uses.
 fn links(host: &Host) -> String {
     host.sh("ip -br link | cut -d' ' -f1 | sort")
 }
 
-/// A kernel without the kind refuses it, and what the provider says of it is what Compose shows.
 #[test]
 fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
     if !needs_no("gretap") {

@@ -11,7 +11,7 @@ use crate::support::poll::until;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What `web` answers with, by way of `app` and `db`.
+/// Checks that `web` serves its page, which needs `app` and `db`.
 #[track_caller]
 fn answers(project: &Project<'_>) {
     project.wait_until_wired(3);
@@ -36,7 +36,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
     let project = Project::from_example(&engine, &host, "lamp", &[]);
     project.compose_ok("up -d");
     answers(&project);
-    // Nobody has another network.
+    // The services have no other network.
     for (service, address) in [("web", "10.50.0.10"), ("app", "10.50.0.11")] {
         let links = project.exec(service, "ip -o link show").status(0).out;
         assert_eq!(links.lines().count(), 2, "{links}");
@@ -55,7 +55,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
         assert!(seen.lines().any(|line| line == variable), "{variable}: {seen}");
     }
 
-    // What is up already stays as it is.
+    // A second `up` changes nothing.
     let (store, containers) = (host.dump_store(), project.container_ids());
     let links = host.sh("ip -o link show master br-lamp");
     project.compose_ok("up -d");
@@ -71,9 +71,9 @@ fn a_private_network_lives_and_goes_with_its_project() {
     answers(&project);
     assert_eq!(project.container_ids(), containers);
 
-    // The address of a service that is away is nobody else's.
+    // A stopped service's address stays reserved.
     project.netpipe("ip list lamp").status(0).stdout_has("-db-1/eth1 (reserved)  netpipe:compose");
-    // Stopped services have no links; what is not a container's stays.
+    // Stopped services have no links, but the shared objects stay.
     project.compose_ok("stop -t 1");
     until("the bridge has ports", || host.sh("ip -o link show master br-lamp").is_empty());
     project.netpipe("compose list").status(0).stdout_has("br-lamp");

@@ -1,8 +1,7 @@
-//! Docker Compose itself, with netpipe as a sidecar whose hooks wire the services, and as a
-//! provider of what they are wired to. The projects of examples/compose/provider are run as they are.
+//! The real Docker Compose, with netpipe as a sidecar and as a provider. The projects of
+//! examples/compose/provider run unchanged.
 //!
-//! `scripts/fetch compose` downloads Compose and `scripts/test` names it in NETPIPE_TEST_COMPOSE; without
-//! it these tests fail.
+//! These tests need `scripts/fetch compose`; `scripts/test` puts its path into NETPIPE_TEST_COMPOSE.
 
 mod dhcp;
 mod files;

@@ -1,4 +1,4 @@
-//! A project of Compose that is taken down with the test.
+//! A Compose project that is taken down when the test ends.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,12 +13,12 @@ use crate::support::{Host, IntoArgs, RunOutput, TestCommand, lock_file};
 pub const COMPOSE_2_ENV_VAR: &str = "NETPIPE_TEST_COMPOSE";
 pub const COMPOSE_5_ENV_VAR: &str = "NETPIPE_TEST_COMPOSE5";
 
-/// A project: Compose beside an engine, with netpipe on its PATH.
+/// A Compose project on an engine, with netpipe on Compose's PATH.
 pub struct Project<'a> {
     engine: &'a Engine,
-    /// The host that netpipe works on: the engine's.
+    /// The engine's host, on which netpipe runs.
     pub host: &'a Host,
-    /// Its name, unlike any other test's.
+    /// Unique among the tests.
     pub name: String,
     files: Vec<PathBuf>,
     variables: Vec<(&'static str, String)>,
@@ -27,7 +27,7 @@ pub struct Project<'a> {
 }
 
 impl<'a> Project<'a> {
-    /// A project of examples/compose/provider: the directory, and further files there.
+    /// The project in the directory `name` of examples/compose/provider, with `more` files from there.
     pub fn from_example(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
         let directory = repo_root().join("examples/compose/provider");
         let mut files = vec![directory.join(name).join("compose.yaml")];
@@ -35,14 +35,14 @@ impl<'a> Project<'a> {
         Self::of_files(engine, host, files)
     }
 
-    /// The same with NAME.yaml of this directory.
+    /// Like `from_example`, but the main file is NAME.yaml of this directory.
     pub fn from_test_file(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
         let mut project = Self::from_example(engine, host, name, more);
         project.files[0] = repo_root().join(format!("tests/it/docker/compose/{name}.yaml"));
         project
     }
 
-    /// A project of these lines of YAML.
+    /// A project with this YAML.
     pub fn new(engine: &'a Engine, host: &'a Host, text: &str) -> Self {
         let mut project = Self::of_files(engine, host, Vec::new());
         project.write_yaml(text);
@@ -65,19 +65,16 @@ impl<'a> Project<'a> {
         self.host.directory().join(format!("{}.yaml", self.name))
     }
 
-    /// Writes its lines anew.
     pub fn write_yaml(&self, text: &str) {
         fs::write(self.file(), text).unwrap();
     }
 
-    /// Sets a variable of its environment.
     #[must_use]
     pub fn with_env(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.variables.push((name, value.into()));
         self
     }
 
-    /// Chooses the version of Compose.
     #[must_use]
     pub fn with_compose_version(mut self, program: &'static str) -> Self {
         self.program = program;
@@ -114,32 +111,30 @@ impl<'a> Project<'a> {
         call
     }
 
-    /// Runs Compose on it: `up -d`.
     #[track_caller]
     pub fn compose(&self, line: impl IntoArgs) -> RunOutput {
         self.call(line).run()
     }
 
-    /// Runs Compose on it, which must succeed.
+    /// Runs Compose, and asserts success.
     #[track_caller]
     pub fn compose_ok(&self, line: impl IntoArgs) -> RunOutput {
         self.compose(line).status(0)
     }
 
-    /// Runs netpipe on its host.
     #[track_caller]
     pub fn netpipe(&self, line: impl IntoArgs) -> RunOutput {
         let call = self.host.command(line);
         call.env("NETPIPE_ENGINE", &self.engine.url).run()
     }
 
-    /// Runs a shell command in a service's container.
     #[track_caller]
     pub fn exec(&self, service: &str, command: &str) -> RunOutput {
         self.compose(["exec", "-T", service, "sh", "-c", command])
     }
 
-    /// Claims that a service comes to get an answer from an address: the first question may be lost.
+    /// Asserts that a service gets an answer from `address`. Retries, because the first ping may be
+    /// lost.
     #[track_caller]
     pub fn assert_reaches(&self, service: &str, address: &str) {
         let once = format!("ping -q -c 1 -W 1 {address} && exit");
@@ -147,7 +142,7 @@ impl<'a> Project<'a> {
         self.exec(service, &often).status(0);
     }
 
-    /// The ids of its containers, sorted.
+    /// The IDs of the project's containers, sorted.
     #[track_caller]
     pub fn container_ids(&self) -> Vec<String> {
         let out = self.compose_ok("ps -a -q").out;
@@ -156,7 +151,7 @@ impl<'a> Project<'a> {
         ids
     }
 
-    /// Claims that so many attachments and tunnels are recorded, and all of it is there.
+    /// Asserts that `things` attachments and tunnels are recorded, without drift.
     #[track_caller]
     pub fn assert_wired(&self, things: usize) {
         let run = self.netpipe("check").status(0);
@@ -165,14 +160,14 @@ impl<'a> Project<'a> {
         assert_eq!(ok.count(), things, "{}", run.out);
     }
 
-    /// The same once the agent has attached the containers that have just started.
+    /// Like `assert_wired`, but first waits for the agent to attach containers that have just started.
     #[track_caller]
     pub fn wait_until_wired(&self, things: usize) {
         until("a link is missing", || self.netpipe("check").into_result());
         self.assert_wired(things);
     }
 
-    /// Claims that nothing of it is left: no container, no record, no link, no rule.
+    /// Asserts that the project has left no container, record, link or rule.
     #[track_caller]
     pub fn assert_gone(&self) {
         let mark = self.mark();
@@ -185,7 +180,7 @@ impl<'a> Project<'a> {
         assert!(left.is_empty(), "{left:#?}");
     }
 
-    /// Claims that there is no such link, nor a firewall rule for it.
+    /// Asserts that neither the link nor a firewall rule for it exists.
     #[track_caller]
     pub fn assert_no_link(&self, link: &str) {
         self.host.try_sh(&format!("ip link show {link}")).status(1);
@@ -205,8 +200,8 @@ impl Drop for Project<'_> {
     }
 }
 
-/// The image of the program under test, under a name of its own: what `Dockerfile` makes, of
-/// the debug build with the libraries it is linked to.
+/// A unique name for the image under test, which is like `Dockerfile`'s but has the debug build and
+/// its libraries.
 pub fn test_image_name() -> String {
     let built = fs::metadata(checkout::netpipe_binary()).unwrap();
     let built = built.modified().unwrap();
@@ -214,7 +209,7 @@ pub fn test_image_name() -> String {
     format!("local/netpipe:{}", seconds.as_millis())
 }
 
-/// Gives the engine that image, if it has not got it yet.
+/// Imports the test image, unless the engine has it.
 #[track_caller]
 pub fn import_image(engine: &Engine, host: &Host) {
     let (image, directory) = (test_image_name(), host.directory().join("image"));

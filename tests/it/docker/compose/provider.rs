@@ -1,4 +1,4 @@
-//! The provider: what Compose makes of it, and what it leaves.
+//! The provider under the real Compose: what `up` creates, and what `down` leaves.
 
 use super::project::{
     COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR, Project, import_image, test_image_name,
@@ -32,7 +32,7 @@ fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
     let project = Project::new(&engine, &host, &text(options));
     project.compose_ok("up -d");
     let environment = |project: &Project<'_>| {
-        // By no shell: it would drop names with a dash.
+        // No shell is used, because it would drop variables with a dash in their name.
         let out = project.compose_ok("exec -T web env").out;
         let own = out.lines().filter(|line| line.starts_with("MY-NET_"));
         let mut own: Vec<String> = own.map(Into::into).collect();
@@ -112,7 +112,7 @@ fn what_two_projects_share_goes_with_the_last_of_them() {
         .stdout_has(&format!("{}  my-net", two.name))
         .stdout_has("bridge,network")
         .stdout_lacks(&one.name);
-    // The other way round: the address was the second one's.
+    // Now the other way round, with the second project owning the address.
     one.compose_ok("up -d");
     two.compose_ok("down -t 1");
     assert_eq!(addresses(), "");

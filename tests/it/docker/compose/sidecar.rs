@@ -1,4 +1,4 @@
-//! The sidecar alone: hooks that attach containers to what they name.
+//! The sidecar without the provider: its hooks attach the containers.
 
 use super::project::{Project, import_image};
 use crate::checkout::repo_root;
@@ -76,7 +76,8 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
     // A user's command is no hook: it shows its own error, and the sidecar stays to run `pre_stop`.
     let run = project.exec("netpipe", "netpipe network show other");
     run.stderr_has("no such network: other");
-    // Once the hooks have run, nor does it stop for `docker exec`, or for a failure that a script tolerates.
+    // After the hooks have run, neither `docker exec` nor a failure that a script tolerates stops
+    // the sidecar.
     until("the sidecar still waits for hooks", || {
         project.compose_ok("logs netpipe").out.contains("done: ")
     });

@@ -25,7 +25,7 @@ fn tenants_on_an_open_vswitch_never_meet() {
             let ping = format!("ping -q -c 1 -W 1 {address}");
             project.exec(service, &ping).code() == Some(0)
         };
-        // Each tenant reaches its own, both ways, and nobody of the other's.
+        // Each tenant reaches its own containers both ways, and none of the other's.
         assert!(asks("acme-web", "10.60.0.11"));
         assert!(asks("emca-web", "10.60.0.12"));
         assert!(asks("acme-db", "10.60.0.10"));

@@ -1,4 +1,5 @@
-//! No public server answers a name of netpipe's, whatever has stopped, on a host without systemd.
+//! Queries for netpipe's names never leak to a public DNS server, whichever process has stopped.
+//! The host has no systemd.
 
 use nix::sys::signal::Signal;
 

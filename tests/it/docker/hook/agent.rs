@@ -1,4 +1,4 @@
-//! What the agent does for containers that have no hook.
+//! The agent attaches and repairs containers that have no hook.
 
 use std::io::{BufRead, BufReader};
 use std::process::Child;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::HookFixture;
 
-/// The agent of a host, which ends with the value.
+/// A running agent, stopped on drop.
 pub(super) struct Agent<'a> {
     ready: &'a HookFixture,
     process: Child,
@@ -18,7 +18,6 @@ impl<'a> Agent<'a> {
         Self::start_with_options(ready, "")
     }
 
-    /// The same with further options.
     pub(super) fn start_with_options(ready: &'a HookFixture, options: &str) -> Self {
         let call = ready
             .host
@@ -32,7 +31,7 @@ impl<'a> Agent<'a> {
         agent
     }
 
-    /// Reads on until an event of that kind about that target.
+    /// Reads the agent's output up to an event of this kind for `target`.
     pub(super) fn wait_for_event(&mut self, event: &str, target: &str) {
         let mut line = String::new();
         while self.lines.read_line(&mut line).unwrap() > 0 {
@@ -65,13 +64,13 @@ fn it_restores_links_and_frees_the_addresses_of_removed_containers() {
     ready.docker(&["restart", "-t", "2", &name]).status(0);
     agent.wait_for_event("repaired", &name);
     ready.netpipe("check");
-    // Somebody deletes the link.
+    // Delete the link behind netpipe's back.
     let shown = ready.netpipe(&format!("show {name} --json")).json();
     let end = shown[0]["host_ifname"].as_str().unwrap().to_owned();
     ready.host.sh(&format!("ip link del {end}"));
     agent.wait_for_event("repaired", &name);
     ready.netpipe("check");
-    // What netpipe detaches stays detached.
+    // The agent does not restore a detached link.
     ready.netpipe(&format!("detach {name}"));
     ready.netpipe(&format!("attach {name} {} 10.7.0.6/24", ready.class));
     let removed = Instant::now();

@@ -1,4 +1,4 @@
-//! Links that somebody attached by hand to a container that has the hook.
+//! Manual attachments of a container that also has the hook.
 
 use super::HookFixture;
 
@@ -21,7 +21,7 @@ fn they_are_there_at_the_next_start_beside_new_networks_of_docker() {
     ready.docker(&["network", "rm", &network]).status(0);
 }
 
-/// Nobody who starts a container has asked for them there and then.
+/// The container's start did not request these links, so their failure must not block it.
 #[test]
 fn one_that_cannot_be_made_keeps_no_container_from_starting() {
     let ready = HookFixture::new();
@@ -30,7 +30,7 @@ fn one_that_cannot_be_made_keeps_no_container_from_starting() {
     ready.netpipe(&format!("bridge add {}x", ready.class));
     ready.netpipe(&format!("attach {name} {}x 10.7.0.5/24", ready.class));
     ready.docker(&["stop", "-t", "2", &name]).status(0);
-    // Something else has the name of its bridge by now.
+    // Another link has taken the bridge's name.
     let bridge = format!("{}x", ready.class);
     ready
         .host

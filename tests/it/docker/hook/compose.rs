@@ -1,4 +1,4 @@
-//! Services of Compose that ask for links by `devices:` and `labels:` alone.
+//! Compose services that request links only through `devices:` and `labels:`.
 
 use super::HookFixture;
 use crate::docker::compose::project::{COMPOSE_2_ENV_VAR, COMPOSE_5_ENV_VAR, Project};
@@ -46,7 +46,7 @@ fn scale_and_update(compose: &'static str) {
     let three = addresses(&ready, &project);
     assert_eq!(three.len(), 3);
     assert!(three[0] != three[1] && three[1] != three[2], "{three:?}");
-    // Compose makes new containers for another definition, as for another image.
+    // Compose recreates the containers when their definition changes.
     project.write_yaml(&text(&ready, "    environment: {NEW: \"1\"}\n"));
     project.compose_ok("up -d --scale web=3");
     assert_eq!(addresses(&ready, &project), three);

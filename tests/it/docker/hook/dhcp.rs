@@ -1,4 +1,4 @@
-//! Containers that have their address from a DHCP server before their first instruction.
+//! Containers get their DHCP lease before their first instruction.
 
 use std::fs;
 use std::process::Child;
@@ -11,7 +11,7 @@ use crate::docker::locks::start_lock_checking_proxy;
 use crate::support::TestCommand;
 use crate::support::poll::until;
 
-/// A server on the host's bridge.
+/// A DHCP server on the host's bridge.
 struct Server(Child);
 
 impl Server {
@@ -67,7 +67,7 @@ fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
         String::from_utf8_lossy(&leases).contains("shop-nas")
     });
     for _ in 0..2 {
-        // A holder has its lock before it has found the container.
+        // A DHCP renewer takes its lock before it has found the container.
         until("nobody renews it", || {
             let leases = ready.netpipe("dhcp list --json").json();
             let words = ["exec", &ready.container_name("web"), "cat", "/proc/net/packet"];
@@ -111,7 +111,7 @@ fn without_a_lease_or_a_server_it_starts_again_and_the_agent_adds_the_address() 
     assert!(!ready.first_words("web").contains("10.7.0."));
     let _server = Server::again(&ready);
     has_leases(1);
-    // The record comes first.
+    // The record is written before the address is assigned.
     until("it lacks the address", || {
         let shown = ready.docker(&["exec", &name, "ip", "address"]).status(0).out;
         shown.contains("10.7.0.10").ok_or(shown)

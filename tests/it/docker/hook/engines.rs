@@ -1,4 +1,4 @@
-//! Docker and Podman on one host: both read the same devices, and so the same options of netpipe.
+//! Docker and Podman on one host read the same CDI devices, and so the same netpipe options.
 
 use super::podman::Podman;
 use super::{HookFixture, TELL};
@@ -13,7 +13,6 @@ fn run(ready: &HookFixture, podman: &Podman, device: &str) -> RunOutput {
     podman.run(&[&start[..], &end].concat())
 }
 
-/// The address of the only attachment.
 fn address(ready: &HookFixture) -> String {
     let all = ready.netpipe("list --json").json();
     all[0]["addresses"][0].as_str().unwrap().to_owned()
@@ -38,7 +37,7 @@ fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
     let label = format!("netpipe.address={address}");
     for is_same in [false, true] {
         if is_same {
-            // Two engines of one kind are recorded at one socket.
+            // Simulate two engines of one kind, which are recorded with the same socket path.
             let socket = "/run/podman/podman.sock";
             ready.host.rewrite_store_values(|value| value.replace(socket, docker));
         }
@@ -47,7 +46,7 @@ fn a_container_that_the_other_one_does_not_know_keeps_its_link() {
         let start = [program, "--state-dir", &state, "--host-name", "h1"];
         let end = ["--engine", &ready.engine.url, "check", name, "--repair"];
         podman.run_in_mount_ns(&[&start[..], &end].concat()).status(0);
-        // Nobody gets what it has, under another name or its own.
+        // No other container gets its address, whether under the same name or another.
         let other = ready.run_container("other", "lan", &["--label", &label]);
         other.status(125).stderr_has("belongs to");
         ready.docker(&["rm", &ready.container_name("other")]).status(0);
@@ -71,7 +70,6 @@ fn a_container_of_the_other_one_may_be_the_successor_of_one_that_is_gone() {
     ready.docker(&["rm", "-f", name]).status(0);
 }
 
-/// Podman does not show its labels, so it would start without links.
 #[test]
 fn podman_has_annotations_for_labels() {
     let (ready, podman) = (HookFixture::new(), Podman::new());

@@ -1,4 +1,4 @@
-//! The image that `Dockerfile` makes, which can run the agent.
+//! The image that `Dockerfile` builds can run the agent.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -10,8 +10,8 @@ use crate::support::Host;
 use crate::support::poll::until;
 use crate::support::rootfs::create;
 
-/// Makes a root file system for both stages of the build: a shell, and programs in place of those that
-/// would take a quarter of an hour or need a registry. `cargo` gives what is built already.
+/// Creates a root file system for both build stages: a shell, and stubs for the programs that would
+/// take 15 minutes or need a registry. The `cargo` stub provides the existing build.
 fn base(host: &Host) -> String {
     let root = create(host, &host.directory().join("base"));
     host.sh(&format!(
@@ -28,21 +28,21 @@ fn base(host: &Host) -> String {
     root.with_file_name("base.tar").display().to_string()
 }
 
-/// Builds the image from base images that are made here, under the names of the real ones.
+/// Builds the image from local base images that have the real ones' names.
 fn build(ready: &HookFixture, image: &str) {
     let text = fs::read_to_string(repo_root().join("Dockerfile")).unwrap();
     let stages = text.lines().filter_map(|line| line.strip_prefix("FROM "));
     let names: Vec<&str> = stages.filter_map(|line| line.split(' ').next()).collect();
     ready.docker(&["import", &base(&ready.host), names[0]]).status(0);
     ready.docker(&["tag", names[0], names[1]]).status(0);
-    // Without the plugin that other builds need.
+    // The legacy builder needs no buildx plugin.
     let (url, root) = (&ready.engine.url, repo_root().display());
     let line = format!("DOCKER_BUILDKIT=0 docker -H {url} build --network none -t {image} {root}");
     ready.host.sh(&line);
     ready.docker(&["rmi", names[0], names[1]]);
 }
 
-/// The options of the page's command, with the places of this test.
+/// The options of the command in docs/agent.md, with this test's paths.
 fn options(ready: &HookFixture) -> Vec<String> {
     let page = fs::read_to_string(repo_root().join("docs/agent.md")).unwrap();
     let (_, block) = page.split_once("docker run -d --name netpipe-agent ").unwrap();
@@ -72,7 +72,7 @@ fn the_agent_restores_links_from_a_container() {
         let run = ["run", "--rm", "--network", "none", &image, program, "--version"];
         ready.docker(&run).status(0).stdout_has(says);
     }
-    // The runtime is there; it lacks runc.
+    // `netpipe-runc` is in the image, but runc is not.
     let run = ["run", "--rm", "--network", "none", &image, "netpipe-runc", "--version"];
     ready.docker(&run).status(1).stderr_has("cannot run `runc`");
 
@@ -94,7 +94,8 @@ fn the_agent_restores_links_from_a_container() {
     let mut lines = BufReader::new(events.stdout.take().unwrap()).lines();
     let connected = format!("ss -xpH state established | grep -q pid={},", events.id());
     until("`events` does not connect", || ready.host.try_sh(&connected).into_result());
-    // The agent repeats no event. It takes its clients in turn, so after this one the first follows.
+    // The agent replays no events. It serves clients in order, so once this returns, the earlier
+    // client is subscribed.
     ready.netpipe("agent status");
     let shown = ready.netpipe(&format!("show {web} --json")).json();
     let end = shown[0]["host_ifname"].as_str().unwrap();

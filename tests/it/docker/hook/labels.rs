@@ -1,4 +1,4 @@
-//! Labels are anybody's text.
+//! The hook treats container and image labels as untrusted input.
 
 use super::HookFixture;
 
@@ -54,7 +54,6 @@ fn an_optional_link_keeps_no_container_from_starting() {
     assert!(!ready.first_words("web").contains("np0"));
 }
 
-/// Half of what a container asks for is nothing: the links that could be made go again.
 #[test]
 fn it_gets_all_its_links_or_none() {
     let ready = HookFixture::new();
@@ -69,7 +68,7 @@ fn it_gets_all_its_links_or_none() {
     assert_eq!(ready.host.dump_store(), before);
 }
 
-/// Who builds an image does not decide what of the host its containers get.
+/// An image's author must not decide which of the host's networks its containers get.
 #[test]
 fn those_of_an_image_have_no_effect() {
     let ready = HookFixture::new();

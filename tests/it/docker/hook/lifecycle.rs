@@ -1,4 +1,4 @@
-//! One container, from its first start to the one that takes its place.
+//! A container's links, from its first start until another container replaces it.
 
 use super::HookFixture;
 use crate::docker::engine::skip_unless_docker_28;
@@ -21,7 +21,7 @@ fn an_address_is_there_before_the_first_instruction_and_stays() {
         }
     }
     ready.netpipe("check");
-    // Another one of the same name, as after an update of its image.
+    // A new container of the same name, as after an image update.
     ready.docker(&["rm", "-f", &name]).status(0);
     ready.run_container("third", "lan", &[]).status(0);
     ready.run_container("web", "lan", &[]).status(0);
@@ -66,8 +66,8 @@ fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
     ready.netpipe("list --json").stdout("[]\n");
 }
 
-/// Some tools put the old container aside under another name, start the new one, and remove the old
-/// one only then; others stop it before.
+/// Some tools rename the old container, start the new one, and only then remove the old one. Others
+/// stop it first.
 #[test]
 fn a_container_that_was_put_aside_hands_over_what_it_had() {
     for stops in [true, false] {

@@ -1,4 +1,4 @@
-//! Containers that ask for their links, which are there before their first instruction.
+//! The OCI hook: containers request links, which exist before their first instruction.
 
 mod absence;
 mod agent;
@@ -30,11 +30,11 @@ use super::engine::Engine;
 use crate::checkout::require_env_var;
 use crate::support::{Host, RunOutput, TestCommand};
 
-/// What a container runs that tells first what it was started with.
+/// A container's command that first prints the addresses that it started with.
 const TELL: &str = "ip -o -4 address; trap : TERM; sleep 1000000 & wait";
 
-/// The tests' engine and its host, set up for a registered network and for labels. Other tests set up
-/// the same engine, so its devices are of a class of their own.
+/// The shared engine and its host, set up for one network and for labels. Other tests set up the
+/// same engine, so each fixture has its own CDI device class.
 pub struct HookFixture {
     pub engine: Engine,
     pub host: Host,
@@ -52,7 +52,7 @@ impl HookFixture {
     pub fn with_store(kv: Option<String>) -> Self {
         let engine = Engine::docker();
         let host = engine.host();
-        // One that is short enough for a bridge, and is made as such.
+        // The name must be short enough for a bridge, and be recognised as one.
         let class = Engine::unique_name().replace("it-", "br");
         let ready = Self { engine, host, class, kv };
         let bridge = &ready.class;
@@ -82,12 +82,11 @@ impl HookFixture {
             .run()
     }
 
-    /// The full name of a container.
     pub fn container_name(&self, short: &str) -> String {
         format!("{}-{short}", self.class)
     }
 
-    /// `docker`, with words that may have blanks.
+    /// Runs `docker` with arguments that may contain spaces.
     pub fn docker(&self, words: &[&str]) -> RunOutput {
         let all = [&["-H", self.engine.url.as_str()], words].concat();
         TestCommand::new(self.host.namespaces(), "docker", all.as_slice()).run()
@@ -102,7 +101,7 @@ impl HookFixture {
         self.docker(&[&start, options, &end].concat())
     }
 
-    /// The first lines that the container has printed since its last start: its addresses.
+    /// The addresses that the container printed first after its latest start.
     #[track_caller]
     fn first_words(&self, short: &str) -> String {
         let name = self.container_name(short);
@@ -118,7 +117,7 @@ impl HookFixture {
         panic!("{name} says nothing")
     }
 
-    /// The address of its interface, as its first instruction saw it.
+    /// The interface's address, as the container's first instruction saw it.
     #[track_caller]
     fn address(&self, short: &str) -> String {
         let words = self.first_words(short);

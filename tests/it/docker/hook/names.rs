@@ -17,7 +17,7 @@ fn sh(site: &PrivateHookFixture, name: &str, script: &str) -> String {
     site.docker(&words).status(0).out
 }
 
-/// Only the engine's own file is written, and only if nobody has chosen its servers.
+/// netpipe writes only the engine's own resolv.conf, and only if the user has chosen no DNS servers.
 fn the_files_of_others_stay(site: &PrivateHookFixture) {
     let (own, link) = (site.host.directory().join("own"), site.host.directory().join("link"));
     fs::write(&own, "").unwrap();
@@ -45,7 +45,7 @@ fn dockers_names_are_found_too(site: &PrivateHookFixture) {
     let listed = "until grep -q 10.7.0.1 /etc/resolv.conf; do usleep 9000; done; grep ^names /etc/resolv.conf";
     let servers = sh(site, "app", listed);
     assert_eq!(servers, "nameserver 10.7.0.1\nnameserver 127.0.0.11\n");
-    // Docker leaves the file of this one as it is by now.
+    // By now, Docker no longer rewrites this container's resolv.conf.
     site.docker(&["network", "connect", "own", "web"]).status(0);
     for name in ["app", "web"] {
         let told = sh(site, name, "nslookup -type=a service.; nslookup -type=a db.");
@@ -56,7 +56,7 @@ fn dockers_names_are_found_too(site: &PrivateHookFixture) {
     assert_eq!(servers, "nameserver 127.0.0.11\n");
 }
 
-/// By a device and by `attach`, in a network that has neither a tenant nor NAT.
+/// The services are attached by a device and by `attach`, in a network without a tenant or NAT.
 fn services_of_compose_are_found(site: &PrivateHookFixture, agent: &LoggingProcess) {
     let of = |service: &str| {
         let label = "--label com.docker.compose";
@@ -95,7 +95,7 @@ fn the_agents_line_goes_with_the_last_link_to_it(
     site.netpipe("attach moved br9 -i eth1 10.19.0.5/24 --exact").status(0);
     assert!(!is_listed("moved"));
 
-    // A detach is killed once it has begun, and `gc` finishes it. The agent would do that first.
+    // Kill a detach after its first step, for `gc` to finish. A running agent would finish it first.
     agent.kill();
     let call = site.host.command("detach db").inject_fault("kill:1");
     call.env("NETPIPE_ENGINE", &site.engine.url).run();
@@ -143,7 +143,7 @@ fn a_container_asks_the_agent_first() {
     let call = site.host.command("agent").env("NETPIPE_ENGINE", &site.engine.url);
     let agent = LoggingProcess::start(call.env("NETPIPE_LOG", "netpipe=info"));
     agent.wait_for_line("DNS is answered");
-    // No name of a network takes the devices of others away.
+    // An unusual network name must not invalidate the other networks' devices.
     for (nth, name) in (1..).zip(["dmz_", "_dmz", "label"]) {
         let added = site.netpipe(&format!("network add {name} --subnet 10.{nth}.0.0/24"));
         added.status(0).stderr_has("gets no device");
@@ -151,7 +151,7 @@ fn a_container_asks_the_agent_first() {
     site.netpipe("network add 10g --bridge br8 --subnet 10.9.0.0/24").status(0);
     run(&site, "db", "--network none");
     run(&site, "web", "--dns-search home.test");
-    // The container's search list and options stay, behind the agent's own domain.
+    // The container keeps its search list and options, after the agent's domain.
     let told = sh(&site, "web", "cat /etc/resolv.conf; ping -c 1 db");
     assert!(told.contains("search netpipe.internal home.test\n"), "{told}");
     assert!(told.contains("(10.7.0.2)") && !told.contains("ndots:0"), "{told}");

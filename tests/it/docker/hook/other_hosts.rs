@@ -7,7 +7,7 @@ use super::agent::Agent;
 use crate::docker::engine::Engine;
 use crate::support::TestEtcd;
 
-/// Waits until `netpipe service list` prints this.
+/// Waits until `netpipe service list` prints `wanted`.
 fn await_services(ready: &HookFixture, wanted: &str) {
     let end = Instant::now() + Duration::from_secs(30);
     loop {
@@ -38,7 +38,7 @@ fn a_container_with_the_label_is_found_while_it_runs() {
     await_services(&ready, "");
     ready.docker(&["start", &web]).status(0);
     await_services(&ready, &both);
-    // By hand, which no engine tells.
+    // A manual attachment, for which the engine sends no event.
     let db = ready.container_name("db");
     let start = ["run", "-d", "--name", &db, "--label", "netpipe.service=db:5432"];
     ready.docker(&[&start[..], &["local/busybox"]].concat()).status(0);
@@ -46,7 +46,7 @@ fn a_container_with_the_label_is_found_while_it_runs() {
     await_services(&ready, &format!("admin {ip}:81\ndb 10.7.0.99:5432\nshop {ip}:8080\n"));
     ready.netpipe(&format!("detach {db}"));
     await_services(&ready, &both);
-    // The agent says goodbye, and does not leave it to its lease.
+    // The agent deregisters itself, without waiting for its lease to expire.
     let ended = Instant::now();
     drop(agent);
     await_services(&ready, "");
@@ -70,7 +70,7 @@ fn agents_hear_who_comes_and_who_is_gone() {
         all.iter().any(|one| one["host"] == name && one["agent"] == true)
     };
     assert!(has_agent("far"));
-    // It cannot say so any more.
+    // A killed agent cannot deregister itself.
     far.kill().unwrap();
     far.wait().unwrap();
     let killed = Instant::now();

@@ -1,4 +1,4 @@
-//! Podman's containers ask by annotations, and need no device for it.
+//! Podman's containers request links by annotations, without a device.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,11 +7,11 @@ use crate::checkout::{repo_root, require_env_var};
 use crate::docker::engine::Engine;
 use crate::support::{Host, RunOutput, TestCommand};
 
-/// Podman itself, in the private engine's namespaces, with hooks of the test's own.
+/// The real Podman, in the private engine's namespaces, with the test's own hooks.
 pub(super) struct Podman {
     host: Host,
     engine: PathBuf,
-    /// Also the name of its container.
+    /// Also the container's name.
     pub(super) class: String,
 }
 
@@ -76,10 +76,10 @@ fn an_annotation_alone_is_enough() {
         let told = podman.run(&["exec", name, "ip", "-o", "-4", "address"]);
         told.status(0).stdout_has("10.7.0.5/24").stdout_has("np0");
     }
-    // Its first instruction found the address each time.
+    // The container's first instruction saw the address at each start.
     let told = podman.run(&["logs", name]).status(0).out;
     assert_eq!(told.matches("10.7.0.5/24").count(), 1 + starts.len(), "{told}");
-    // Another container cannot have it, and Podman says why.
+    // Another container cannot have the address, and Podman shows the reason.
     let other = ["run", "--rm", "--annotation", &attach, "local/busybox", "true"];
     podman.run(&other).status(126).stderr_has(&format!("belongs to `np0` on `{name}`"));
 }

@@ -1,4 +1,4 @@
-//! Containers that start, end and go at random, while netpipe and its agent are killed.
+//! Containers start, stop and are removed at random, while netpipe and its agent are killed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +7,7 @@ use std::process::Child;
 use super::HookFixture;
 use crate::support::TestCommand;
 
-/// So many containers of so many groups: to one of each group something happens at once.
+/// The number of groups of containers. One container of each group is operated on concurrently.
 const AT_ONCE: usize = 4;
 const OF_GROUP: usize = 5;
 const ROUNDS: usize = 50;
@@ -25,7 +25,7 @@ fn add_killer(ready: &HookFixture) {
     fs::write(ready.devices(), devices.to_string()).unwrap();
 }
 
-/// The words of docker for something that happens to a container.
+/// Returns the arguments of a random docker command for a container.
 fn chance(ready: &HookFixture, random: &mut fastrand::Rng, name: &str) -> Vec<String> {
     let device = |device: &str| format!("--device=netpipe/{}={device}", ready.class);
     let run = |options: [String; 2]| {
@@ -46,7 +46,7 @@ fn chance(ready: &HookFixture, random: &mut fastrand::Rng, name: &str) -> Vec<St
     }
 }
 
-/// An agent that is killed after a few rounds, and another one in its place.
+/// Kills the previous agent, if any, and starts another.
 fn agent(ready: &HookFixture, before: Option<Child>) -> Option<Child> {
     if let Some(mut before) = before {
         before.kill().unwrap();
@@ -74,7 +74,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
         });
         let started: Vec<Child> = started.collect();
         for child in started {
-            // Most of it fails, for its container is not there, or is there already.
+            // Most commands fail, because their container is missing or already exists.
             child.wait_with_output().unwrap();
         }
     }
@@ -96,7 +96,7 @@ fn at_the_end_engine_kernel_and_records_agree() {
         ready.netpipe(&format!("check {name}"));
     }
     assert!(!taken.is_empty(), "nothing runs");
-    // Nothing is left of those that are gone.
+    // Removed containers have left nothing behind.
     let list = format!("name=^{}-", ready.class);
     let all =
         ready.docker(&["ps", "-a", "--format", "{{.Names}}", "--filter", &list]).status(0).out;

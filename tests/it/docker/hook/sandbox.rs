@@ -1,4 +1,5 @@
-//! examples/compose/sandbox, and the other ways into a tenant: no resolver leads past a list `out`.
+//! examples/compose/sandbox, and the other ways to join a tenant: no resolver bypasses an outbound
+//! list.
 
 use std::fs;
 use std::mem::ManuallyDrop;
@@ -15,7 +16,7 @@ use crate::docker::compose::project::Project;
 use crate::support::poll::until;
 use crate::support::{Container, needs};
 
-/// Asks Docker's server at its own port, which /proc shows to everybody.
+/// Queries Docker's DNS server at its real port, which /proc shows to everybody.
 const PAST_THE_AGENT: &str = "for port in $(grep -o ' 0B00007F:[0-9A-F]*' /proc/net/udp | cut -d: -f2); do \
                               timeout 2 nslookup -type=a port.secret.test. 127.0.0.11:$((0x$port)) & done; wait";
 
@@ -48,7 +49,7 @@ fn every_way_in_is_guarded(site: &PrivateHookFixture) {
          until [ $(grep -c ^nameserver /etc/resolv.conf) = 1 ]; do usleep 20000; done"
     );
     let device = "--device netpipe/net=sandbox";
-    // A network of Docker's own has no list for connections.
+    // On Docker's own networks, the list does not filter connections.
     for (way, connect) in [
         ("--network sandbox --label netpipe.dns=false".to_owned(), CONNECT),
         (format!("--network none {device}"), CONNECT),
@@ -105,7 +106,7 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
     let add = text.lines().find_map(|line| line.strip_prefix("#   netpipe "));
     site.netpipe(add.unwrap()).status(0);
     let mut running = start_agent(&site);
-    // Docker's server asks a server on the loopback from the host's namespace.
+    // Docker's DNS server queries a loopback server from the host's namespace.
     let options = "--listen-address=127.0.0.53 --local=/#/ --host-record=api.test,192.0.2.2 \
                    --address=/other.test/secret.test/192.0.2.3 --log-queries";
     let server = start_dnsmasq(&site.host, options);

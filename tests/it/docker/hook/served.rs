@@ -1,5 +1,5 @@
-//! Docker's containers ask for networks with a tenant or NAT. The engine is the test's own, because
-//! these networks change its host's firewall.
+//! Docker containers that request networks with a tenant or NAT through the hook. The engine is
+//! private, because these networks change its host's firewall.
 
 use std::fs;
 

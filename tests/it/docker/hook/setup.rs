@@ -35,7 +35,7 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
     let root = ready.host.directory().join("root");
     fs::create_dir_all(root.join("etc")).unwrap();
     let doctor = || ready.netpipe(&format!("doctor --json --root {}", root.display())).json();
-    // Docker reads no devices there.
+    // Docker reads no CDI devices from this root.
     ready.netpipe(&format!("setup --root {}", root.display()));
     let devices = find(&doctor(), "engine devices").clone();
     assert_eq!(devices["status"], "warn");
@@ -44,7 +44,7 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
     symlink(require_env_var("NETPIPE_TEST_CDI"), root.join("etc/cdi")).unwrap();
     let all = doctor();
     assert_eq!(find(&all, "engine devices")["status"], "ok");
-    // It is in the settings of the tests' engine, and the program is not there.
+    // The test engine's settings name the runtime, but its program is missing.
     let runtime = find(&all, "Docker runtime");
     assert_eq!(runtime["status"], "warn");
     assert!(runtime["detail"].as_str().unwrap().contains(&require_env_var("NETPIPE_TEST_RUNTIME")));

@@ -35,7 +35,7 @@ fn it_ends_at_once_with_a_clear_word() {
     assert_eq!(host.dump_store(), []);
 }
 
-/// The engine shows what the hook says only if it fails.
+/// The engine shows the hook's output only if the hook fails.
 #[test]
 fn why_an_optional_link_is_not_there_is_in_the_systems_log() {
     let host = Host::new();
@@ -84,7 +84,7 @@ fn podmans_images_are_found_beside_the_root_file_system() {
     run.status(2).stderr_has("unknown netpipe label `netpipe.own`");
 }
 
-/// As Docker's default runtime, netpipe also gets its plugins and the steps of builds.
+/// As Docker's default runtime, netpipe also runs for plugins and build steps.
 #[test]
 fn what_asks_for_nothing_starts_whatever_is_wrong() {
     let host = Host::new();

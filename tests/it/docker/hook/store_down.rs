@@ -1,4 +1,4 @@
-//! Containers that start while the shared store does not answer.
+//! Containers that start while the shared store is unreachable.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
     let address = ready.address("web");
 
     store.stop();
-    // What runs before the engine when the host boots.
+    // This unit runs before the engine at boot.
     let units = ready.host.directory().join("etc/systemd/system");
     let unit = fs::read_to_string(units.join("netpipe-boot.service")).unwrap();
     let mut lines = unit.lines();
@@ -29,7 +29,7 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
     }
     assert_eq!(ready.address("web"), address);
     assert_eq!(ready.address("db"), "10.7.0.99/24");
-    // Another one of the same name, as after an update of its image.
+    // A new container of the same name, as after an image update.
     ready.docker(&["rm", "-f", &web]).status(0);
     ready.run_container("web", "lan", &["--network", "none"]).status(0);
     assert_eq!(ready.address("web"), address);

@@ -1,4 +1,4 @@
-//! Every way to ask for a link, over every way in which a container can start again.
+//! Every way to request a link, combined with every way to restart a container.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -8,10 +8,10 @@ use crate::checkout::{self, require_env_var};
 use crate::docker::engine::{Engine, PrivateEngine};
 use crate::support::{Host, RunOutput, TestCommand};
 
-/// What a container runs: its addresses are the first that it tells.
+/// A container's command that first prints its addresses on one line.
 const TELL: &str = "ip -o -4 address | tr '\\n' ' '; echo; trap : TERM; sleep 1000000 & wait";
 
-/// An engine of the test's own, for it is stopped, killed and rebooted.
+/// A private engine, because the tests stop, kill and reboot it.
 pub(super) struct PrivateHookFixture {
     pub(super) private: PrivateEngine,
     pub(super) engine: Engine,
@@ -23,7 +23,6 @@ impl PrivateHookFixture {
         Self::with_host(programs, |_, engine| engine.host())
     }
 
-    /// The same with another view of the engine's host.
     pub(super) fn with_host(
         programs: Option<String>,
         host: fn(&PrivateEngine, &Engine) -> Host,
@@ -65,7 +64,7 @@ impl PrivateHookFixture {
         TestCommand::new(self.host.namespaces(), "docker", all.as_slice()).run()
     }
 
-    /// The last line that a container has told, once there are so many.
+    /// The container's last line of output, once it has printed `starts` lines.
     #[track_caller]
     fn told(&self, name: &str, starts: usize) -> String {
         for _ in 0..400 {
@@ -79,7 +78,7 @@ impl PrivateHookFixture {
         panic!("{name} has not started {starts} times: {}", self.docker(&["ps", "-a"]).out)
     }
 
-    /// The host starts anew: its links are gone, and the kernel has another boot id.
+    /// Simulates a reboot: the links are gone, and the boot ID differs.
     fn reboot(&self) {
         crate::support::fixtures::set_stale_boot_id_in_records(&self.host);
         self.host.sh("ip link del br7");
@@ -88,7 +87,7 @@ impl PrivateHookFixture {
     }
 }
 
-/// A container, the options that it is run with, and whether the link was made by hand.
+/// A container's name, its options, and whether its link was attached by hand.
 type Way<'a> = (&'a str, Vec<&'a str>, bool);
 
 fn survives_everything(site: &PrivateHookFixture, ways: &[Way<'_>]) {

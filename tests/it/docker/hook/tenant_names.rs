@@ -1,4 +1,4 @@
-//! Every way into a served network gives a container of Docker's the same names.
+//! A Docker container resolves the same names, however it joined a managed network.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -17,7 +17,6 @@ pub(super) fn start_fixture() -> PrivateHookFixture {
     start_fixture_with_docker(None)
 }
 
-/// The same with the programs of another Docker.
 pub(super) fn start_fixture_with_docker(programs: Option<String>) -> PrivateHookFixture {
     let site = PrivateHookFixture::with_host(programs, |private, _| {
         let keeper = std::fs::read_to_string(private.directory().join("keeper")).unwrap();
@@ -45,7 +44,7 @@ pub(super) fn run_docker(site: &PrivateHookFixture, line: &str, script: Option<&
     site.docker(&words).status(0).out
 }
 
-/// Prints the first server, and then what each name is.
+/// Builds a script that prints the first name server, and then what each name resolves to.
 pub(super) fn build_lookup_script(names: &str) -> String {
     format!(
         "grep -m1 ^nameserver /etc/resolv.conf; \
@@ -207,6 +206,6 @@ fn every_way_in_has_names_at_its_first_instruction() {
     a_running_container_gets_the_gateway(&site);
     own_servers_get_the_other_names(&site);
     let _agent = names_resolve_while_the_agent_is_stopped(&site, agent);
-    // Docker's end would wait for the agent, which ends first.
+    // Docker's shutdown would wait for the agent, which stops first.
     run_docker(&site, "rm -f pg late Both", None);
 }
