@@ -1,4 +1,4 @@
-//! A fabric comes back from a backup on any machine, and its containers notice nothing.
+//! A fabric is restored from a backup on any machine, without disturbing its containers.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -25,7 +25,7 @@ pub(super) fn list_daily_backups(scene: &FabricFixture, number: usize) -> Vec<Pa
     all.filter(|path| path.extension().is_some_and(|ending| ending == "backup")).collect()
 }
 
-/// Waits until a host would tell a restoring host of this text.
+/// Waits until a host has saved `text` in a fabric file, from which it would inform a restoring host.
 pub(super) fn knows(scene: &FabricFixture, number: usize, (file, text): (&str, &str)) {
     until_within(FAILOVER_TIMEOUT, "the host has not saved it", || {
         let saved = fs::read_to_string(scene.fabric_file_path(number, file)).unwrap_or_default();
@@ -52,7 +52,7 @@ fn a_new_machine_restores_the_fabric_and_no_packet_is_lost() {
     let leaver = scene.start_container(3, "acme", 9);
     let (token, file) = (scene.create_join_token(""), back_up(&scene, 1));
 
-    // The backup has nothing of this.
+    // These changes are not in the backup.
     scene.join_fabric(4, &token);
     scene.run_until_ok(3, "fabric leave");
     scene.await_healthy_with_voters(2, "h1 h2 h4");
@@ -355,7 +355,7 @@ fn a_recovery_fails_if_the_member_is_set_aside_meanwhile() {
     until_within(FAILOVER_TIMEOUT, "there is no request", || {
         scene.fabric_file_path(1, "recover").exists()
     });
-    // This is what a host notes when a manager tells it of a newer store.
+    // A host stores this when a manager reports a newer store.
     let path = scene.fabric_file_path(1, "membership.json");
     let mut membership: serde_json::Value =
         serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();

@@ -1,5 +1,5 @@
-//! A seeded run of faults. After each, every container reaches its own tenant and no other, and no address
-//! is there twice. NETPIPE_FABRIC_SEED and NETPIPE_FABRIC_FAULTS choose another run.
+//! Seeded random faults. After each, every container reaches its own tenant and no other, and no
+//! address is assigned twice. NETPIPE_FABRIC_SEED and NETPIPE_FABRIC_FAULTS choose another run.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ const FAULTS: [Fault; 7] = [
 struct Run {
     scene: FabricFixture,
     guests: Vec<TenantContainer>,
-    /// The host of each.
+    /// The host number of each guest.
     places: Vec<usize>,
     random: fastrand::Rng,
 }

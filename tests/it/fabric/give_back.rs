@@ -1,4 +1,4 @@
-//! A fabric's store is replaced by one that has the keys of a backup, and the hosts give back what came later.
+//! A fabric's store is restored from a backup, and the hosts republish the records that are newer.
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ fn kv(scene: &FabricFixture, line: &str) -> String {
     scene.run_until_ok(STORE_HOST, &format!("kv {line} --endpoints {ETCD_URL}")).out
 }
 
-/// The records, without those that come and go by themselves.
+/// The store's records, without the ephemeral ones.
 fn records(scene: &FabricFixture) -> Vec<(String, String)> {
     let all = kv(scene, "get --prefix /netpipe/");
     let lines = Vec::from_iter(all.lines());
@@ -42,7 +42,7 @@ fn put(scene: &FabricFixture, key: &str, value: &str) {
 
 #[track_caller]
 fn no_route_has_changed(log: &str) {
-    // Until h2 has given back, the store has its removed container.
+    // Until h2 has republished its records, the store still has its removed container.
     let of_removed = ["10.1.0.6 via 169.254.128.2 ", "1::6 via fe80::1:2 "];
     let mut changes = log.lines().filter(|line| line.contains("npx"));
     let is_harmless = |line: &str| of_removed.iter().any(|route| line.contains(route));
@@ -62,7 +62,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     let backup = records(&scene);
     let header: Value = serde_json::from_str(&kv(&scene, "get any -w json")).unwrap();
 
-    // One container goes, one moves, and a new tenant gets containers and another one none.
+    // One container is removed and one moves. One new tenant gets containers, and another none.
     scene.run_until_ok(2, "detach netns:acme-6");
     scene.run_until_ok(2, "detach netns:acme-7");
     scene.add_tenant_network(3, "emca", "");
@@ -102,7 +102,7 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     scene.run_until_ok(1, "check --repair");
     // The host that added this tenant is still away.
     scene.run_until_ok(2, "tenant show idle");
-    // That host may have any of the lowest addresses.
+    // The absent host may own any of the lowest addresses.
     let _new = scene.host(1).add_container("new");
     let attached = scene.run_until_ok(1, "attach netns:new net:emca auto");
     attached.stdout_has("10.1.0.254/24");
@@ -148,10 +148,10 @@ fn a_wiped_store_takes_no_name_from_the_access_lists() {
     until_within(FAILOVER_TIMEOUT, "a name stays", || !is_named("10.1.0.7"));
     api.assert_reaches(&db);
 
-    // That host would give its records back.
+    // A running agent would republish its records.
     scene.stop_agent(2, Signal::SIGKILL);
     kv(&scene, "del --prefix /netpipe/");
-    // Events are followed in their order, so this one shows that the deletions are past.
+    // Events are handled in order, so this one proves that the deletions were handled.
     put(&scene, &key, &value);
     until_within(FAILOVER_TIMEOUT, "no name is added", || is_named("10.1.0.7"));
     assert!(is_named("10.1.0.6"));

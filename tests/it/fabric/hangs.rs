@@ -8,7 +8,8 @@ use nix::unistd::Pid;
 use super::scene::FabricFixture;
 use crate::support::poll::until_within;
 
-/// Freezes the processes of the only manager that have one of these words, and waits for their successors.
+/// Freezes the only manager's processes whose command line has one of `words`, and waits for their
+/// replacements.
 fn are_replaced(words: &[&str]) {
     let scene = FabricFixture::with_joined_hosts(1, 1, "");
     scene.await_healthy_with_voters(1, "h1");
@@ -22,7 +23,7 @@ fn are_replaced(words: &[&str]) {
     for pid in &frozen {
         kill(*pid, Signal::SIGSTOP).unwrap();
     }
-    // `status` looks several times, so the watchdog could be faster.
+    // `netpipe status` checks several times, so the watchdog could act first.
     assert_eq!(scene.fabric_status(1)["faults"][0]["code"], "store-hangs");
     until_within(Duration::from_mins(1), "a frozen process stays", || {
         scene.host_pids(1).iter().all(|pid| !frozen.contains(pid))

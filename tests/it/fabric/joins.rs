@@ -1,4 +1,5 @@
-//! `init`, `join` and `leave`: what they refuse, what they bring along, and that they are all or nothing.
+//! `fabric init`, `join` and `leave`: what they refuse, which records they migrate, and that they
+//! are atomic.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,7 +10,7 @@ use super::token::DecodedJoinToken;
 use crate::support::RunOutput;
 use crate::support::poll::until_within;
 
-/// Claims that a command fails, and leaves nothing on its host.
+/// Asserts that a command fails, and leaves nothing on its host.
 #[track_caller]
 fn refused(scene: &FabricFixture, number: usize, line: &str, status: i32) -> RunOutput {
     let before = scene.host(number).kernel_snapshot();
@@ -73,7 +74,7 @@ fn a_host_is_in_one_fabric_and_both_commands_may_be_repeated() {
         let run = scene.netpipe(2, "fabric token").status(1);
         run.err.contains("run this on: h1").ok_or(run)
     });
-    // Both may be repeated, also with a token that is used up.
+    // `join` and `init` may be repeated, even with a token that is used up.
     scene.run_until_ok(2, &format!("fabric join {once}")).stdout_has("there already");
     scene
         .netpipe(1, "fabric init")
@@ -108,7 +109,7 @@ fn the_port_for_joins_takes_little_from_strangers() {
         stream.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
         stream
     };
-    // Records of TLS that begin a handshake message and never end it.
+    // TLS records that begin a handshake message and never finish it.
     let (mut endless, mut sent) = (connect(), 0);
     let first = [&[22, 3, 1, 16, 0, 1, 0, 0xff, 0][..], &[0; 4092]].concat();
     let more = [&[22, 3, 1, 16, 0][..], &[0; 4096]].concat();
@@ -162,7 +163,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
         drop(scene.run_until_ok(number, "check"));
     }
     scene.netpipe(2, "fabric leave").status(0).stderr("");
-    // The question of `check` and its answer expire by themselves.
+    // The health request of `check` and its response expire by themselves.
     let expires = |key: &str| key.ends_with("/question") || key.ends_with("/health");
     assert!(
         scene.list_store_keys(1, "").iter().all(|key| !key.contains("/h2") || expires(key)),
@@ -174,7 +175,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     all[1].assert_reaches(&all[2]);
     assert_eq!(all[0].query_responder_name(all[3].ips[0]), None);
     scene.netpipe(2, "fabric leave").status(0).stdout_has("unchanged");
-    // The last one ends the fabric.
+    // The last host to leave ends the fabric.
     scene.netpipe(1, "fabric leave").status(0).stderr("");
     for number in [1, 2] {
         until_within(FAILOVER_TIMEOUT, "something of the fabric is left", || {
@@ -215,7 +216,7 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
         );
     }
     twice(1, "fabric init --transport vxlan");
-    // Its one use is given back each time.
+    // The token's single use is restored after each failure.
     twice(2, &format!("fabric join {}", scene.create_join_token("--uses 1")));
     scene.await_healthy_with_voters(1, "h1");
     assert_eq!(scene.list_store_keys(1, "networks").len(), 2);

@@ -1,4 +1,4 @@
-//! Networks with broadcasts and multicast on all hosts.
+//! Layer 2 networks carry broadcasts and multicast across all hosts.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::support::needs;
 use crate::support::poll::until_within;
 use crate::support::wan::assert_tcp_transfer;
 
-/// Claims that broadcasts and multicast reach those of the same tenant, and only these.
+/// Asserts that broadcasts and multicast reach exactly the containers of the same tenant.
 #[track_caller]
 pub(super) fn floods(from: &TenantContainer, to: &[&TenantContainer]) {
     let (group, any) = (Ipv4Addr::new(239, 1, 1, 1), Ipv4Addr::UNSPECIFIED);
@@ -71,7 +71,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
     let all = all.map(|(number, tenant, last)| scene.start_container(number, tenant, last));
     assert_reachability_matrix(&all);
     floods(&all[0], &[&all[1], &all[2], &all[3], &all[4]]);
-    // Containers from before a join are wider than the fabric.
+    // Containers from before a join have a larger MTU than the fabric.
     for guest in [&all[0], &all[2]] {
         guest.container.sh("ip link set eth1 mtu 1500");
     }
@@ -82,7 +82,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
         ));
     }
     assert_tcp_transfer(&all[0].container, &all[2].container, "10.1.0.6");
-    // An address that nobody has registered, as one of VRRP.
+    // An unregistered address, such as a VRRP one.
     all[2].container.sh("ip address add 10.1.0.200/24 dev eth1");
     assert!(all[0].container.eventually_reaches("10.1.0.200"));
     for guest in &all[1..3] {
@@ -102,7 +102,7 @@ fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
         }
         scene.run_until_ok(number, "check");
     }
-    // It moves, and has another MAC there.
+    // The container moves to another host, and gets another MAC.
     scene.run_until_ok(1, "detach netns:acme-7");
     all[0].assert_reaches(&scene.start_container(2, "acme", 7));
     scene.run_until_store_responds(1, "export").status(0).stdout_has("layer2: true");
@@ -115,7 +115,7 @@ fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
     }
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     scene.add_tenant_network(1, "acme", "--bridge br0 --vlan 10");
-    // A bridge of somebody's choice may have a trunk, so its VLAN has to ask.
+    // A user's bridge may have a trunk, so its VLANs use the fabric only on request.
     scene.run_until_ok(2, "bridge add br1 --vlan-filtering");
     let unasked = "network add plain --tenant mace --bridge br1 --vlan 12";
     scene.run_until_store_responds(2, unasked).status(0).stdout_has("carried by a trunk");

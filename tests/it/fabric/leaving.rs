@@ -88,7 +88,7 @@ fn a_host_that_returns_during_its_removal_is_not_left_half_removed() {
     let pid = Pid::from_raw(remove.id().cast_signed());
     let stopped = waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
     assert_eq!(stopped, WaitStatus::Stopped(pid, Signal::SIGSTOP));
-    // The key of an agent that has started before it heard of the removal.
+    // Simulate the key of an agent that started before it learnt of the removal.
     scene.run_until_ok(1, "kv put /netpipe/v1/agents/h2 {}");
     kill(pid, Signal::SIGCONT).unwrap();
     RunOutput::wait(remove, "host del h2", FAILOVER_TIMEOUT).status(0);
@@ -135,7 +135,8 @@ fn an_agent_that_starts_during_a_leave_follows_the_next_join() {
     });
 }
 
-/// Makes a call of Docker's that needs the store, and returns the answer; none while the agent starts again.
+/// Sends a Docker driver call that needs the store. Returns the response, or `None` while the agent
+/// restarts.
 fn remove_network(socket: &Path) -> Option<String> {
     let (mut stream, mut answer) = (UnixStream::connect(socket).ok()?, String::new());
     let body = format!(r#"{{"NetworkID":"{:064}"}}"#, 7);

@@ -1,4 +1,4 @@
-//! No command gives a VLAN a second path between hosts, and a loop that arises otherwise is named.
+//! No command gives a VLAN a second path between hosts, and a loop that arises otherwise is reported.
 
 use super::scene::{FAILOVER_TIMEOUT, FabricFixture};
 use crate::support::poll::until_within;
@@ -52,7 +52,7 @@ impl Site {
         self.run(number, &format!("tunnel add vxlan wan {ends} --bridge br0 {options}"))
     }
 
-    /// Leads VLAN 10 out of a host's `eth1`, and returns the last command that has run.
+    /// Carries VLAN 10 on a host's `eth1`, and returns the last command's result.
     fn add_port(&self, number: usize) -> RunOutput {
         if self.is_ovs {
             return self.run(number, "bridge add ovs:br0 --port eth1");
@@ -137,7 +137,7 @@ fn a_tunnel_and_the_fabric_never_share_a_vlan() {
     site.add_network("trunk").status(0);
     site.join();
 
-    // The fabric takes over once the last trunk has let go.
+    // The fabric takes over once no trunk carries the VLAN.
     for number in [1, 2] {
         assert_loop(site.add_network("fabric"), wan, &format!("on `h{number}`"));
         site.run(number, "vlan del br0 wan 10").status(0);
@@ -169,7 +169,7 @@ tunnels: {more: {kind: vxlan, vni: 8, remote: 192.0.1.2, bridge: br0, vlan: 30}}
     assert_loop(site.run(2, "tunnel peer add far 192.0.1.2"), "`far`", "--trunk");
     site.run(2, "tunnel del far").status(0);
 
-    // An old backup can bring what no command would.
+    // An old backup can restore a state that no command would allow.
     let key = "/netpipe/v1/networks/acme";
     let record = site.run(1, &format!("kv get --print-value-only {key}")).out;
     site.add_network("trunk").status(0);

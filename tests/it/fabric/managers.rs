@@ -1,4 +1,4 @@
-//! The store looks after itself: voters, rights and certificates.
+//! The fabric maintains its store by itself: voters, permissions and certificates.
 
 use std::fs;
 
@@ -31,7 +31,7 @@ fn a_lost_voter_is_replaced_and_one_that_leaves_hands_over() {
         let voters = host_names_with_role(&scene.fabric_status(4), "voter");
         (voters == "h2 h3 h4").ok_or(voters)
     });
-    // It is merely silent, so it keeps its addresses and its traffic.
+    // The host is only unresponsive, so it keeps its addresses and its traffic.
     assert_reachability_matrix(&all);
     scene.run_until_ok(2, "ip list").stdout_has("h1/netns:acme-11");
     scene.start_agent(1);
@@ -122,7 +122,7 @@ fn a_voter_whose_member_keeps_failing_is_replaced() {
         .stdout_has("h3: its copy of the store keeps failing");
 }
 
-/// A client with a host's own certificate.
+/// Runs a store client with a host's own certificate.
 fn as_host(scene: &FabricFixture, number: usize, line: &str) -> RunOutput {
     let [ca, cert, key] = ["ca.crt", "host.crt", "host.key"]
         .map(|name| scene.fabric_file_path(number, name).display().to_string());
@@ -167,7 +167,7 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
         all[1].query_responder_name(all[0].ips[0]).map_or(Ok(()), Err)
     });
     scene.netpipe(2, "fabric status").status(4).stderr_has("was removed from the fabric");
-    // It comes back with its containers, as a new host.
+    // The host rejoins with its containers, as a new host.
     scene.netpipe(2, "fabric leave").status(0);
     scene.join_fabric(2, &scene.create_join_token(""));
     assert_reachability_matrix(&all);

@@ -116,7 +116,8 @@ fn accepts_printed_names(scene: &FabricFixture) {
     scene.netpipe(1, "denied host@h3").status(4);
 }
 
-/// Makes a host a member of `acme`, and claims that it reaches these containers, whatever their hosts' releases.
+/// Makes a host a member of `acme`, and asserts that it reaches these containers, whatever their
+/// hosts' releases.
 pub(super) fn attach_host_and_assert_reach(
     scene: &FabricFixture,
     number: usize,

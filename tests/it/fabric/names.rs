@@ -1,4 +1,4 @@
-//! The names of replicas when a host is lost.
+//! A DNS name loses the replicas of a host that is lost.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ fn addresses(from: &Container, name: &str) -> String {
     from.try_sh(&asked).out.trim().to_owned()
 }
 
-/// The cut is a dead host to h1, which has the store, and an outage of the store to h2.
+/// The cut looks like a dead host to h1, which has the store, and like a store outage to h2.
 #[test]
 fn a_name_loses_the_replicas_of_a_lost_host() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");

@@ -18,8 +18,8 @@ pub fn unblock_tcp_ports(scene: &FabricFixture) {
     scene.wan.router_sh("nft delete table inet cut");
 }
 
-/// Has the store say that a container of Docker's on h2 keeps the guest's addresses, or uses them. h2 itself may then
-/// start that container without the store.
+/// Records in the store that a Docker container on h2 keeps or uses the guest's addresses. h2 may
+/// then start that container without the store.
 fn note(scene: &FabricFixture, guest: &TenantContainer, state: &str) {
     for ip in &guest.ips {
         let key = format!("/netpipe/v1/addresses/{}/{ip}", guest.tenant);
@@ -75,7 +75,7 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
         assert!(log.contains(event), "{log}");
     }
 
-    // The command that accepts an eviction spares the interface that has the old one's name by now.
+    // The command that accepts an eviction spares a new interface that has the old one's name.
     scene.run_until_ok(2, "attach netns:alpha-9 br9 10.9.0.9/24");
     let status = scene.netpipe(2, "status");
     status

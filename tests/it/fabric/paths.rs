@@ -36,7 +36,7 @@ fn the_mtu_is_that_of_the_path_although_nobody_says_that_a_packet_is_too_big() {
     assert_reachability_matrix(&all);
     assert_path_mtu(&all[0].container, "10.1.0.12", 1450);
     assert_path_mtu(&all[2].container, "10.1.0.11", 1350);
-    // The router tells the wide host's container.
+    // The router reports the path MTU to the container on the host with the larger MTU.
     for ip in &all[2].ips {
         assert_tcp_transfer(&all[0].container, &all[2].container, &ip.to_string());
     }
@@ -129,14 +129,14 @@ fn status_names_what_is_blocked_and_what_helps() {
         scene.await_healthy_with_voters(number, "h1");
     }
     assert_eq!(scene.fabric_status(1)["hosts"][1]["mtu"], 1250);
-    // Chosen subnets keep out of the networks that other hosts are in.
+    // Automatic subnets avoid the networks that other hosts are in.
     scene.host(2).sh("ip address add 10.64.0.9/22 dev up0");
     until_within(FAILOVER_TIMEOUT, "its subnet is not published", || {
         let run = scene.netpipe(1, "kv get /netpipe/v1/fabric/vteps/h2");
         run.out.contains("10.64.0.0/22").ok_or(run)
     });
     scene.netpipe(1, "network add shop --tenant acme").status(0).stdout_has("10.64.4.0/22");
-    // That is too narrow for IPv6, and a router with both families is whole all the same.
+    // That MTU is too small for IPv6, but a dual-stack router still counts as healthy.
     scene.add_tenant_network(1, "emca", "");
     let _web = scene.host(2).add_container("web");
     scene.run_until_ok(2, "attach netns:web net:emca 10.1.0.9/24");

@@ -1,4 +1,4 @@
-//! Who reaches whom over hosts, by which names, and who gets no packet in.
+//! Reachability and name resolution across hosts, and who must not get a packet in.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -100,7 +100,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     let all = create_overlapping_tenants(&scene);
     assert_connectivity_and_mtu(&all, 1430);
     assert!(scene.host(2).sh("ss -lun").contains(":4790"));
-    // The first host is no more needed for joins than any other.
+    // Joins do not depend on the first host.
     scene.run_until_ok(1, "fabric leave");
     scene.join_fabric(1, &scene.create_join_token(""));
     all[1].assert_reaches(&all[0]);
@@ -172,7 +172,7 @@ fn only_hosts_of_the_fabric_get_packets_in() {
         send(other.container.namespaces(), "0.0.0.0:0", "192.0.1.3:4789", "second address");
         send(local.namespaces(), "192.0.2.2:0", "192.0.1.2:4789", "forged source");
         let mut heard = Vec::new();
-        // The hosts themselves are trusted, so this shows that the others were well-formed.
+        // The hosts themselves are trusted, so this shows that the blocked packets were well-formed.
         until_within(FAILOVER_TIMEOUT, "not even a host gets in", || {
             send(scene.host(2).namespaces(), "0.0.0.0:0", "192.0.1.2:4789", "host");
             std::thread::sleep(Duration::from_millis(50));

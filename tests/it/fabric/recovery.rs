@@ -1,4 +1,4 @@
-//! No fault of store or agent stops traffic, and a host is whole again by itself.
+//! No fault of the store or an agent stops traffic, and a host recovers by itself.
 
 use super::scene::{FAILOVER_TIMEOUT, FabricFixture, TenantContainer, assert_reachability_matrix};
 use crate::support::poll::until_within;
@@ -21,7 +21,7 @@ fn a_host_boots_without_the_store_and_finds_the_others() {
     });
     scene.kill_host_processes(1);
     assert_reachability_matrix(&all);
-    // Neither the agent nor a repair takes the silence for the end of the others.
+    // Neither the agent nor a repair mistakes the store's silence for the removal of the other hosts.
     scene.netpipe(2, "check --repair");
     scene.netpipe(2, "fabric status").status(1).stdout_has("the store does not respond");
     assert_reachability_matrix(&all);
@@ -51,7 +51,7 @@ fn each_damage_to_the_tunnels_is_repaired() {
         format!("ip -n {router} link del npx"),
         format!("ip netns del {hub}"),
         "nft flush set inet netpipe-fabric hosts4".into(),
-        // The tunnel is bound to no card.
+        // The tunnel is not bound to a NIC.
         "ip link set up0 down; ip link set up0 name up1 up; ip route add default via 192.0.2.1"
             .into(),
     ] {
@@ -60,7 +60,7 @@ fn each_damage_to_the_tunnels_is_repaired() {
         scene.run_until_ok(2, "check");
     }
     scene.await_healthy_with_voters(1, "h1");
-    // Others' routes do not stay in the way.
+    // A foreign route that conflicts is removed.
     scene
         .host(2)
         .sh(&format!("ip -n {router} route add 10.1.0.99 via 169.254.128.1 dev npx proto static"));
@@ -87,7 +87,7 @@ fn a_new_address_is_followed_also_that_of_the_only_voter() {
         scene.netpipe(3 - number, "fabric status").stdout_has(&format!("192.0.{number}.{last}"));
     }
     all[0].assert_reaches(&scene.start_container(2, "acme", 7));
-    // It returns to the address that it was given, which may just have been late.
+    // The host returns to its configured address, which may just have been late.
     scene.host(2).sh("ip address add 192.0.2.2/24 dev up0");
     until_within(FAILOVER_TIMEOUT, "it does not return", || {
         let address = scene.fabric_status(1)["hosts"][1]["address"].clone();

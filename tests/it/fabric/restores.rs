@@ -19,7 +19,7 @@ use Place::{NewMachine, Survivor};
 
 const FURTHER_HOST: usize = 5;
 
-/// What an etcd asks of its clients. The text is the password, or names the certificates' CA.
+/// The authentication that an etcd requires. The string is the password, or names the certificates' CA.
 #[derive(Clone, Copy, PartialEq)]
 enum Login {
     Open,
@@ -27,7 +27,7 @@ enum Login {
     /// A user who may use only `/netpipe/`.
     PrefixUser(&'static str),
     Certificates(&'static str),
-    /// The same at another URL.
+    /// The same login at another URL.
     Moved(&'static Login),
 }
 
@@ -87,7 +87,7 @@ impl Login {
         }
     }
 
-    /// Starts an empty etcd, which no host reaches before it asks for this login.
+    /// Starts an empty etcd, which hosts can reach only once it requires this login.
     fn start_etcd(self, scene: &FabricFixture) -> TestKvServer {
         let options = self.prepare_options(scene);
         let private_url = "http://127.0.0.1:2379";
@@ -377,7 +377,7 @@ fn a_removed_host_that_the_restore_reinstates_is_named_and_can_be_shut_out() {
     passwd.stdin_text("last\n").run().status(0);
     scene.run_until_ok(3, &format!("fabric init {}", last.prepare_options(&scene)));
 
-    // Even with a token, and without its own note of the removal, the host gets nothing.
+    // Even with a token, and without its own record of the removal, the host gets nothing.
     let token = scene.run_until_ok(3, "fabric token").out;
     scene.kill_host_processes(2);
     _ = fs::remove_file(scene.fabric_file_path(2, "removed.json"));

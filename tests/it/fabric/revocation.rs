@@ -1,4 +1,4 @@
-//! Removal revokes: hosts that still run, tokens, and the CA.
+//! Removing a host revokes its access: hosts that still run, tokens, and the CA.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -32,7 +32,8 @@ fn arrives(from: &TenantContainer, to: &TenantContainer) -> bool {
     receiver.recv(&mut [0]).is_ok()
 }
 
-/// Does some work while numbered datagrams go from one container to another, and claims that none is lost.
+/// Runs `work` while numbered datagrams go from one container to another, and asserts that none is
+/// lost.
 fn without_loss<T>(from: &TenantContainer, to: &TenantContainer, work: impl FnOnce() -> T) -> T {
     let bind = |guest: &TenantContainer| {
         let socket = guest.container.namespaces().run(|| UdpSocket::bind("0.0.0.0:0"));
@@ -133,7 +134,7 @@ fn a_running_host_is_shut_out_by_force() {
         .status(4)
         .stderr_has("`netpipe fabric leave` here, and then restore again");
 
-    // It comes back with its containers, as a new host.
+    // The host rejoins with its containers, as a new host.
     scene.netpipe(2, "fabric leave").status(0);
     scene.join_fabric(2, &scene.create_join_token(""));
     assert_reachability_matrix(&all);
@@ -188,7 +189,7 @@ fn tokens_are_listed_and_revoked() {
     assert_eq!(scene.list_store_keys(1, "tokens/"), [""; 0]);
 }
 
-/// Copies a manager's keys and certificates, as they are on a disk that is taken away.
+/// Copies a manager's keys and certificates, as if its disk were stolen.
 fn copy_keys(scene: &FabricFixture, number: usize) -> PathBuf {
     let copy = scene.host(number).directory().join("copy");
     fs::create_dir(&copy).unwrap();
@@ -198,7 +199,7 @@ fn copy_keys(scene: &FabricFixture, number: usize) -> PathBuf {
     copy
 }
 
-/// Makes a manager's certificate for a new key with the CA in a directory, in place of the one there.
+/// Replaces the manager's certificate in `directory` with one for a new key, signed by the CA there.
 fn sign_anew(directory: &Path) {
     let read = |name| fs::read_to_string(directory.join(name)).unwrap();
     let ca = CertificateDer::from_pem_slice(read("ca.crt").as_bytes()).unwrap();
@@ -249,7 +250,8 @@ fn exchange(
     format!("{} {ended:?}", String::from_utf8_lossy(&answer))
 }
 
-/// Whether a voter's client port, peer port and controller take the certificate in `directory` for a manager's.
+/// Whether a voter's client port, peer port and controller accept the certificate in `directory` as
+/// a manager's.
 fn is_accepted(scene: &FabricFixture, voter: usize, directory: &Path) -> [bool; 3] {
     let access = access(scene, voter, directory, "manager.crt");
     let store = scene.netpipe(1, format!("kv user list {access} --command-timeout 2s"));
@@ -435,7 +437,7 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
     let of_removed = |key: &&String| key.split('/').any(|part| ["h2", "h3"].contains(&part));
     assert_eq!(keys.iter().find(of_removed), None);
     scene.netpipe(1, "ip list").status(0).stdout_lacks("h2/").stdout_lacks("h3/");
-    // It still has its own records.
+    // The removed host still has its own records.
     scene.netpipe(2, "fabric leave").status(0);
     scene.netpipe(2, "ip list").status(0).stdout_has("10.1.0.12");
     scene.kill_host_processes(4);

@@ -1,4 +1,4 @@
-//! Hosts h1, h2… behind a router, and the containers on them.
+//! The fixture for fabric tests: hosts h1, h2… behind a router, and the containers on them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,10 +23,10 @@ use crate::tenants::sockets::{EchoClient, EchoServers, Protocol, dual_stack_ips}
 /// Long enough for a voter to be found lost and replaced, on a busy machine.
 pub const FAILOVER_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The port at which each container tells its name.
+/// The port at which each container replies with its name.
 pub const NAME_ECHO_PORT: u16 = 7;
 
-/// A container of a tenant, which tells its name at [`NAME_ECHO_PORT`].
+/// A tenant's container, which replies with its name at [`NAME_ECHO_PORT`].
 pub struct TenantContainer {
     pub name: String,
     pub tenant: String,
@@ -37,7 +37,7 @@ pub struct TenantContainer {
 
 pub struct FabricFixture {
     agents: RefCell<BTreeMap<usize, Child>>,
-    /// The hosts that have another netpipe than today's.
+    /// The hosts that run another netpipe than the one under test.
     programs: RefCell<BTreeMap<usize, String>>,
     pub wan: Wan,
 }
@@ -52,7 +52,8 @@ impl FabricFixture {
         }
     }
 
-    /// The first `joined` of so many hosts in a fabric that was begun with these options, with their agents.
+    /// Creates `hosts` hosts, of which the first `joined` form a fabric with these options and run
+    /// their agents.
     #[track_caller]
     pub fn with_joined_hosts(hosts: usize, joined: usize, options: &str) -> Self {
         let scene = Self::new(hosts);
@@ -98,8 +99,8 @@ impl FabricFixture {
         })
     }
 
-    /// Repeats a command only while it gives up on the store. Once the agent has had a late answer, commands wait just
-    /// half a second, which an emulated machine may miss.
+    /// Retries a command only while it times out on the store. After the agent has had a late
+    /// response, commands wait just half a second, which an emulated machine may miss.
     #[track_caller]
     pub fn run_until_store_responds(&self, number: usize, line: &str) -> RunOutput {
         until_within(FAILOVER_TIMEOUT, line, || {
@@ -118,7 +119,7 @@ impl FabricFixture {
         token.out.trim().to_owned()
     }
 
-    /// A token of the first host that may make one.
+    /// Creates a token on the first host that is allowed to.
     #[track_caller]
     pub fn create_join_token(&self, options: &str) -> String {
         until_within(FAILOVER_TIMEOUT, "no host makes a token", || {
@@ -189,7 +190,8 @@ impl FabricFixture {
         all.collect()
     }
 
-    /// Waits for the end of those processes. An unused DNS server ends a moment after its agent.
+    /// Waits until all of a host's processes have exited. An unused DNS server exits shortly after
+    /// its agent.
     #[track_caller]
     pub fn await_no_process(&self, number: usize) {
         until_within(FAILOVER_TIMEOUT, "processes are left", || {
@@ -198,7 +200,7 @@ impl FabricFixture {
         });
     }
 
-    /// Kills all of netpipe on a host. Its kernel goes on.
+    /// Kills all of netpipe's processes on a host. The kernel's state stays.
     pub fn kill_host_processes(&self, number: usize) {
         self.stop_agent(number, Signal::SIGKILL);
         until_within(FAILOVER_TIMEOUT, "processes are left", || {
@@ -210,7 +212,7 @@ impl FabricFixture {
         });
     }
 
-    /// The same, and the kernel forgets what netpipe has made. The containers' namespaces stay.
+    /// Kills a host's processes, and removes netpipe's kernel state. The containers' namespaces stay.
     pub fn cut_power(&self, number: usize) {
         self.kill_host_processes(number);
         self.host(number).sh(
@@ -286,7 +288,7 @@ pub fn host_names_with_role(status: &Value, role: &str) -> String {
 }
 
 impl TenantContainer {
-    /// The name of whoever answers at an address within a moment.
+    /// The name of the container that answers at `ip`, if any does within a second.
     pub fn query_responder_name(&self, ip: IpAddr) -> Option<String> {
         let (to, wait) = (SocketAddr::new(ip, NAME_ECHO_PORT), Duration::from_secs(1));
         let client =
@@ -311,7 +313,7 @@ impl TenantContainer {
     }
 }
 
-/// Claims that each reaches all of its tenant, and that an address which only other tenants have is silent.
+/// Asserts that each container reaches all of its tenant, and no address that only other tenants have.
 #[track_caller]
 pub fn assert_reachability_matrix(all: &[TenantContainer]) {
     for from in all {

@@ -12,7 +12,7 @@ pub struct DecodedJoinToken {
     pub secret: [u8; 16],
     pub expires: u64,
     pub port: u16,
-    /// Each address after a byte with its length.
+    /// The managers' addresses, each prefixed with its length in one byte.
     pub managers: Vec<u8>,
 }
 

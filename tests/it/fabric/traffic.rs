@@ -65,7 +65,7 @@ impl NumberedUdpStream {
     }
 }
 
-/// Streams that flow on a thread of their own.
+/// Streams that a background thread keeps sending.
 pub struct BackgroundTraffic {
     stop: mpsc::Sender<()>,
     sender: JoinHandle<(Vec<NumberedUdpStream>, u32)>,

@@ -41,7 +41,7 @@ impl Download {
         let received_blocks = Arc::new(AtomicUsize::new(0));
         let must_stop = Arc::new(AtomicBool::new(false));
         let (count, stop) = (received_blocks.clone(), must_stop.clone());
-        // Each block is asked for, so that the download leaves the processors to netpipe.
+        // Each block is requested, so that the download leaves CPU time to netpipe.
         let serve = move || {
             while sender.read(&mut [0])? == 1 {
                 sender.write_all(&TEXT.repeat(BLOCK_LINES))?;
@@ -162,7 +162,7 @@ fn a_switch_to_a_transport_that_a_kernel_lacks_changes_nothing() {
         .stderr_has("nothing has changed");
     scene.netpipe(1, format!("{switch} --mtu 1400")).status(3);
 
-    // Its tunnels still answer, so the host is not off.
+    // The host's tunnels still answer, so it does not count as off.
     scene.stop_agent(2, Signal::SIGTERM);
     scene.await_no_process(2);
     let refused = scene.netpipe(1, switch).status(1);
@@ -306,7 +306,7 @@ fn a_restore_of_an_earlier_backup_keeps_the_encryption() {
     scene.run_until_ok(1, &format!("fabric backup {}", backup.display()));
     scene.run_until_store_responds(1, "fabric init --transport wireguard").status(0);
 
-    // No host that knows of the switch answers the new manager.
+    // No host that knows of the transport change answers the new manager.
     scene.cut_power(1);
     scene.cut_power(2);
     scene.run_until_ok(3, &format!("fabric restore {}", backup.display()));

@@ -1,4 +1,4 @@
-//! GRE and WireGuard, and what is seen on the wire.
+//! The GRE and WireGuard transports, and what is visible on the wire.
 
 use super::scene::{FAILOVER_TIMEOUT, FabricFixture, assert_reachability_matrix};
 use crate::support::needs;

@@ -39,7 +39,7 @@ fn gain_tenant_on(bridge: &str) {
         scene.run_until_ok(number, "check");
     }
 
-    // The other host's router has the same MAC, and is the last that the bridge hears.
+    // The other host's router has the same MAC. Make it the last sender that the bridge learns.
     for (guest, other) in guests.iter().zip([2, 1]) {
         let router = scene.find_router_netns(other, "acme").unwrap();
         scene.host(other).sh(&format!("! ip netns exec {router} ping -c 1 -W 0.2 10.1.0.99"));

@@ -8,10 +8,10 @@ use crate::support::poll::until_within;
 use crate::support::wan::{assert_path_mtu, assert_tcp_transfer};
 use crate::tenants::sockets::FrameCapture;
 
-/// A shell's word for the name of a host's hub.
+/// A shell expression for the name of a host's hub namespace.
 const HUB: &str = "$(cd /run/netns; echo netpipe.fabric-*)";
 
-/// Whether a guest's pings to another show on a host's links as they are.
+/// Whether one guest's pings to another are visible in clear on a host's links.
 fn shows(
     scene: &FabricFixture,
     number: usize,
@@ -42,7 +42,7 @@ fn a_fabric_in_a_vpn_stays_in_it() {
         scene.host(number).sh(&line);
     };
     [1, 2].into_iter().for_each(connect);
-    // The second host is not told its address.
+    // The second host has to detect its own address.
     let token = scene.init_fabric("--advertise 100.70.0.1");
     scene.start_agent(1);
     scene.join_fabric(2, &token);
@@ -138,8 +138,8 @@ fn takes_way(scene: &FabricFixture, (from, to): (usize, usize), relay: Option<&s
     });
 }
 
-/// h1 is a server. h2 and h3 share a LAN behind NAT, where h3 has a WireGuard of its own. h4 is behind NAT
-/// elsewhere, on a path that drops packets of more than 1,400 bytes in silence.
+/// h1 is a server. h2 and h3 share a LAN behind NAT, where h3 already runs another WireGuard. h4 is
+/// behind NAT elsewhere, on a path that silently drops packets over 1,400 bytes.
 fn server_and_two_homes() -> FabricFixture {
     let scene = FabricFixture::new(4);
     scene.wan.router_sh(
@@ -174,7 +174,7 @@ fn a_server_and_machines_in_two_homes_need_no_forwarded_port() {
     assert_reachability_matrix(&all);
     takes_way(&scene, (2, 3), None);
     takes_way(&scene, (3, 4), Some("h1"));
-    // A full packet from each wider host passes, with its padding.
+    // A full-sized packet from each host with a larger MTU passes, including its padding.
     takes_way(&scene, (1, 4), None);
     assert_eq!(scene.fabric_status(1)["hosts"][2]["port"], 51821);
     assert_eq!(scene.fabric_status(1)["hosts"][3]["mtu"], 1290);
@@ -182,7 +182,7 @@ fn a_server_and_machines_in_two_homes_need_no_forwarded_port() {
     scene.await_healthy_with_voters(4, "h1");
     scene.run_until_ok(3, "check");
 
-    // Their switch stops passing packets between its ports.
+    // The LAN's switch isolates h2 from h3.
     let isolate = |how: &str| {
         let line = format!("for one in to2 to3; do bridge link set dev $one isolated {how}; done");
         scene.wan.router_sh(&line);

@@ -1,8 +1,8 @@
-//! A running fabric is upgraded host by host, and loses no packet. Old and new hosts work together meanwhile.
-//! On the way back, it loses no request.
+//! A running fabric is upgraded host by host without losing a packet, and downgraded without losing
+//! a request. Old and new hosts work together meanwhile.
 //!
-//! NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of the last release. Without it, the hosts start with today's.
-//! NETPIPE_TEST_SEED gives the order of the hosts.
+//! NETPIPE_TEST_OLD_PROGRAM names the last release's `netpipe`; by default, the hosts start with
+//! the current one. NETPIPE_TEST_SEED gives the order of the hosts.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ use crate::checkout;
 use crate::support::env_number;
 use crate::support::poll::until_within;
 
-/// The port of h2 that leads to the same port of a container.
+/// The port that h2 publishes, and the container's port behind it.
 const PUBLISHED: u16 = 8009;
 
 /// Containers of a routed and a layer 2 network on h1 to h4, and streams in a ring of each, in both families.
@@ -40,7 +40,7 @@ fn traffic(scene: &FabricFixture) -> (Vec<TenantContainer>, BackgroundTraffic) {
     (rings.into_iter().flatten().collect(), BackgroundTraffic::start(streams))
 }
 
-/// Joins a host with a token of one manager, and lets it ask no other.
+/// Joins a host with one manager's token, and keeps it from contacting any other.
 fn join_through(scene: &FabricFixture, number: usize, preferred: usize) {
     // On a busy machine, a manager whose restart takes too long is replaced.
     let voters = host_names_with_role(&scene.fabric_status(preferred), "voter");
@@ -79,7 +79,7 @@ fn upgrade(scene: &FabricFixture, number: usize) {
     install_program(scene, number, checkout::netpipe_binary());
 }
 
-/// Does what the package does, and waits as the manual says.
+/// Installs `program` as the package does, and waits as the manual says.
 fn install_program(scene: &FabricFixture, number: usize, program: &str) {
     eprintln!("h{number} gets {program}");
     scene.set_netpipe_binary(number, program);

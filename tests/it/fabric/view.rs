@@ -10,7 +10,7 @@ use crate::support::poll::until_within;
 use crate::support::{Container, RunOutput};
 use crate::tenants::sockets::EchoServers;
 
-/// As long as Compose's names get.
+/// A name as long as Compose's get.
 const REPLICA: &str = "customer-portal-background-worker";
 
 fn attached(scene: &FabricFixture, number: usize, name: &str, words: &str) -> Container {
@@ -19,7 +19,7 @@ fn attached(scene: &FabricFixture, number: usize, name: &str, words: &str) -> Co
     container
 }
 
-/// The fields of the line that begins with a word.
+/// The fields of the output line whose first field is `first`.
 #[track_caller]
 fn line<'a>(run: &'a RunOutput, first: &str) -> Vec<&'a str> {
     let mut all = run.out.lines().map(|it| Vec::from_iter(it.split_whitespace()));
@@ -143,9 +143,10 @@ fn faults(scene: &FabricFixture) {
 #[test]
 fn every_host_is_in_the_picture() {
     let scene = FabricFixture::with_joined_hosts(3, 3, "");
-    // The second and third voter are still on their way.
+    // The second and third voters are still joining.
     let first = scene.netpipe(3, "fabric status");
-    // On a busy machine they may take longer than the command waits, which counts from this file's change.
+    // On a busy machine, the voters may take longer than the command waits, which counts from this
+    // file's change.
     let changed = scene.fabric_file_path(3, "membership.json").metadata().unwrap().modified();
     if changed.unwrap().elapsed().unwrap_or_default() < Duration::from_secs(5) {
         first.status(0);

@@ -1,4 +1,4 @@
-//! A tenant's VLAN from one command, and who carries it between the hosts.
+//! A tenant's VLAN from one command, and whether the fabric or a trunk carries it between the hosts.
 
 use nix::sys::signal::Signal;
 

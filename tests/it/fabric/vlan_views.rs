@@ -22,7 +22,7 @@ fn they_follow_a_vlan_across_hosts() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
     for number in [1, 2] {
         scene.host(number).start_ovs();
-        // The agent has to know the switch.
+        // Restart the agent, so that it finds Open vSwitch.
         scene.stop_agent(number, Signal::SIGTERM);
         scene.start_agent(number);
     }

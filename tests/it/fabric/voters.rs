@@ -22,7 +22,7 @@ fn freeze_member(scene: &FabricFixture, number: usize) {
         line.contains("--listen-peer")
     };
     let found = scene.host_pids(number).into_iter().find(is_member);
-    // A member that has replaced it goes on.
+    // Do not freeze the member that has replaced it.
     if let Some(pid) = found.filter(|_| count_member_backups(scene, number) == 0) {
         let _ = kill(pid, Signal::SIGSTOP);
     }
@@ -56,7 +56,7 @@ fn a_voter_from_an_old_disk_catches_up_and_a_frozen_one_is_replaced() {
     let status = scene.netpipe(1, "fabric status").status(1);
     status.stdout_has("h2: its copy of the store");
     until_within(FAILOVER_TIMEOUT, "the frozen member stays", || {
-        // A restart does not help it.
+        // A restart does not fix the member, because it is frozen again.
         freeze_member(&scene, 2);
         (count_member_backups(&scene, 2) == 1).ok_or("in place")
     });
@@ -73,7 +73,7 @@ fn voters_that_were_given_up_make_no_second_store() {
     scene.netpipe(1, "fabric init --recover").status(0);
     scene.run_until_ok(1, "host del h2");
     let first = scene.start_container(1, "acme", 5);
-    // They find each other first, and have a majority of the old voters.
+    // Isolate h1, so that h2 and h3 find each other first, and form a majority of the old voters.
     let wall = "nft 'add table inet t; add chain inet t i { type filter hook input priority 0; }; \
                 add chain inet t o { type filter hook output priority 0; }; \
                 add rule inet t i iifname up0 drop; add rule inet t o oifname up0 drop'";

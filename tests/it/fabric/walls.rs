@@ -1,4 +1,4 @@
-//! What tenants and strangers cannot reach in a fabric, and what its rules must leave alone.
+//! What tenants and outsiders cannot reach in a fabric, and what its rules must leave alone.
 
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn asks(from: &Namespaces, protocol: Protocol, to: &str, wait: Duration) -> Opti
     Some(client.round_trip("who").ok()?.0)
 }
 
-/// Claims that a tenant on h2 reaches a published port of h1, and nothing else there.
+/// Asserts that a tenant on h2 reaches a published port of h1, and nothing else there.
 fn only_published_ports(scene: &FabricFixture) -> [TenantContainer; 2] {
     scene.add_tenant_network(1, "acme", "");
     let (server, guest) =
@@ -136,7 +136,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
             socket.send_to(&forged(segment, mac, text), "192.0.1.2:4789").unwrap();
         }
     };
-    // A stranger at another card of h1 has the address of h2.
+    // An outsider on another NIC of h1 uses the address of h2.
     let (host, outside) = (scene.host(1), scene.host(1).add_container("outside"));
     host.sh("set -e; ip link add wan0 up type veth peer name eth0 netns outside
         ip address add 198.51.100.2/24 dev wan0; echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
@@ -150,7 +150,7 @@ fn tenants_and_strangers_reach_no_service_and_no_tunnel() {
     outside.sh("ping -n -c 1 -w 20 198.51.100.2");
     host.sh("nft flush ruleset");
     send(3, "stranger");
-    // The ping follows the datagrams on their way.
+    // The ping takes the same path, so the datagrams have arrived once it is answered.
     scene.host(3).sh("ping -n -c 1 -w 20 192.0.1.2");
     scene.start_agent(1);
     for capture in captures {

@@ -3,7 +3,7 @@
 use super::site::{TenantFixture, publish_tcp_udp_args};
 use crate::support::needs;
 
-/// Before the end of the chain, the administrator keeps everybody from one address, and one client from all ports.
+/// The administrator's own rules block one destination for everybody, and all ports for one client.
 const IPTABLES: &str =
     "for net in 'ip 192.168.7.9 192.168.8.9' 'ip6 fd00:192:168:7::9 fd00:192:168:8::9'; do
     set -- $net; ipt=\"$1tables-$backend -w\"
@@ -55,7 +55,7 @@ fn is_followed(variables: &str, rules: &str) {
         far 192.168.8.9:80 -",
     );
     let _agent = crate::converge::agent::Agent::start_settled(&site.host);
-    // That has added a bridge, for which `status` has the rule.
+    // The previous step added a bridge, for which `status` now prints a rule.
     let said = site.host.netpipe("status").out;
     let fixes = said.lines().filter_map(|it| it.strip_prefix("  fix: "));
     for fix in fixes.filter(|it| it.contains("br-mark")) {

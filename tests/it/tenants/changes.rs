@@ -1,4 +1,4 @@
-//! NAT and ports while the host, a container or the records change around them.
+//! NAT and published ports while the host, a container or the records change.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn the_host_forwards_where_its_packets_arrive() {
     let host = &site.host;
     let both_ways = "web 4 203.0.113.1:80 far 192.168.7.2
         far 4 192.168.7.2:8080 web";
-    // A gateway that goes is no way out.
+    // A deleted network's gateway does not count as an uplink.
     site.add_network("lan", "10.9.0.0", "--bridge br9 --nat");
     host.netpipe("network del lan").status(0);
     host.netpipe("check").status(0);
@@ -39,7 +39,7 @@ fn the_host_forwards_where_its_packets_arrive() {
     let agent = Agent::start_settled(host);
     host.sh("for to in 1 0; do echo $to >/proc/sys/net/ipv4/ip_forward; done");
     site.assert_reachability(both_ways);
-    // The way out has no address of its own.
+    // The uplink has no address of its own.
     host.sh("set -e; ip -4 address flush dev eth0; ip address add 192.168.7.2/32 dev lo
         ip route add 192.168.7.9 dev eth0; ip route replace default via 192.168.7.9");
     until("whole", || host.netpipe("check").into_result());
@@ -62,7 +62,7 @@ fn ports_outlast_a_second_network() {
         .stderr_has("port 8080/tcp is already in use by `netns:web`");
     host.netpipe("attach netns:web net:shop -p 8080:81 --dry-run").status(0);
 
-    // Other ports are meant for the attachment that is there.
+    // Another port is added to the existing attachment.
     let more = "attach netns:web net:shop -p 8081:80";
     host.netpipe(more).status(0).stdout_has("netns:web eth1");
     let route = "--route default,via=10.1.0.1,table=7";
@@ -85,7 +85,7 @@ fn an_attach_fails_if_its_network_goes_meanwhile() {
     let web = host.add_container("web");
     let add = "network add shop --tenant acme";
     host.netpipe(add).status(0);
-    // The attach waits here before it reserves, and the removal after it has deleted the record.
+    // This lock blocks the attach before it reserves, and the removal after it has deleted the record.
     let held = lock::acquire(&host, "routes", "all");
     let lines = ["attach netns:web net:shop -p 8080:80", "network del shop"];
     let started = lines.map(|line| {

@@ -1,4 +1,4 @@
-//! Networks that other programs keep closed, beside tenants and a bridge with `--nat`.
+//! Tenants and a bridge with `--nat` open no path into networks that other programs keep closed.
 
 use super::site::{TenantFixture, publish_tcp_udp_args};
 use crate::converge::agent::Agent;
@@ -66,7 +66,7 @@ fn populate(site: &mut TenantFixture) {
     site.attach("n1", "lan", "10.5.0.5", "");
 }
 
-/// Claims the rows for both containers, and that only the host reaches the `closed` machines.
+/// Asserts the rows for both containers, and that only the host reaches the `closed` machines.
 fn holds(site: &TenantFixture, rows: &[&str], closed: &[(&str, u8)]) {
     let usual = ["10.20.0.5:80 br-lan", "203.0.113.1:80 far"];
     let open = rows.iter().chain(&usual).map(|row| format!("a1 {row}\nn1 {row}\n"));
@@ -108,7 +108,7 @@ fn the_agent_follows_engines_and_bridges_that_come_later() {
 
     bridge(&site, "nft", "blog", 23, DOCKER);
     bridge(&site, "nft", "br-dmz", 24, "");
-    // Docker may use the bridge by which the host itself leaves.
+    // Docker may use the bridge that has the host's default route.
     bridge(&site, "nft", "wan", 25, DOCKER);
     site.host.sh("ip route add default via 10.25.0.5 metric 9");
     until("Docker", || site.host.netpipe("check").into_result());

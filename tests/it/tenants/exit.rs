@@ -31,7 +31,7 @@ fn site() -> TenantFixture {
     site
 }
 
-/// Everything that an exit of acme must leave alone.
+/// The connections that an exit of acme must not affect.
 const OTHERS: &str = "
     b1  203.0.113.1:82   far 192.168.7.2
     far 192.168.7.2:8080 a1  192.168.7.9
@@ -42,7 +42,7 @@ const OTHERS: &str = "
 
 const CLOSED: &str = "a1 203.0.113.1:82 -\n a1 192.168.7.9:80 -";
 
-/// As a firewall's reload does, which then masquerades everything itself.
+/// Simulates the reload of a firewall that masquerades everything itself.
 const FLUSH: &str = "nft flush ruleset; nft 'table inet mine { chain out { type nat hook postrouting priority srcnat; masquerade; }; }'";
 
 const FLUSH_RULES: &str = "for family in -4 -6; do ip $family rule flush; ip $family rule add priority 32766 table main; done";
@@ -93,7 +93,7 @@ fn an_address_is_the_only_source_of_its_tenant() {
     let traced = host.netpipe("trace netns:a1 203.0.113.1").status(0);
     traced.stdout_has("NAT to 192.168.7.3, the exit of acme");
 
-    // A saved ruleset is the same table again.
+    // Saving and reloading the ruleset yields the same table.
     host.sh(
         "set -e; saved=$(nft list ruleset); printf 'flush ruleset\\n%s\\n' \"$saved\" | nft -f -",
     );
@@ -139,7 +139,8 @@ fn a_link_with_a_gateway_is_the_only_way_of_its_tenant() {
     let traced = host.netpipe("trace netns:a1 203.0.113.1").status(0);
     traced.stdout_has("to eth1, NAT to 192.168.8.2, the exit of acme");
 
-    // A client that comes by the exit gets its answers that way, although the host's route to it is another.
+    // Replies to a client that came in through the exit leave through it, although the host's route
+    // differs.
     let ends = dual_stack_ips("203.0.113.1").into_iter().zip(dual_stack_ips("192.168.8.2"));
     for (own, port) in ends {
         let (own, to) = (Some((own, 0).into()), (port, 8080).into());
@@ -282,7 +283,6 @@ fn each_host_of_a_fabric_uses_the_address_that_it_has() {
     assert_reachability_matrix(&guests);
 }
 
-/// The exit of each network.
 fn exits(site: &TenantFixture) -> Vec<Value> {
     let all = site.host.netpipe("network list --json").json();
     Vec::from_iter(all.as_array().unwrap().iter().map(|it| it["exit"].clone()))
@@ -384,7 +384,7 @@ fn a_second_network_does_not_bypass_the_exit() {
         ip route add fd00:203:0:113::1 via fd00:192:168:20::1");
     site.assert_reachability("a1 203.0.113.1:82 side");
 
-    // The twin of that address is a private one.
+    // The IPv6 twin of 203.0.113.1 is a private address, so only IPv4 is blocked.
     host.netpipe(format!("tenant set acme --exit {ADDRESSES}")).status(0);
     site.assert_reachability(
         "a1 4 203.0.113.1:82 -\n a1 192.168.20.1:80 side\n side 192.168.20.2:80 a1",

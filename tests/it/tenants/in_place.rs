@@ -1,4 +1,4 @@
-//! The traffic of a container whose attachment changes in place.
+//! Traffic keeps flowing while a container's attachment changes in place.
 
 use std::net::UdpSocket;
 use std::thread;

@@ -1,4 +1,4 @@
-//! No tenant uses up the host's ports or its table of tracked connections.
+//! No tenant can exhaust the host's ports or its conntrack table.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -15,7 +15,7 @@ fn tracked(site: &TenantFixture, name: &str) -> u32 {
     value.trim().parse().unwrap()
 }
 
-/// Begins a flow to port 53 of the outside from each of these ports. Errors are those of a full queue.
+/// Starts a flow to the outside's port 53 from each of `ports`. Errors from a full queue are ignored.
 fn flows(from: &Namespaces, ports: Range<u16>) {
     from.run(|| {
         for port in ports {
@@ -86,7 +86,7 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
 #[test]
 fn doctor_remembers_the_drops_of_a_router_that_was_removed() {
     let scene = FabricFixture::with_joined_hosts(1, 1, "");
-    // Another router keeps the host's table of NAT.
+    // A second router keeps the host's NAT table in place.
     let [job, _other] = ["busy", "quiet"].map(|tenant| {
         scene.add_tenant_network(1, tenant, "");
         scene.start_container(1, tenant, 5)
@@ -125,7 +125,8 @@ fn closed_connections_are_limited_only_when_they_fill_half_of_the_table() {
     site.host.netpipe("check").status(0);
 }
 
-/// The size of the table is the machine's, and each namespace counts its own entries. So this fills the real one.
+/// The conntrack limit is machine-wide, but each namespace counts its own entries. So this fills
+/// the real table.
 #[test]
 fn doctor_trace_and_metrics_tell_of_a_full_table() {
     let mut site = TenantFixture::new();

@@ -1,7 +1,7 @@
-//! Tenants and NAT, shown with packets: who reaches whom, as whom, and who does not.
+//! Tenants and NAT, tested with packets: who reaches whom, and from which source address.
 //!
-//! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::dual_stack_ips`]), and each claim is made for
-//! both.
+//! Addresses are written in IPv4. Each has an IPv6 twin ([`sockets::dual_stack_ips`]), and every
+//! assertion covers both.
 
 mod advice;
 mod bound;

@@ -1,4 +1,4 @@
-//! A plain bridge with `--nat`.
+//! Connectivity of a plain bridge with `--nat`.
 
 use super::site::{TenantFixture, publish_tcp_udp_args, route_loopback_via_gateway};
 use crate::converge::agent::Agent;
@@ -38,7 +38,7 @@ fn populate(site: &mut TenantFixture) {
     route_loopback_via_gateway(&site.host.get_container("n2"));
 }
 
-/// Claims the table, and that the host is as it was when the networks are gone.
+/// Asserts the reachability table, and that deleting the networks restores the host.
 fn comes_and_goes(mut site: TenantFixture) {
     let before = site.host.kernel_snapshot();
     populate(&mut site);
@@ -57,7 +57,7 @@ fn comes_and_goes(mut site: TenantFixture) {
 #[test]
 fn it_is_a_way_out_and_in_and_leaves_nothing() {
     let site = TenantFixture::new();
-    // The kernel may start with it on.
+    // The kernel may start with bridge-nf-call enabled.
     let off = "for one in /proc/sys/net/bridge/bridge-nf-call-*; do echo 0 >$one; done";
     site.host.try_sh(off);
     comes_and_goes(site);

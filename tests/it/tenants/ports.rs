@@ -1,4 +1,4 @@
-//! Published ports.
+//! Published ports: who reaches them, and with which source address.
 
 use super::site::{PROBE_TIMEOUT, TenantFixture, publish_tcp_udp_args};
 use super::sockets::{EchoClient, Protocol, dual_stack_ips};

@@ -1,5 +1,5 @@
-//! `tenant set --rate`. A busy machine only slows a transfer, so a limited one must take some time at
-//! least, and a free one must end although the limit would need many minutes for it.
+//! `tenant set --rate`. A busy machine can only slow a transfer down, so a limited one must take a
+//! minimum time, and an unlimited one must finish although the limit would need many minutes.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -79,7 +79,7 @@ fn show_qdiscs(site: &TenantFixture) -> String {
     site.host.sh(&script)
 }
 
-/// `acme` and `emca` say where the network of each tenant is.
+/// `acme` and `emca` are the options that place each tenant's network.
 fn limit_one_of_two_tenants(site: &mut TenantFixture, acme: &str, emca: &str) {
     site.add_network("shop", "10.1.0.0", &format!("--tenant acme {acme}"));
     site.add_network("back", "10.2.0.0", "--tenant acme");

@@ -1,4 +1,4 @@
-//! A tenant reaches its own and the outside, and nothing else.
+//! A tenant reaches its own containers and the outside, and nothing else.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use super::site::{PROBE_TIMEOUT, TenantFixture};
 use super::sockets::{EchoClient, Protocol, dual_stack_ips};
 use crate::support::tcp_transfer;
 
-/// What starts in acme, for [`TenantFixture::with_tenants`].
+/// Connections from acme, for [`TenantFixture::with_tenants`].
 pub const ACME_REACHABILITY: &str = "
     a1 10.1.0.6:80     a2 10.1.0.5      # its network
     a2 10.1.0.5:80     a1 10.1.0.6
@@ -28,7 +28,7 @@ pub const ACME_REACHABILITY: &str = "
     a1 169.254.9.9:80  -                # link-local addresses outside
 ";
 
-/// What starts elsewhere.
+/// Connections from everywhere else.
 pub const NON_ACME_REACHABILITY: &str = "
     b1 10.1.0.7:80     b2 10.1.0.5
     b2 10.1.0.5:80     b1 10.1.0.7
@@ -63,7 +63,7 @@ fn three_tenants_with_one_subnet_keep_apart() {
     }
     site.host.netpipe("check").status(0);
 
-    // Not even if the host knows the way into a tenant.
+    // A tenant stays unreachable even if the host has a route into it.
     let router = site.router_netns_name("acme");
     site.host.sh(&format!(
         "set -e; for family in '-4 10.2.0.0/24' '-6 fd00:10:2::/64'; do set -- $family
@@ -99,7 +99,8 @@ fn a_container_cannot_send_as_another() {
     site.attach("a4", "vault", "10.3.0.5", "");
     site.assert_reachability("a4 10.1.0.5:80 a1 10.3.0.5\n a1 203.0.113.1:80 far 192.168.7.2");
 
-    // Another container's, free ones of both networks, a gateway's, and one from outside.
+    // Forged sources: another container's, free ones of both networks, a gateway's, and one from
+    // outside.
     let forged = ["10.1.0.6", "10.1.0.77", "10.3.0.77", "10.1.0.1", "192.168.7.77"];
     let a4 = site.host.get_container("a4");
     let mut lines = Vec::new();
@@ -121,7 +122,7 @@ fn a_container_cannot_send_as_another() {
             }
         }
     }
-    // Honest packets follow them on the same ways, and a2 still gets what is sent to its address.
+    // Packets with the real source follow on the same paths, and a2 still receives what is sent to it.
     site.assert_reachability(
         "a4 10.1.0.5:80    a1 10.3.0.5
          a1 203.0.113.1:80 far 192.168.7.2

@@ -1,4 +1,4 @@
-//! Everything holds again after damage.
+//! Tenants' isolation and connectivity are restored after damage.
 
 use super::ports::PUBLISHED_PORT_REACHABILITY;
 use super::reach::{ACME_REACHABILITY, NON_ACME_REACHABILITY};
@@ -67,7 +67,7 @@ fn check_finds_and_repairs_without_an_agent() {
     is_whole(&site, 20000);
 }
 
-/// Only NAT's table keeps an uplink from the host's services.
+/// Only the NAT table keeps an uplink from reaching the host's services.
 #[test]
 fn a_killed_removal_leaves_no_uplink_without_nats_table() {
     let site = TenantFixture::new();

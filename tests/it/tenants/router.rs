@@ -1,4 +1,4 @@
-//! A router's guard of metadata services, and its memory of half-closed connections.
+//! A router blocks cloud metadata services, and keeps tracking half-closed connections.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -42,7 +42,7 @@ fn an_existing_router_gets_the_timeout_for_half_closed_connections() {
         site.host.sh(&format!("ip netns exec {} sh -c '{line}'", site.router_netns_name("acme")))
     };
     let key = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-    // As an earlier release has left it.
+    // Restore the value that an earlier release left.
     inside(&format!("echo 60 >{key}"));
     site.host.netpipe("check --repair").status(0);
     assert_eq!(inside(&format!("cat {key}")), "3600\n");

@@ -1,4 +1,5 @@
-//! A host in a LAN, with containers that answer, and tables of who reaches whom.
+//! The fixture for tenant tests: a host in a LAN, containers with echo servers, and reachability
+//! tables.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,7 +13,7 @@ use super::sockets::{
 use crate::links::traffic::{BROADCAST_MAC, read_mac, send_marked_frame};
 use crate::support::{Container, Host};
 
-/// The wait for one try, and for an answer that must not come.
+/// The timeout of one attempt, and of the wait for a reply that must not come.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The host has 192.168.7.2 and 192.168.7.3, and a service on port 81. Its router `far` has 192.168.7.9, and
@@ -27,7 +28,7 @@ impl TenantFixture {
     pub fn new() -> Self {
         let host = Host::new();
         let far = host.add_container("far");
-        // Strict filters of the reverse path, as some distributions have them.
+        // Strict reverse path filtering, as some distributions set it.
         host.sh("set -e; echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter
             ip link add eth0 up type veth peer name eth0 netns far
             ip address add 192.168.7.2/24 dev eth0; ip address add 192.168.7.3/24 dev eth0
@@ -48,7 +49,7 @@ impl TenantFixture {
         let mut servers = EchoServers::default();
         servers.add("side", side.namespaces(), (Ipv6Addr::UNSPECIFIED, 80).into());
         servers.add("host", host.namespaces(), (Ipv6Addr::UNSPECIFIED, 81).into());
-        // One for each address, so that a datagram is answered from the address that it was sent to.
+        // One server per address, so that a datagram is answered from the address that it was sent to.
         for address in ["192.168.7.9", "203.0.113.1", "169.254.9.9"] {
             for ip in dual_stack_ips(address) {
                 servers.add("far", far.namespaces(), (ip, 80).into());
@@ -88,7 +89,7 @@ impl TenantFixture {
         self.host.netpipe(line).status(0);
     }
 
-    /// A container that answers, not yet attached.
+    /// Creates a container with echo servers, without attaching it.
     pub fn start_container(&mut self, name: &str) -> Container {
         let container = self.host.add_container(name);
         let anywhere = (Ipv6Addr::UNSPECIFIED, 80).into();
@@ -96,7 +97,7 @@ impl TenantFixture {
         container
     }
 
-    /// A new container with an address and its twin.
+    /// Creates a container, and attaches it with an address and its IPv6 twin.
     #[track_caller]
     pub fn attach(&mut self, name: &str, network: &str, address: &str, options: &str) {
         self.start_container(name);
@@ -112,14 +113,17 @@ impl TenantFixture {
         name.trim().to_owned()
     }
 
-    /// Claims a table. Each row is `FROM ADDRESS:PORT WHO [SAW]`, for TCP and UDP unless the port ends in `/tcp`
-    /// or `/udp`, and for the twin too unless the word `4` precedes the address. WHO is `-` if nobody may hear it.
+    /// Asserts a reachability table. Each row is `FROM ADDRESS:PORT WHO [SAW]`: WHO answers, or `-`
+    /// if nobody may receive the probe, and SAW is the source address that it sees. A row covers
+    /// TCP and UDP unless the port ends in `/tcp` or `/udp`, and the IPv6 twin too unless the word
+    /// `4` precedes the address.
     #[track_caller]
     pub fn assert_reachability(&self, table: &str) {
         let rows = table.lines().map(|row| row.split('#').next().unwrap());
         let probes = rows.flat_map(|row| Probe::all(&self.host, row));
         let (open, shut): (Vec<_>, Vec<_>) = probes.partition(|probe| probe.who.is_some());
-        // The answers come first: a silence proves something only when neighbours are known.
+        // Probe the open rows first, because silence proves something only once neighbours are
+        // resolved.
         let mut faults = self.faults(&open);
         faults.extend(self.faults(&shut));
         let leaks = shut.iter().filter(|one| self.servers.have_received(&one.line));
@@ -147,8 +151,8 @@ impl TenantFixture {
         shown.out
     }
 
-    /// Claims that the `deaf` containers get no frame while those of another tenant do the table's rows and
-    /// broadcast. The first of `loud` is the one that broadcasts, and the second has to hear the table.
+    /// Asserts that the `deaf` containers receive no frame while another tenant's run the table and
+    /// broadcast. The first of `loud` broadcasts, and the second must receive the table's traffic.
     #[track_caller]
     pub fn assert_no_frame_leaks(&self, loud: [&str; 2], deaf: &[&str], table: &str) {
         let loud = loud.map(|name| self.host.get_container(name));
@@ -172,8 +176,8 @@ impl TenantFixture {
         }
     }
 
-    /// Claims that containers which all have 10.1.0.5 talk to one server from one port at the same time.
-    /// The port must be below the ephemeral ones, which earlier probes may still hold.
+    /// Asserts that containers which all have 10.1.0.5 can talk to one server from the same port at
+    /// once. The port must be below the ephemeral range, which earlier probes may still use.
     #[track_caller]
     pub fn assert_same_source_port_works(&self, names: &[&str], port: u16) {
         let ends = dual_stack_ips("10.1.0.5").into_iter().zip(dual_stack_ips("203.0.113.1"));
@@ -190,7 +194,7 @@ impl TenantFixture {
                 .unwrap()
             };
             let clients: Vec<_> = names.iter().map(open).collect();
-            // Each gets the answer to its own line, also after the others have spoken.
+            // Each client gets the reply to its own line, also after the others have sent theirs.
             for (name, client) in names.iter().zip(&clients).cycle().take(2 * names.len()) {
                 let answer = client.round_trip(name);
                 assert!(answer.is_ok(), "{name}, {protocol:?} to {far}: {answer:?}");
@@ -210,7 +214,7 @@ pub fn route_loopback_via_gateway(machine: &Container) {
          echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet");
 }
 
-/// Whether a frame is more than neighbours and multicast groups need.
+/// Whether a frame is anything but neighbour discovery or multicast membership.
 fn is_traffic(frame: &[u8]) -> bool {
     const HOP_BY_HOP: u8 = 0;
     const ICMP6: u8 = 58;
@@ -222,15 +226,15 @@ fn is_traffic(frame: &[u8]) -> bool {
     }
 }
 
-/// One question of a table.
+/// One probe of a reachability table.
 struct Probe {
-    /// The host, if none.
+    /// `None` for the host.
     from: Option<Container>,
     protocol: Protocol,
     to: SocketAddr,
     who: Option<String>,
     saw: Option<IpAddr>,
-    /// No other probe says the same.
+    /// The payload, which is unique to this probe.
     line: String,
 }
 
@@ -269,7 +273,7 @@ impl Probe {
         all
     }
 
-    /// What is wrong, if anything.
+    /// Runs the probe, and describes the failure, if any.
     fn judge(&self, open: impl Fn() -> std::io::Result<EchoClient>) -> Option<String> {
         let end = Instant::now() + REPLY_TIMEOUT;
         let got = loop {

@@ -1,5 +1,5 @@
-//! Servers that tell who they are and whom they see, and their clients. All are sockets of the test's own
-//! process, so hundreds of questions are asked at once.
+//! Echo servers that report their name and the client's address, and their clients. All are sockets
+//! of the test process, so hundreds of probes can run at once.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Write};
@@ -43,7 +43,8 @@ pub enum Protocol {
 
 pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
-/// They answer each line with `NAME ADDRESS LINE`, where ADDRESS is the client's, and end with the value.
+/// Servers that answer each line with `NAME ADDRESS LINE`, where ADDRESS is the client's. They stop
+/// on drop.
 #[derive(Default)]
 pub struct EchoServers {
     sockets: Vec<OwnedFd>,
@@ -52,7 +53,7 @@ pub struct EchoServers {
 }
 
 impl EchoServers {
-    /// Adds one for TCP and UDP.
+    /// Adds a server for TCP and UDP.
     pub fn add(&mut self, name: &str, place: &Namespaces, at: SocketAddr) {
         let (tcp, udp) = place.run(|| (TcpListener::bind(at), UdpSocket::bind(at)));
         let (tcp, udp) = (tcp.unwrap(), udp.unwrap());
@@ -85,7 +86,7 @@ impl EchoServers {
         });
     }
 
-    /// Whether this line has reached one of them, even if the answer was lost.
+    /// Whether any server received this line, even if the reply was lost.
     pub fn have_received(&self, line: &str) -> bool {
         self.heard.lock().unwrap().contains(line)
     }
@@ -95,20 +96,19 @@ impl Drop for EchoServers {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::SeqCst);
         for socket in &self.sockets {
-            // It wakes the thread that waits, also at a socket that is not connected.
+            // The shutdown wakes the blocked thread, even on an unconnected socket.
             let _ = shutdown(socket.as_raw_fd(), Shutdown::Both);
         }
     }
 }
 
-/// Who has answered, and the address that it saw.
+/// The server's name, and the client address that it saw.
 pub type EchoReply = (String, IpAddr);
 
-/// A connected socket.
 pub struct EchoClient(TcpStream);
 
 impl EchoClient {
-    /// Connects, perhaps from a given address. No call of the client waits longer than `wait`.
+    /// Connects, optionally from a given address. `wait` is the timeout of every operation.
     pub fn connect(
         place: &Namespaces,
         protocol: Protocol,
@@ -141,7 +141,7 @@ impl EchoClient {
         (&self.0).write_all(format!("{line}\n").as_bytes())
     }
 
-    /// Says a line, and waits for the answer to that one.
+    /// Sends a line, and waits for the reply to that line.
     pub fn round_trip(&self, line: &str) -> io::Result<EchoReply> {
         self.send_line(line)?;
         for answer in BufReader::new(&self.0).lines() {
@@ -155,7 +155,7 @@ impl EchoClient {
     }
 }
 
-/// Every frame of a namespace from now on.
+/// Captures every frame of a namespace.
 pub struct FrameCapture(OwnedFd);
 
 impl FrameCapture {
@@ -167,7 +167,6 @@ impl FrameCapture {
         Self(socket)
     }
 
-    /// The frames so far.
     pub fn frames(&self) -> Vec<Vec<u8>> {
         let (mut frames, mut buffer) = (Vec::new(), [0; 2048]);
         loop {

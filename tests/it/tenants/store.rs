@@ -33,7 +33,8 @@ fn use_store(site: &TenantFixture, urls: &str) {
     site.host.netpipe("check").status(0);
 }
 
-/// Claims that both containers connect to the `open` addresses, and only the host to the `closed` ones.
+/// Asserts that both containers connect to the `open` addresses, and only the host to the `closed`
+/// ones.
 #[track_caller]
 fn assert_connections(site: &TenantFixture, open: &[&str], closed: &[&str]) {
     let connects = |from: &Namespaces, to: &str, wait| {

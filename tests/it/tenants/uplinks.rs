@@ -30,7 +30,7 @@ fn doctor(site: &TenantFixture, status: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Removes the choice as `doctor` advises.
+/// Deletes the state file `uplinks` and repairs, as `doctor` advises.
 fn choose_again(site: &TenantFixture, fix: &str) {
     let file = site.host.state_dir().join("uplinks");
     let advice = format!("rm {} && netpipe check --repair", file.display());
@@ -48,7 +48,7 @@ const WORKS: &str = "
 
 #[test]
 fn a_firewall_rule_for_private_ranges_guards_a_tenants_port() {
-    // As ufw-docker has it: only private addresses may begin a connection to private ones.
+    // As with ufw-docker, only private addresses may open a connection to private ones.
     let site = site_after(&format!(
         "nft 'table ip mine {{ chain crossing {{ type filter hook forward priority 0; ct state established accept; \
          ip saddr {{ {PRIVATE} }} accept; ip daddr {{ {PRIVATE} }} drop; }}; }}'"

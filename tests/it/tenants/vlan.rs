@@ -86,7 +86,7 @@ fn on_open_vswitch() {
     let mut site = TenantFixture::new();
     site.host.start_ovs();
     populate(&mut site, "ovs0");
-    // A second switch takes the tags off, for not every kernel has VLAN links.
+    // A second switch removes the tags, because not every kernel has VLAN links.
     site.start_container("box");
     let host = &site.host;
     host.netpipe(

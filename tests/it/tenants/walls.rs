@@ -1,4 +1,4 @@
-//! Ways by which a packet could leave a tenant, or pass the host, that netpipe must not open.
+//! Paths that netpipe must not open, by which a packet could leave a tenant or cross the host.
 
 use std::net::{Ipv6Addr, SocketAddr};
 
@@ -6,7 +6,7 @@ use super::site::{PROBE_TIMEOUT, TenantFixture};
 use super::sockets::{EchoClient, FrameCapture, Protocol, dual_stack_ips};
 use crate::support::needs;
 
-/// A site with further servers outside, at these ports.
+/// A fixture with more outside servers, at these ports.
 fn with_servers_at(ports: &[u16]) -> TenantFixture {
     let mut site = TenantFixture::new();
     let far = site.host.get_container("far");
@@ -39,7 +39,7 @@ fn no_container_sends_into_a_tunnel() {
         host 4 192.168.7.9:4800/udp far";
     site.assert_reachability(table);
 
-    // The tunnel's header for another address of the other end, and a datagram from the tunnel's port.
+    // Send a tunnel header to another address of the peer, and a datagram from the tunnel's port.
     let a1 = site.host.get_container("a1");
     let lines = [
         (None, "203.0.113.1:4800", "\x08\0\0\0\0\0\x07\0frame"),
@@ -50,7 +50,7 @@ fn no_container_sends_into_a_tunnel() {
         let client = EchoClient::connect(a1.namespaces(), Protocol::Udp, own, to, PROBE_TIMEOUT);
         client.unwrap().send_line(line).unwrap();
     }
-    // A port's elements are written on their own, also into a table that has to be made anew.
+    // A port's set elements are written separately, also when the table has to be recreated.
     site.attach("a2", "shop", "10.1.0.6", "-p 8080:80");
     site.host.netpipe("check").status(0);
     site.host.sh("nft delete table inet netpipe-nat");

@@ -1,4 +1,4 @@
-//! Lists stay on their container's host.
+//! Access lists cost nothing on hosts other than their container's.
 
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ fn revision(scene: &FabricFixture) -> u64 {
     answer["header"]["revision"].as_u64().unwrap()
 }
 
-/// The objects of the firewall in the router of h2 with their handles, and apart from them the sets' elements.
+/// The nftables objects in h2's router with their handles, and separately the sets' elements.
 fn firewall(scene: &FabricFixture) -> (Value, Vec<String>) {
     let router = routers::list(scene.host(2)).remove(0);
     let listing = TestCommand::new(&router.place, "nft", "-s -j list ruleset");
@@ -32,7 +32,7 @@ fn kernel(scene: &FabricFixture) -> Snapshot {
     routers::add_to_snapshot(scene.host(2).kernel_snapshot(), scene.host(2))
 }
 
-/// Waits until h2 has heard of the start or the end of `web`.
+/// Waits until h2 has learnt that `web` started or stopped.
 fn follows(scene: &FabricFixture, runs: bool) {
     until_within(FAILOVER_TIMEOUT, "h2 does not follow", || {
         firewall(scene).1.iter().any(|it| is_about_web(it)) == runs
@@ -59,7 +59,7 @@ fn a_start_with_lists_writes_no_more_and_gives_other_hosts_only_routes_and_names
     let (before, (_, elements)) = (kernel(&scene), firewall(&scene));
 
     let start = |lists: &[&str]| {
-        // The end of a container removes a name, and so writes the rules of a new generation.
+        // Stopping a container removes a name, which writes a new generation of rules.
         let (objects, _) = firewall(&scene);
         let attach = ["attach", "netns:web", "net:shop", "10.1.0.77/24,fd00:10:1::77/64"];
         let first = revision(&scene);

@@ -63,7 +63,8 @@ impl MatrixFabric for FabricFixture {
 
     fn reboot(&self, host: usize, _: &[&MatrixContainer]) {
         self.cut_power(host + 1);
-        // The kernel deletes a namespace in the background, and a machine that boots has nothing of it.
+        // The kernel deletes a namespace in the background, but a rebooted machine must have none
+        // of its links.
         until_within(FAILOVER_TIMEOUT, "an uplink is left", || {
             !self.run(host, "ip -o link").out.contains(": npr")
         });

@@ -1,4 +1,5 @@
-//! All containers keep sending datagrams to every address that any container has had, and note what arrives.
+//! Background traffic: all containers keep sending datagrams to every address that any container
+//! has had, and record what arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -18,7 +19,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 const PORTS: [u16; 4] = [OPEN_PORT, GROUP_PORT, CLOSED_PORT, PEER_PORT];
 
-/// So many new flows miss one of four backends once in a hundred looks, and a look is repeated.
+/// This many new flows miss one of four backends in one check of a hundred, and checks are retried.
 const FLOWS: usize = 20;
 
 fn text(ContainerTag { name, tenant, host }: ContainerTag, to: IpAddr) -> String {
@@ -35,12 +36,13 @@ pub fn send_from_new_ports(from: ContainerTag, place: &Namespaces, targets: &[So
     });
 }
 
-/// Its thread ends with the value.
+/// The sending thread stops on drop.
 pub struct BackgroundTraffic(Arc<Mutex<Air>>);
 
 #[derive(Default)]
 struct Air {
-    /// One for each port. The last sends to its own port, and the first to the others, where a datagram is never an answer.
+    /// One socket per port. The last sends to its own port, and the first to the others, where a
+    /// datagram is never a reply.
     sockets: BTreeMap<ContainerNumber, (ContainerTag, [UdpSocket; 4])>,
     /// The sockets of the lasting flows to the service. From the port of a direct flow to the same backend, NAT would
     /// have to choose another low port, and could take one of the four.
@@ -161,7 +163,7 @@ impl BackgroundTraffic {
         std::mem::take(&mut air.arrivals)
     }
 
-    /// The same after each container has sent to each address and port once more.
+    /// Like `take_arrivals`, after each container has sent to each address and port once more.
     pub fn send_round_and_collect(&self) -> Arrivals {
         for port in &PORTS {
             self.air().send(*port);

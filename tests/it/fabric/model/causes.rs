@@ -1,4 +1,5 @@
-//! Each fault of the model, alone on a fabric that is whole: `netpipe status` names it, and its host, on another host.
+//! Each fault of the model, alone on a healthy fabric: `netpipe status` on another host names the
+//! fault and its host.
 
 use super::judge::ContainerTag;
 use super::step::ModelStoreKind;
@@ -24,7 +25,8 @@ fn whole(store: ModelStoreKind, hosts: usize) -> SimulatedFabric {
     world
 }
 
-/// Waits until `status` on a host has a problem of the host `of` with these words, and the other views agree.
+/// Waits until `status` on the host `on` reports a problem of the host `of` that contains `words`,
+/// and the other views agree.
 #[track_caller]
 fn names(world: &SimulatedFabric, on: usize, of: usize, words: &str) {
     until_within(FAILOVER_TIMEOUT, words, || {

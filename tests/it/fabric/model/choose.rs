@@ -1,7 +1,7 @@
-//! The steps that follow from a seed. No I/O.
+//! Generates the steps from a seed. No I/O.
 //!
-//! Commands and faults are cards of a shuffled deck, so a short run has many kinds. The state in which all steps
-//! have succeeded tells which hosts and containers a card can be played on.
+//! Commands and faults are cards of a shuffled deck, so a short run has many kinds. The state in
+//! which all steps have succeeded decides which hosts and containers a card can be played on.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ const MOST_GUESTS: usize = 9;
 
 struct Draw {
     random: Rng,
-    /// Drains and strikes have their own, so they do not change a seed's other steps.
+    /// Drains and signals have their own generators, so they do not change a seed's other steps.
     drains: Rng,
     strikes: Rng,
     state: ModelState,
@@ -111,7 +111,7 @@ impl Draw {
         true
     }
 
-    /// A guess. Where it is wrong, some later steps are passed over.
+    /// Guesses the voters. If the guess is wrong, some later steps are skipped.
     fn voters(&self) -> Vec<usize> {
         let mut all = self.state.members();
         all.truncate(match self.state.store {
@@ -179,7 +179,7 @@ impl Draw {
             }
             self.on_any(copy);
             (0..3).for_each(|_| self.work());
-            // The copy may also lack a host, or have one that is gone.
+            // The backup or image may also lack a host, or have one that is gone.
             if let Some(change) = [HostAction::Join, HostAction::Leave].get(self.random.usize(..4))
                 && self.on_any(*change)
             {
@@ -209,7 +209,8 @@ impl Draw {
         let Some(host) = self.random.choice(all) else {
             return false;
         };
-        // Without force, its agent must be gone. With force, it may run, and perhaps never hear of its removal.
+        // Without force, the host's agent must be gone. With force, it may run, and may never learn
+        // of the removal.
         let before = match verb {
             HostAction::Remove => {
                 [HostAction::Crash, HostAction::PowerOff].get(self.random.usize(..2))
@@ -256,7 +257,7 @@ impl Draw {
         }
     }
 
-    /// Strikes a process. A freeze takes up to half a minute, so it is rare.
+    /// Sends a signal to a process. A freeze takes up to half a minute, so it is rare.
     fn strike(&mut self) {
         let (signal, process, _) = self.strikes.choice(SIGNAL_ACTIONS).unwrap();
         let hosts = match process {
@@ -289,7 +290,7 @@ impl Draw {
             self.push(ModelAction::Detach(name), None);
             let others = members.into_iter().filter(|it| self.state.has_power(*it));
             let other = self.random.choice(Vec::from_iter(others)).filter(|_| self.one_in(3));
-            // It belongs to the other group.
+            // Number the new container so that it belongs to the other group.
             self.names += 1 + (self.names + name) % 2;
             self.push(ModelAction::Attach(other.unwrap_or(host), self.names, network, None), None);
         }

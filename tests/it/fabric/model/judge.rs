@@ -1,4 +1,5 @@
-//! The rules that a fabric must keep, as functions from the state and an observation to a verdict. No I/O.
+//! The fabric's invariants, as functions from the model's state and an observation to a verdict. No
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +11,6 @@ use super::state::{
 };
 use super::step::{ContainerNumber, ModelAction, ModelNetwork};
 
-/// A rule that is broken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleViolation {
     pub rule: &'static str,
@@ -35,7 +35,7 @@ pub const STATUS_NAMES_FAULT_RULE: &str =
 pub const PROCESS_ENDS_RULE: &str = "a process that hangs or is told to stop is ended";
 pub const RECOVERY_RULE: &str = "a documented way back works";
 
-/// A container, as its packets tell of it.
+/// A container's identity, as its packets carry it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContainerTag {
     pub name: ContainerNumber,
@@ -48,7 +48,7 @@ pub struct ContainerTag {
 pub struct Arrival {
     pub from: ContainerTag,
     pub to: ContainerTag,
-    /// The address that it seemed to come from.
+    /// The packet's source address.
     pub by: IpAddr,
     pub at: IpAddr,
     pub port: u16,
@@ -56,7 +56,7 @@ pub struct Arrival {
 
 pub type Arrivals = BTreeSet<Arrival>;
 
-/// Breaks a rule if there is an offence against it.
+/// Reports `rule` as violated if there is any offence.
 pub fn require_no_violations(
     rule: &'static str,
     offences: impl IntoIterator<Item = String>,
@@ -77,7 +77,8 @@ fn network(ContainerTag { tenant, .. }: ContainerTag, ip: IpAddr) -> ModelNetwor
     ModelNetwork { tenant, number }
 }
 
-/// The lists judge who has sent the packet, whatever its address. Between two peers, it may be an answer.
+/// The lists apply to the real sender, whatever its address. Between two peers, the packet may be a
+/// reply.
 fn is_allowed(&Arrival { from, to, by, at, port }: &Arrival) -> bool {
     from.name == to.name
         || lists::is_allowed(from.name, (to.name, network(to, at)), port)
@@ -114,7 +115,7 @@ pub fn check_hosts_blocked(
     require_no_violations(REMOVED_HOST_RULE, arrivals.iter().filter(gets_in).map(told))
 }
 
-/// A removed host is given no address. `state` is that before the command.
+/// A removed host is given no address. `state` is from before the command.
 pub fn check_removed_host_attach(
     state: &ModelState,
     action: ModelAction,
@@ -211,7 +212,7 @@ pub fn check_reachability(
         .and(require_no_violations(ACCESS_LIST_RULE, leaks))
 }
 
-/// The answer that one container has got for another's name is just that one's IPv4 address.
+/// A container's name must resolve to exactly its IPv4 address.
 pub fn check_dns_response(
     [from, to]: [(ContainerNumber, &ModelContainer); 2],
     answer: Option<&[IpAddr]>,
@@ -223,7 +224,8 @@ pub fn check_dns_response(
     require_no_violations(NAME_RESOLUTION_RULE, wrong)
 }
 
-/// Something is `broken`, so `status` on a host must have blamed one that has a fault, or itself for a lost store.
+/// Something is `broken`, so `status` on a host must blame a host with a fault, or itself for a
+/// lost store.
 pub fn check_status_names_fault(
     state: &ModelState,
     host: usize,

@@ -34,12 +34,10 @@ fn option(group: Option<&str>) -> String {
     option.unwrap_or_default()
 }
 
-/// The options of `network add`.
 pub fn format_network_options(network: ModelNetwork) -> String {
     option(networks_group(network))
 }
 
-/// The options of `attach`.
 pub fn format_attach_options(name: ContainerNumber, network: ModelNetwork) -> String {
     format!(" --alias {}{}", group(name), option(own_group(name, network)))
 }

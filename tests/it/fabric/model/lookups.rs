@@ -1,5 +1,6 @@
-//! All containers keep asking for the names that their tenant has or has had, beside a public server that answers
-//! every name. An answer may be late or missing, but never wrong.
+//! Background lookups: all containers keep resolving their tenant's current and former names,
+//! beside a public server that answers every name. A response may be late or missing, but never
+//! wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -24,8 +25,8 @@ const STAND_IN: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// The ID of a query for a name that the host had answered before. A forwarded query may be overtaken, so the moment
-/// of its answer does not tell.
+/// The ID of a query for a name that the host had answered before. A forwarded query may be
+/// overtaken, so the time of its response cannot show that.
 const KNOWN: u16 = 1;
 
 pub fn build_dns_query(id: u16, name: &str) -> Vec<u8> {
@@ -50,7 +51,7 @@ fn is_wrong(name: &str, was_known: bool, right: Option<IpAddr>, told: &[IpAddr])
     is_own && told.contains(&STAND_IN.into()) || right.is_some_and(|ip| told != [ip])
 }
 
-/// Its thread ends with the value.
+/// The lookup thread stops on drop.
 pub struct BackgroundLookups(Arc<Mutex<Askers>>);
 
 #[derive(Default)]
@@ -60,10 +61,10 @@ struct Askers {
     names: BTreeMap<char, BTreeSet<String>>,
     /// The names that each host has answered in each tenant.
     known: BTreeSet<(usize, char, String)>,
-    /// The containers that all hosts have heard of, with their tenants and addresses.
+    /// The containers that all hosts know of, with their tenants and addresses.
     settled: BTreeMap<String, (char, IpAddr)>,
     offences: Vec<String>,
-    /// The numbers of netpipe's answers and of the public server's.
+    /// How many responses came from netpipe, and how many from the public server.
     counts: [usize; 2],
 }
 
@@ -135,7 +136,7 @@ impl BackgroundLookups {
         Self(askers)
     }
 
-    /// The answers so far are judged first, by what was true at their time.
+    /// First checks the responses so far against what was true when they arrived.
     fn askers(&self) -> MutexGuard<'_, Askers> {
         let mut askers = self.0.lock().unwrap();
         askers.receive();
@@ -162,7 +163,7 @@ impl BackgroundLookups {
         askers.gateways.remove(&name);
     }
 
-    /// Has each container with an address ask its gateway.
+    /// Makes each container that has an address query its gateway.
     pub fn set_nameservers(&self, addresses: &AddressesByContainer) {
         let gateways = addresses.iter().filter_map(|(name, ips)| match ips.first()? {
             IpAddr::V4(ip) => Some((*name, Ipv4Addr::new(10, ip.octets()[1], 0, 1))),
@@ -171,7 +172,8 @@ impl BackgroundLookups {
         self.askers().gateways = gateways.collect();
     }
 
-    /// From now on, these containers must get exactly each other's addresses, and nothing is claimed of others.
+    /// From now on, these containers must resolve exactly to each other's addresses. Others are not
+    /// checked.
     pub fn set_expected_addresses(
         &self,
         containers: impl IntoIterator<Item = (ContainerNumber, char, IpAddr)>,
@@ -194,7 +196,7 @@ impl BackgroundLookups {
         require_no_violations(CORRECT_DNS_RULE, std::mem::take(&mut self.askers().offences))
     }
 
-    /// The numbers of netpipe's answers and of the public server's.
+    /// How many responses came from netpipe, and how many from the public server.
     pub fn response_counts(&self) -> [usize; 2] {
         self.askers().counts
     }

@@ -1,8 +1,7 @@
-//! Seeded commands and faults on a fabric of three to five hosts, judged by the packets between its containers.
-//! A run that fails is shrunk to a few steps. docs/design/testing.md has the rules and the variables.
+//! Seeded commands and faults on a fabric of three to five hosts, checked by its containers'
+//! packets. Failing runs are shrunk. docs/design/testing.md has the rules and variables.
 //!
-//! All tenants have the same small subnets. Each container keeps sending to every address ever used, and looking up
-//! its tenant's names. Each datagram names its sender, so the test trusts no address.
+//! All tenants have the same small subnets. Each datagram names its sender, so no address is trusted.
 
 mod beacons;
 mod causes;
@@ -24,7 +23,8 @@ use step::ModelPlan;
 use crate::model::shrink_failing_steps;
 use crate::support::env_number;
 
-/// The seconds after which shrinking ends, also within an attempt, unless NETPIPE_TEST_SHRINKING gives others.
+/// The time limit for shrinking in seconds, which also ends a running attempt.
+/// NETPIPE_TEST_SHRINKING overrides it.
 const SHRINKING: u64 = 240;
 
 /// The seeds of CI. A change in `choose` gives them other steps.
@@ -45,7 +45,8 @@ fn so_it_does_under_the_other_faults() {
     try_seed(SEEDS[2]);
 }
 
-/// Each process of the only manager is struck, and those of the other host, before and after a service is removed.
+/// Signals each process of the only manager and of the other host, before and after a service is
+/// removed.
 #[test]
 fn no_restart_kill_or_freeze_makes_an_answer_wrong() {
     let strikes = step::SIGNAL_ACTIONS.map(|(.., word)| format!("{word} h1; {word} h2; heal"));

@@ -1,4 +1,4 @@
-//! Runs steps on the machines, and puts what it then observes before the judge.
+//! Runs the model's steps on the hosts, and checks the observations with the rules in `judge`.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -19,22 +19,23 @@ use super::world::SimulatedFabric;
 use super::{lists, services};
 use crate::support::RunOutput;
 
-/// A fabric is whole this long after its last fault has ended. docs/design/testing.md states both times.
+/// A fabric must be healthy this long after its last fault has ended. docs/design/testing.md states
+/// both times.
 const HEALING: Duration = Duration::from_secs(120);
 
-/// A sound fabric shuts a host out this long after its removal.
+/// A healthy fabric must block a host this long after its removal.
 const REVOCATION: Duration = Duration::from_secs(20);
 
-/// A command that takes longer hangs.
+/// A command that takes longer counts as hung.
 const LONGEST: Duration = Duration::from_secs(150);
 
-/// The least pause between two looks at a fabric that is not whole yet.
+/// The minimum pause between two checks of a fabric that is not healthy yet.
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// A run that has broken a rule.
 pub struct ModelRunFailure {
     pub broken: RuleViolation,
-    /// The number of steps up to that.
+    /// The number of steps up to the violation.
     pub length: usize,
     /// Each step with its commands and their output.
     pub story: String,
@@ -133,7 +134,7 @@ impl Player {
         }
     }
 
-    /// Does one thing, and judges the packets that have arrived meanwhile.
+    /// Runs one step, and checks the packets that have arrived meanwhile.
     fn act(
         &mut self,
         ModelStep { action, kill }: ModelStep,
@@ -165,7 +166,7 @@ impl Player {
         judge::check_invariants(&self.state, &self.world.beacons.take_arrivals())
     }
 
-    /// Gives up the claims about the names that an action may rightly change, until the next healing.
+    /// Suspends the checks of names that an action may legitimately change, until the next healing.
     fn doubts_names(&self, action: ModelAction) {
         use HostAction::{
             Backup, Boot, Crash, CutStore, CutTunnel, Drain, Freeze, Image, UndoDrain,
@@ -179,7 +180,7 @@ impl Player {
         }
     }
 
-    /// The next healing shows that the process has a successor.
+    /// Signals a process. The next healing checks that it was replaced.
     fn strikes(&mut self, host: usize, signal: Signal, process: SignalTarget) -> Verdict {
         let struck = self.world.signal_processes(host, process, signal);
         self.tell(format!("    {signal} for {struck:?}"));
@@ -240,7 +241,7 @@ impl Player {
             HostAction::Remove | HostAction::Expel => {
                 let force = if verb == HostAction::Expel { " --force" } else { "" };
                 match self.manages(host, &format!("host del h{host}{force}"), kill) {
-                    // An attempt that seemed to fail has removed it.
+                    // An earlier attempt that seemed to fail has removed the host.
                     Some(run) if run.code() == Some(4) => return ModelCommandOutcome::Done,
                     run => run,
                 }
@@ -337,7 +338,7 @@ impl Player {
         Some(self.run(manager, line, kill))
     }
 
-    /// Repeats a look until it finds no fault. Only a packet that breaks a rule of every moment ends that early.
+    /// Retries a check until it passes. Only a packet that violates an invariant ends that early.
     fn within(
         &mut self,
         limit: Duration,
@@ -355,13 +356,13 @@ impl Player {
         }
     }
 
-    /// Repeats a command that the manual gives as the way back. The first attempt may be killed.
+    /// Retries a recovery command from the manual. The first attempt may be killed.
     fn insists(&mut self, action: ModelAction, mut kill: Option<KillTrigger>) -> Verdict {
         let mut may_be_done = false;
         self.within(HEALING, |player| {
             let kill = kill.take();
             let ended = player.act(ModelStep { action, kill })?;
-            // A store that is back refuses to be brought back. Healing shows whether it is.
+            // A store that is already restored refuses a second restore. Healing verifies that it is.
             let is_done = ended == ModelCommandOutcome::Done
                 || ended == ModelCommandOutcome::Refused && may_be_done;
             may_be_done |= ended == ModelCommandOutcome::Killed;
@@ -370,7 +371,7 @@ impl Player {
         })
     }
 
-    /// The packets of one moment.
+    /// Checks the invariants, and returns the arrivals of one round of probes.
     fn sound(&self) -> Result<judge::Arrivals, RuleViolation> {
         self.always()?;
         let arrivals = self.world.beacons.send_round_and_collect();
@@ -391,7 +392,7 @@ impl Player {
     }
 
     fn removes(&mut self, host: usize, step: ModelStep) -> Verdict {
-        // The lease of an agent that has ended is a reason to refuse for some seconds.
+        // A stopped agent's lease causes a refusal for some seconds.
         let end = Instant::now() + REVOCATION;
         let is_down = self.world.power_state(host) != PowerState::On;
         let mut ended = self.act(step)?;
@@ -476,7 +477,7 @@ impl Player {
         }))
     }
 
-    /// During faults, a host may claim a whole fabric only for as long as it takes to notice them.
+    /// During faults, a host may report a healthy fabric only for as long as it takes to notice them.
     fn compares_status(&mut self, host: usize) -> Verdict {
         self.within(HEALING, |player| {
             let claims_whole = player.run(host, "fabric status", None).code() == Some(0);
@@ -495,7 +496,7 @@ impl Player {
         })
     }
 
-    /// The problems that `status` finds; none if the program has no such command.
+    /// The problems that `status` finds, or `None` if the program has no such command.
     fn problems(&self, host: usize) -> Option<Vec<serde_json::Value>> {
         let run = self.world.scene.netpipe(host, "status --json");
         (run.code() != Some(2)).then(|| run.json()["problems"].as_array().unwrap().clone())
@@ -537,7 +538,7 @@ impl Player {
         Ok(())
     }
 
-    /// Judges what the members say of a fabric in which all packets pass.
+    /// Checks what the members report about a fabric in which all packets pass.
     fn reports(&self) -> Verdict {
         let members = self.state.members();
         let ask = |host, line: &str| {

@@ -40,7 +40,6 @@ pub fn published_port(tenant: char) -> u16 {
     7000 + u16::try_from(tenant).unwrap()
 }
 
-/// The options of `attach`.
 pub fn format_attach_options(name: ContainerNumber, network: ModelNetwork) -> String {
     let publish = format!("fabric:{}:{OPEN_PORT}/udp", published_port(network.tenant));
     if is_backend(name, network) {
@@ -82,7 +81,7 @@ fn expected(
     [kept.filter(|name| may.contains(name)).collect(), may]
 }
 
-/// Judges the arrivals of many new flows from each of the [`select_senders`].
+/// Checks the arrivals of many new flows from each of the [`select_senders`].
 pub fn check_load_balancing(
     state: &ModelState,
     addresses: &AddressesByContainer,
@@ -111,7 +110,7 @@ pub fn check_load_balancing(
     require_no_violations(LOAD_BALANCING_RULE, offences)
 }
 
-/// Judges the IPv4 addresses that a container gets for its service's name, if the tenant has a backend.
+/// Checks the IPv4 addresses that a container gets for its service's name, if the tenant has a backend.
 pub fn check_dns_response(
     state: &ModelState,
     asker: ContainerTag,

@@ -1,4 +1,4 @@
-//! What the steps so far have promised, and which steps make sense next. No I/O.
+//! The model's state: what the steps so far guarantee, and which steps are valid next. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ pub enum ModelCommandOutcome {
     Done,
     /// The command has named a conflict, or something that does not exist.
     Refused,
-    /// It has failed in another way. The store may have taken a request whose answer was lost.
+    /// The command failed in another way. The store may have applied a request whose response was lost.
     Failed,
     Killed,
 }
@@ -23,7 +23,7 @@ pub enum ModelCommandOutcome {
 pub enum ModelMembership {
     Outside,
     Member,
-    /// The fabric has removed it, and it has not left yet.
+    /// The fabric has removed the host, which has not left yet.
     Removed,
 }
 
@@ -39,14 +39,14 @@ pub enum PowerState {
 #[derive(Debug, Clone)]
 pub struct ModelHost {
     pub standing: ModelMembership,
-    /// A command about its standing that has failed or was killed. Healing repeats it.
+    /// A membership command for this host that failed or was killed. Healing repeats it.
     pub unfinished: Option<HostAction>,
     pub power: PowerState,
-    /// Whether no packet of its containers may reach a member any more.
+    /// Whether its containers' packets must no longer reach any member.
     pub is_shut_out: bool,
-    /// Whether the last command about its drain has begun one.
+    /// Whether the last drain command started a drain.
     pub is_drained: bool,
-    /// Whether the store may not agree with that. Healing repeats the command.
+    /// Whether the store may disagree with `is_drained`. Healing repeats the command.
     is_drain_in_doubt: bool,
     was_ever_drained: bool,
     /// Whether a backup or an old disk may have given it the records of containers that no longer exist. That
@@ -55,7 +55,7 @@ pub struct ModelHost {
     image: Option<Image>,
 }
 
-/// What was so when a disk's image was taken.
+/// The state at the time when a disk image was taken.
 #[derive(Debug, Clone, Copy)]
 struct Image {
     time: usize,
@@ -85,7 +85,8 @@ pub struct ModelState {
     faults: BTreeSet<(HostAction, usize)>,
     /// Whether the store may have lost writes since the last healing, and so have given an address out again.
     pub may_have_forgotten: bool,
-    /// Whether it may ever have. From then on, `auto` takes the highest free address while an agent is missing.
+    /// Whether the store may ever have lost writes. From then on, `auto` takes the highest free
+    /// address while an agent is missing.
     has_lost_writes: bool,
     /// Whether there is a backup whose CA the hosts still trust.
     pub has_backup: bool,
@@ -258,7 +259,7 @@ impl ModelState {
             HostAction::Boot => machine.power != PowerState::On,
             HostAction::CutStore | HostAction::CutTunnel | HostAction::FillDisk => is_new,
             HostAction::Image => is_member && is_settled,
-            // Raft does not survive it if a majority forgets.
+            // Raft does not survive a majority losing its state.
             HostAction::Revert => machine.image.is_some_and(|image| {
                 let has_copies =
                     self.store == ModelStoreKind::Etcd || members.min(image.members) > 2;
@@ -313,7 +314,7 @@ impl ModelState {
         parts.map(|part| part.concat())
     }
 
-    /// Takes note of a step that has ended, after which the containers have these addresses.
+    /// Records a finished step, after which the containers have these addresses.
     pub fn record_step_result(
         &mut self,
         action: ModelAction,
@@ -500,17 +501,17 @@ impl ModelState {
             self.machine(host).standing = ModelMembership::Removed;
             self.machine(host).has_outdated_records = true;
         } else if self.changed > image.time {
-            // The image lets in the hosts of its time, until it hears from the store.
+            // The image admits the hosts of its time, until it reaches the store.
             (self.hosts.values_mut()).for_each(|machine| machine.is_shut_out = false);
         }
     }
 
-    /// Takes note that the members have heard of a host's removal.
+    /// Records that the members have learnt of a host's removal.
     pub fn mark_blocked(&mut self, host: usize) {
         self.machine(host).is_shut_out = true;
     }
 
-    /// Takes note that all hosts run again, so that healing can repeat its commands on any of them.
+    /// Records that all hosts run again, so that healing can repeat its commands on any of them.
     pub fn mark_all_running(&mut self) {
         for machine in self.hosts.values_mut() {
             machine.power = PowerState::On;
@@ -523,7 +524,7 @@ impl ModelState {
             machine.is_shut_out = machine.standing != ModelMembership::Member;
             machine.has_outdated_records &= machine.standing != ModelMembership::Member;
         }
-        // The judge has let these go, because another container had been given the same address.
+        // The checks excused these containers, because another one had been given the same address.
         let members = self.members();
         for (name, guest) in &mut self.guests {
             let has_lost = addresses.get(name).is_some_and(|ips| *ips != guest.ips);

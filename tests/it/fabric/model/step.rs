@@ -20,7 +20,7 @@ pub enum ModelStoreKind {
     Etcd,
 }
 
-/// A step that makes no sense at its turn is passed over, so any step can be left out.
+/// A step that is invalid at its turn is skipped, so shrinking can drop any step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ModelStep {
     pub action: ModelAction,
@@ -30,23 +30,23 @@ pub struct ModelStep {
 /// A container's name is `c` and this number.
 pub type ContainerNumber = u8;
 
-/// Hosts are given by their numbers, before all else.
+/// The first field is a host's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModelAction {
     AddNetwork(usize, ModelNetwork),
     DelNetwork(usize, ModelNetwork),
     DelTenant(usize, char),
-    /// With the last number of the address, unless netpipe is to choose it.
+    /// The last field is the address's last byte, or `None` for `auto`.
     Attach(usize, ContainerNumber, ModelNetwork, Option<u8>),
     Detach(ContainerNumber),
     /// The container ends, and starts on that host with the same name and address.
     Move(usize, ContainerNumber),
     On(HostAction, usize),
-    /// One process gets a signal, and the step lasts until it has ended. That must cost nothing, so it is no fault
-    /// that needs healing.
+    /// Signals one process, and waits until it has exited. That must disturb nothing, so it needs
+    /// no healing.
     Strike(usize, Signal, SignalTarget),
     StopEtcd,
-    /// Ends all faults, and waits until the fabric is whole.
+    /// Ends all faults, and waits until the fabric is healthy.
     Heal,
 }
 
@@ -57,7 +57,7 @@ pub enum HostAction {
     Leave,
     /// A manager runs `host del` for this host.
     Remove,
-    /// The same with `--force`.
+    /// Like `Remove`, with `--force`.
     Expel,
     RotateCa,
     /// Another member runs `host drain` for this host.
@@ -67,13 +67,13 @@ pub enum HostAction {
     /// The voters, or etcd, lose the store's data. The last backup is restored on this host, which is a new machine
     /// if it is outside the fabric.
     Restore,
-    /// The same, but the other voters are destroyed, and then removed.
+    /// Like `Restore`, but the other voters are destroyed, and then removed.
     Rebuild,
     /// The other voters lose power and are removed, after `init --recover` on this one.
     Recover,
     /// Compares `fabric status` with the packets, also during faults.
     Status,
-    /// All of netpipe's processes die. The kernel goes on.
+    /// All of netpipe's processes die. The kernel's state stays.
     Crash,
     /// The agent gets SIGSTOP.
     Freeze,
@@ -152,7 +152,7 @@ pub const SIGNAL_ACTIONS: [(Signal, SignalTarget, &str); 8] = [
 pub enum KillTrigger {
     /// At this point of `NETPIPE_FAULT`.
     Point(u64),
-    /// After so many milliseconds, for commands that have few such points.
+    /// After this many milliseconds, for commands that have few fault points.
     After(u64),
 }
 

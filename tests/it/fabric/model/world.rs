@@ -50,7 +50,7 @@ pub struct SimulatedFabric {
     /// The machine after the hosts, if it has the store.
     etcd: Option<usize>,
     moves: u8,
-    /// The last number of each host's address, if that has changed.
+    /// The last byte of each host's address, if that has changed.
     moved: BTreeMap<usize, u8>,
     pub scene: FabricFixture,
 }
@@ -147,7 +147,7 @@ impl SimulatedFabric {
             ),
             None => format!("{} agent", self.program),
         };
-        // As systemd, it starts a service again that has ended.
+        // Like systemd, restart the service when it exits.
         let line = format!("while kill -0 $PPID; do {service}; sleep 1; done >> agent.log 2>&1");
         let machine = self.scene.host(host);
         let call = machine.command_as("sh", ["-c", &line]);
@@ -193,7 +193,8 @@ impl SimulatedFabric {
             self.remove_container(tag.name);
             self.guests.insert(tag.name, (tag, None));
         }
-        // The kernel deletes a namespace in the background, and a machine that boots has nothing of it.
+        // The kernel deletes a namespace in the background, but a rebooted machine must have none
+        // of its links.
         until_within(FAILOVER_TIMEOUT, "an uplink is left", || {
             !self.sh(host, "ip -o link").contains(": npr")
         });

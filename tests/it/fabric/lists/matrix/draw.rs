@@ -1,4 +1,4 @@
-//! The containers and access lists that follow from a seed. No I/O.
+//! Generates the containers and access lists from a seed. No I/O.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,6 @@ pub type DualStackIps = [IpAddr; 2];
 /// Each server listens at these, by TCP and UDP.
 pub const PORTS: [u16; 2] = [80, 81];
 
-/// The two networks of the tenant.
 pub const NETWORKS: [&str; 2] = ["front", "back"];
 
 /// Containers with the same role are replicas, and have it as an alias.
@@ -43,7 +42,7 @@ pub struct MatrixContainer {
     pub aliases: Vec<&'static str>,
     pub host: usize,
     pub network: usize,
-    /// The addresses that it asks for, and later those that it has.
+    /// The requested addresses, later replaced by the actual ones.
     pub ips: DualStackIps,
     /// A port of its host, and the container's port behind it.
     pub published: (u16, u16),
@@ -56,7 +55,7 @@ pub struct MatrixTenant {
     pub guests: Vec<MatrixContainer>,
     /// The lists of each network.
     pub defaults: [ModelAccessLists; 2],
-    /// The lists that replace them while the containers run.
+    /// The lists that replace `defaults` while the containers run.
     pub later: [ModelAccessLists; 2],
 }
 
@@ -79,7 +78,7 @@ pub fn external_addresses() -> [DualStackIps; 2] {
 }
 
 impl MatrixContainer {
-    /// The command that attaches it as a namespace.
+    /// The command that attaches the container as a namespace.
     pub fn format_attach_command(&self) -> String {
         let ([four, six], (outer, inner)) = (self.ips, self.published);
         format!(
@@ -167,7 +166,7 @@ struct Dealer {
 }
 
 impl Dealer {
-    /// Each direction has a list in so many cases of three.
+    /// Each direction gets a list with a probability of `cases` in 3.
     fn lists(&mut self, cases: u8) -> ModelAccessLists {
         let [inbound, outbound] =
             [0, 1].map(|direction| (self.random.u8(..3) < cases).then(|| self.list(direction)));
@@ -212,7 +211,7 @@ impl ModelAccessList {
 }
 
 impl ModelAccessLists {
-    /// The lists as words of a shell. `option` makes the start of each from `in` or `out`.
+    /// Formats the lists as shell arguments. `option` builds each one's prefix from `in` or `out`.
     pub fn format_options(&self, option: fn(&str) -> String) -> String {
         let inbound = |ModelListEntry { ports, peers }: &ModelListEntry| {
             if ports.is_empty() {

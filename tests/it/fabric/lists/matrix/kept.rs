@@ -14,7 +14,7 @@ use super::model::{MatrixConnection, MatrixNetns, is_allowed, list_all_connectio
 use super::probe::{EchoServers, GRACE_SWEEPS, SWEEP_INTERVAL, dial};
 use super::{MatrixFabric, Trial};
 
-/// The wait for a connection that goes on, or that has just been opened.
+/// The timeout for a reply on an existing or newly opened connection.
 const ANSWER: Duration = Duration::from_secs(45);
 
 /// What either end sends: the number of the step, and that of the flow.
@@ -33,9 +33,9 @@ fn parts(message: Message) -> (u32, u32) {
 struct Flow {
     connection: MatrixConnection,
     client: TcpStream,
-    /// The server's end of a TCP connection, which speaks without being asked.
+    /// The server's end of a TCP connection, which also sends unprompted.
     server: Option<TcpStream>,
-    /// Whether it has been allowed ever since it was opened.
+    /// Whether the flow has been allowed ever since it was opened.
     is_alive: bool,
 }
 
@@ -67,7 +67,7 @@ impl Flows {
         }
     }
 
-    /// The messages that have arrived, each with the server that has got it. None stands for the client.
+    /// The messages that have arrived, each with the server that received it, or `None` for the client.
     fn receive(&mut self) -> Vec<(Message, Option<MatrixNetns>)> {
         let (mut all, mut got) = (Vec::new(), Message::default());
         for (place, got, stream) in self.servers.receive_and_echo() {
@@ -87,7 +87,8 @@ impl Flows {
         all
     }
 
-    /// Has both ends of all flows speak until each living one is heard at both. No denied one may be heard at all.
+    /// Sends from both ends of all flows until each live one has arrived at both. No denied one may
+    /// arrive.
     fn exchange(&mut self, trial: &Trial<'_>, step: u32, when: &str) {
         let alive = self.all.iter().filter(|(_, it)| it.is_alive);
         let mut awaited =
@@ -108,7 +109,8 @@ impl Flows {
                 let Some(flow) = self.all.get(&id).filter(|_| sent == step) else {
                     continue;
                 };
-                // An answer is judged with the datagram that it answers, which may have reached an address's heir.
+                // A reply is checked with the datagram that caused it, which may have reached the
+                // address's new owner.
                 let heard = MatrixConnection {
                     server: server.unwrap_or(flow.connection.server),
                     ..flow.connection
@@ -137,7 +139,7 @@ impl Flows {
         denied.map(|flow| flow.is_alive = false).count()
     }
 
-    /// A container gets a new link. Only the datagrams go on that are sent to it, or from an address that it keeps.
+    /// A container gets a new link. Only UDP flows to it, or from an address that it keeps, continue.
     fn unplug(&mut self, guest: usize, keeps_addresses: bool) {
         self.all.retain(|_, flow| {
             let MatrixConnection { client, server, .. } = flow.connection;
@@ -153,7 +155,7 @@ enum Change {
     List,
     NetworksLists,
     Names,
-    /// To the address that another container has left, if its network has one.
+    /// Moves a container to the address that another one has left, if its network has one.
     Address,
     ListWithoutAgent,
 }
@@ -161,7 +163,7 @@ enum Change {
 const CHANGES: [Change; 5] =
     [Change::List, Change::NetworksLists, Change::Names, Change::Address, Change::ListWithoutAgent];
 
-/// Makes each kind of change so many times, in random order.
+/// Makes each kind of change `times` times, in random order.
 pub fn run_open_connection_matrix(site: &dyn MatrixFabric, containers: usize, times: usize) {
     let mut trial = Trial::new(site, containers);
     trial.agrees("at first");
@@ -226,7 +228,7 @@ impl Trial<'_> {
             self.site.kill_agent(guest.host);
         }
         let line = match change {
-            // Another MAC takes a new link.
+            // Another MAC needs a new link.
             Change::Names => {
                 let seed = format!("{}-{}", guest.name, guest.aliases.join("-"));
                 format!("{} --mac U:{seed}", guest.format_attach_command())

@@ -1,10 +1,8 @@
-//! Seeded containers and access lists on three hosts. Every connection between them, at their published ports and to
-//! the outside is tried and compared with a model, before and after each of some faults.
+//! Seeded containers and access lists on three hosts. Every connection is compared with a model,
+//! before and after several faults. The test retries until all allowed connections pass, but fails
+//! at the first denied message that arrives.
 //!
 //! `tests/it` runs this with namespaces as containers, and `tests/boot` with Docker and Podman.
-//!
-//! The model shares no code with netpipe. The test retries until all allowed connections pass, but fails at the first
-//! denied message that arrives. A router without rules stops nothing, so after a flush it waits for the repair.
 
 mod draw;
 mod kept;
@@ -47,23 +45,22 @@ const CHECK_SOURCES: &str = "nft 'add table inet sources
     add chain inet sources check { type filter hook prerouting priority 0; }
     add rule inet sources check fib daddr type unicast fib saddr . iif oif missing drop'";
 
-/// A fabric of three hosts, 0 to 2, behind a router.
+/// A fabric of three hosts, numbered 0 to 2, behind a router.
 pub trait MatrixFabric {
     /// A host's addresses, in a /24 and a /64.
     fn addresses(&self, host: usize) -> DualStackIps;
-    /// Runs a line of a shell on a host.
+    /// Runs a shell command on a host.
     fn run(&self, host: usize, line: &str) -> RunOutput;
-    /// Runs a line of a shell that must succeed on the router.
+    /// Runs a shell command on the router, and asserts success.
     fn on_router(&self, line: &str);
     fn router(&self) -> Namespaces;
     fn host(&self, host: usize) -> Namespaces;
-    /// The namespace of a running container.
     fn container(&self, guest: &MatrixContainer) -> Namespaces;
     fn start(&self, guest: &MatrixContainer);
     /// Kills a host's agent, which stays down.
     fn kill_agent(&self, host: usize);
     fn start_agent(&self, host: usize);
-    /// Reboots a host, and has these containers of it run again.
+    /// Reboots a host, and restarts these containers on it.
     fn reboot(&self, host: usize, guests: &[&MatrixContainer]);
 }
 
@@ -74,7 +71,6 @@ struct Trial<'s> {
     began: Instant,
 }
 
-/// Runs the whole test with so many containers.
 pub fn run_access_matrix(site: &dyn MatrixFabric, containers: usize) {
     let mut trial = Trial::new(site, containers);
     trial.agrees("at first");
@@ -263,7 +259,7 @@ impl<'s> Trial<'s> {
     }
 }
 
-/// The words of the lists that decide no connection with this seed.
+/// The list entries that decide no connection with this seed.
 fn idle_words(seed: u64, containers: usize) -> Vec<String> {
     let host = |nth| [format!("198.18.{nth}.10"), format!("2001:db8:{nth}::10")];
     let hosts = [1, 2, 3].map(|nth| host(nth).map(|text| text.parse().unwrap()));
@@ -288,7 +284,7 @@ fn idle_words(seed: u64, containers: usize) -> Vec<String> {
     idle.map(String::from).collect()
 }
 
-/// Claims that in CI each kind of peer decides some connection among so many containers.
+/// Asserts that with CI's seed, each kind of peer decides some connection for these container counts.
 pub fn assert_seed_has_each_kind_of_peer(containers: &[usize]) {
     let idle = |seed| Vec::from_iter(containers.iter().flat_map(|it| idle_words(seed, *it)));
     let better = || (1..2000).find(|seed| idle(*seed).is_empty());

@@ -8,7 +8,7 @@ use super::draw::{
 
 const PRIVATE: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 fc00::/7";
 
-/// A network namespace. Containers and hosts are given by their places in the tenant.
+/// A network namespace. Containers and hosts are given by their indexes in the tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MatrixNetns {
     Guest(usize),
@@ -19,7 +19,6 @@ pub enum MatrixNetns {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MatrixConnection {
     pub client: MatrixNetns,
-    /// The client's address.
     pub from: IpAddr,
     pub server: MatrixNetns,
     /// The address and port that the client connects to.
@@ -27,7 +26,8 @@ pub struct MatrixConnection {
     pub is_udp: bool,
 }
 
-/// The model: a container's `out` judges what leaves the tenant, and its `in` whatever comes to it.
+/// The model: a container's `out` list filters what leaves the tenant, and its `in` list all that
+/// reaches it.
 pub fn is_allowed(tenant: &MatrixTenant, it: &MatrixConnection) -> bool {
     let (to, port) = it.to;
     let leaves = |from: &MatrixContainer| {
@@ -46,7 +46,7 @@ pub fn is_allowed(tenant: &MatrixTenant, it: &MatrixConnection) -> bool {
     }
 }
 
-/// The words that describe one end of a connection to a list, and its address if that counts.
+/// The list keywords that match one end of a connection, and its address if that can match too.
 type Peer = (Vec<String>, Option<IpAddr>);
 
 /// The client of a connection, as a container of this host sees it.
@@ -75,7 +75,7 @@ fn outside_client(ip: IpAddr) -> Peer {
     (vec![word.into()], Some(ip))
 }
 
-/// A destination outside the tenant, as this host sees it. No word covers the host's public subnets.
+/// A destination outside the tenant, as this host sees it. No keyword covers the host's public subnets.
 fn destination(tenant: &MatrixTenant, host: usize, ip: IpAddr) -> Peer {
     let [four, six] = tenant.hosts[host];
     let (mut words, address) = outside_client(ip);
@@ -107,7 +107,7 @@ fn lets(list: Option<&ModelAccessList>, (words, ip): &Peer, port: u16, is_udp: b
     list.is_none_or(|list| list.watch || list.entries.iter().any(matches))
 }
 
-/// Whether a word is that address, or a subnet with it.
+/// Whether a list entry is that address, or a subnet that contains it.
 fn covers(word: &str, ip: IpAddr) -> bool {
     let (base, prefix) = word.split_once('/').unwrap_or((word, "128"));
     let common = match (base.parse(), ip) {

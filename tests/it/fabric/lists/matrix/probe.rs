@@ -24,10 +24,10 @@ const MOST_SWEEPS: usize = 75;
 /// The sweeps that denied packets get after the last allowed connection was answered.
 pub const GRACE_SWEEPS: usize = 10;
 
-/// What a client sends: a number of this attempt, and the place of its connection among all.
+/// What a client sends: the attempt's number, and the connection's index.
 type Message = [u8; 8];
 
-/// Connections are given by their places.
+/// Connections are given by their indexes.
 #[derive(Default)]
 pub struct MatrixProbeOutcome {
     /// The server that has got the client's message, even if the answer was lost.
@@ -56,7 +56,8 @@ impl EchoServers {
         }
     }
 
-    /// Sends each message back, and returns them all. A TCP connection is handed over with its first one.
+    /// Echoes each message, and returns them all. A new TCP connection is returned with its first
+    /// message.
     pub fn receive_and_echo(&mut self) -> Vec<(MatrixNetns, Message, Option<TcpStream>)> {
         let (mut all, mut message) = (Vec::new(), Message::default());
         for (place, listener) in &self.listeners {
@@ -83,7 +84,8 @@ impl EchoServers {
     }
 }
 
-/// A socket of the thread's namespace, which has begun to connect. Reading and writing are the same for UDP.
+/// Starts to connect a socket in the thread's namespace. `TcpStream` also serves for a connected
+/// UDP socket.
 pub fn dial(connection: &MatrixConnection) -> TcpStream {
     let family = match connection.from {
         IpAddr::V4(_) => AddressFamily::Inet,
