@@ -18,7 +18,7 @@ const FOR_PEOPLE: [&str; 5] = [
     "fish/vendor_completions.d/netpipe.fish",
 ];
 
-/// A system without systemd, which has dpkg's database and nothing in it.
+/// A system without systemd, with an empty dpkg database.
 struct System {
     host: Host,
     root: PathBuf,
@@ -96,14 +96,14 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     assert!(told.out.lines().all(|line| line.starts_with("unchanged: /")));
     told.stdout_has(&format!("/{HOOK}\n")).stdout_has(&format!("/{UNIT}\n"));
 
-    // The units belong to the package, and a new one writes the rest again.
+    // The units belong to the package, and reinstalling it rewrites the other files.
     system.netpipe("setup --undo");
     assert!(!system.has(DEVICES) && !system.has(HOOK) && system.has(UNIT));
     system.netpipe("network add lan --subnet 10.7.0.0/24");
     system.dpkg(&install);
     let devices = fs::read_to_string(system.root.join(DEVICES)).unwrap();
     assert!(devices.contains("\"lan\""), "{devices}");
-    // What was set up with options stays so.
+    // An upgrade keeps the options of an earlier `setup`.
     system.netpipe("--host-name other setup");
     system.dpkg(&install);
     let settings = || fs::read_to_string(system.root.join(SETTINGS)).unwrap();

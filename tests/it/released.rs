@@ -1,5 +1,5 @@
-//! What released builds stored opens whole: each folder of `tests/released` has the state
-//! directory of a host, and what the build of that commit said of it.
+//! State that released builds stored is read completely. Each folder of `tests/released` has a
+//! host's state directory, and the output of that commit's build for it.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::checkout;
 use crate::support::{Host, needs};
 
-/// Takes out what the kernel says of links, which are gone by now.
+/// Removes the fields that come from the kernel's links, which no longer exist.
 fn without_kernel(value: &mut Value) {
     for row in value.as_array_mut().unwrap() {
         let row = row.as_object_mut().unwrap();
@@ -21,7 +21,7 @@ fn without_kernel(value: &mut Value) {
         for backend in backends.into_iter().flatten() {
             backend["state"] = Value::Null;
         }
-        // So does the state of a tunnel, and of a tenant's router.
+        // The state of a tunnel, and of a tenant's router, also follows its link.
         if row.get("state").is_some_and(|state| state == "missing") {
             let whole = if row.contains_key("router") { "up" } else { "active" };
             row.insert("state".into(), whole.into());
@@ -34,8 +34,8 @@ fn folder(commit: &str) -> PathBuf {
     all.join(commit)
 }
 
-/// Claims that the state of a commit gives these lists, the export and the keys as it did then. An export has
-/// the host's own bridges, which no record tells of: `bridges` makes them.
+/// Asserts that a commit's state yields the same lists, export and keys as it did then. An export
+/// includes foreign bridges, which have no record, so `bridges` creates them.
 fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
     let (host, folder) = (Host::new(), folder(commit));
     for bridge in bridges {

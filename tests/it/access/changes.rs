@@ -1,4 +1,4 @@
-//! Lists and names that change, and a table that others have damaged.
+//! Changes of access lists and names, and repairs of a damaged table.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -35,7 +35,7 @@ fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
     });
 
     scene.attach("db", "shop", &["--in", "api, 80 from lan", "--out", "internet"]);
-    // A server that speaks first must not be taken for a client of the other end, which has no list.
+    // A server that sends first must not be mistaken for a client of the other end, which has no list.
     for (mut client, mut server) in talks {
         server.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
         server.write_all(b"secret").unwrap();
@@ -50,7 +50,7 @@ fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
         it.assert_alive();
     }
 
-    // The same for a network's list, which does not concern a container with its own.
+    // A change of the network's list does not affect a container that has its own.
     scene.add_network("shop", &["--in", "none"]);
     kept[..3].iter().for_each(|it| it.assert_alive());
     scene.assert_reachability("db web:80 no \n api db:80 yes");
@@ -67,7 +67,7 @@ fn with_pool() -> AccessFixture {
     scene
 }
 
-/// `web` loses that alias, and keeps its address.
+/// Removes the alias `pool` from `web`, which keeps its address.
 fn leave_pool(scene: &AccessFixture) {
     scene.host.rewrite_store_values(|value| value.replace("\"pool\"", "\"idle\""));
     scene.host.netpipe("check --repair").status(0);
@@ -93,7 +93,7 @@ fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
     leave_pool(&scene);
     web.assert_closed();
 
-    // A repair that only adds elements ends what the damage has let in.
+    // A repair that only adds elements also ends the connections that the damage let in.
     nft(&scene, &format!("flush map {TABLE} lists-in4; flush map {TABLE} lists-in6"));
     let intruder = scene.open_connections("other db:80");
     scene.host.netpipe("check --repair").status(0);
@@ -138,7 +138,7 @@ fn the_table_lasts_as_long_as_a_list_and_an_address_passes_on_nothing() {
     scene.attach("heir", "shop", &[]);
     scene.assert_reachability("c1 db:80 yes \n c4 db:80 yes \n heir db:80 no \n c1 heir:80 yes");
 
-    // The same after a crash that has left a name without its record.
+    // Simulate a crash that left a name in the table without its record.
     scene.host.rewrite_store_values(|value| value.replace("\"pool\"", "\"other\""));
     scene.host.netpipe("check").stdout_has("the names of 10.1.0.11");
     scene.host.netpipe("detach netns:c1").status(0);
@@ -182,13 +182,13 @@ fn a_damaged_table_is_found_and_repaired() {
         assert_eq!(noted().contains("10.1.0.12 . 10.1.0.10"), keeps_notes, "{damage}");
     }
 
-    // A ruleset that nft has saved and loaded is the same.
+    // Saving and reloading the ruleset with nft causes no drift.
     let again = "sh -ec 'nft list table inet netpipe-access >/run/saved; nft delete table inet netpipe-access; nft -f /run/saved'";
     scene.router_sh("acme", again);
     scene.host.netpipe("check").status(0);
     scene.assert_reachability(table);
 
-    // A start does not rely on a table that stops nothing.
+    // An attach does not trust a table that has been flushed.
     scene.router_sh("acme", &format!("nft flush table {TABLE}"));
     scene.attach("late", "shop", &[]);
     scene.assert_reachability("late lan:80 no \n late world:80 yes");

@@ -1,4 +1,5 @@
-//! Lists that commands and files change are in force: on this host, on other hosts, and after a restore.
+//! Access lists that commands and files change take effect: on this host, on other hosts, and after
+//! a restore.
 
 use std::fs;
 

@@ -353,7 +353,7 @@ fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
             (all == expected).ok_or(all)
         });
     }
-    // A host's mark has to agree with its journal, which has no questions or answers.
+    // A host's mark has to agree with its journal, which leaves out health requests and responses.
     assert!(!before.is_empty() && mark() == before);
     until_within(FAILOVER_TIMEOUT, "the drawing lacks the other host's paths", || {
         let drawn = fabric.netpipe(1, "graph --access --format mermaid").out;

@@ -1,4 +1,4 @@
-//! Names in a list that belong to containers on other hosts.
+//! Access lists that name containers on other hosts.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     });
     held.round_trip("first").unwrap();
 
-    // Each router takes the other container's SYN for an answer to its own container's.
+    // Each router mistakes the other container's SYN for a reply to its own container's.
     scene.run_until_ok(1, "attach netns:shop-7 net:shop 10.1.0.7/24 --in none");
     std::thread::scope(|scope| {
         for (from, to) in [(&other, &db), (&db, &other)] {
@@ -101,7 +101,7 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     held.round_trip("with the store").unwrap();
 }
 
-/// Whether each of two containers hears the other, if both send from a port to the same port.
+/// Whether each of two containers receives from the other, if both send from and to `port`.
 fn hear(both: [&TenantContainer; 2], port: u16) -> [bool; 2] {
     let sockets =
         both.map(|it| it.container.namespaces().run(|| UdpSocket::bind(("::", port))).unwrap());

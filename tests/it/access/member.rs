@@ -93,7 +93,7 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
          far 10.1.0.250:81 -
          job 10.1.0.250:8081 -",
     );
-    // Only the member's table keeps these out.
+    // Only the table `netpipe-host` blocks these connections.
     host.sh("nft delete table inet netpipe-host");
     site.assert_reachability("guest 10.1.0.5:80 web 10.1.0.250");
     host.netpipe("check").status(1);
@@ -218,7 +218,7 @@ fn the_membership_outlasts_boots_and_damage() {
     if !needs("nftables") {
         return;
     }
-    // Without a way out, the host has no NAT and none of its rules.
+    // Without an uplink, the host has no NAT rules.
     let mut site = TenantFixture::new();
     site.add_network("shop", "10.1.0.0", "--tenant acme --internal");
     site.attach("web", "shop", "10.1.0.5", "");
@@ -241,7 +241,7 @@ fn the_membership_outlasts_boots_and_damage() {
     host.netpipe("gc --force").status(0);
     before.assert_same(&host.snapshot());
     site.assert_reachability(table);
-    // A list that leaves the file closes the host, and does not fall back to `any`.
+    // Removing the list from the file closes the host, and does not fall back to `any`.
     let lines = exported.out.lines().filter(|line| !line.contains(" in: "));
     std::fs::write(&file, Vec::from_iter(lines).join("\n")).unwrap();
     host.netpipe(&apply).status(0);

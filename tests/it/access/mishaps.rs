@@ -1,4 +1,4 @@
-//! Lists beside lost records, killed commands and reused addresses.
+//! Access lists after lost records, killed commands and reused addresses.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -56,7 +56,7 @@ fn the_next_holder_of_an_address_gets_no_replies_of_the_former() {
     let mut scene = AccessFixture::new();
     scene.add_network("shop", &[]);
     scene.attach("peer", "shop", &[]);
-    // The table goes with this one, and connections are tracked all the same.
+    // The table is removed with this container, but connections are still tracked.
     scene.attach("former", "shop", &["--in", "none"]);
     let bind = |scene: &AccessFixture, name: &str| {
         scene.ips(name).map(|ip| {

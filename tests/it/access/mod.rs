@@ -1,4 +1,4 @@
-//! Access lists.
+//! Access lists (`--in` and `--out`), tested with packets.
 
 mod changes;
 mod defaults;

@@ -3,7 +3,8 @@
 use super::scene::AccessFixture;
 use crate::support::needs;
 
-/// Wires `db` to the namespace `stranger`, as an engine would. `side` is the place of `db` on that wire.
+/// Wires `db` to the namespace `stranger`, as an engine would. The endpoint `side` is `db`'s end of
+/// that wire.
 fn add_foreign_link(scene: &mut AccessFixture) {
     let (db, stranger) = (scene.container("db"), scene.host.add_container("stranger"));
     scene.host.sh("ip link add side0 netns db type veth peer name side0 netns stranger");

@@ -1,4 +1,5 @@
-//! A new container inherits nothing from the previous holder of its address, whatever another host has missed.
+//! A new container inherits nothing from its address's previous owner, whatever another host has
+//! missed.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A host in a LAN, containers that answer, and tables of who reaches whom. Each claim is made for both families.
+//! The fixture for access list tests: a host in a LAN, containers with echo servers, and
+//! reachability tables. Every assertion covers both families.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,15 +12,15 @@ use crate::support::poll::REPAIR_TIMEOUT;
 use crate::support::{Container, Host, Namespaces};
 use crate::tenants::sockets::{EchoClient, EchoServers, PROTOCOLS, Protocol, REPLY_TIMEOUT};
 
-/// The wait for one try, and for an answer that must not come.
+/// The timeout of one attempt, and of the wait for a reply that must not come.
 const TRY: Duration = Duration::from_millis(700);
 
-/// The places `lan`, `near`, `world` and `world2` are addresses of the host's router. `near` is in the host's public
-/// subnets.
-/// All places but the host answer at the ports 80 and 81, by TCP and UDP.
+/// The endpoints `lan`, `near`, `world` and `world2` are addresses of the host's router. `near` is
+/// in the host's public subnets. All endpoints but the host answer on the ports 80 and 81, by TCP
+/// and UDP.
 pub struct AccessFixture {
     pub servers: EchoServers,
-    /// The namespace of each place, unless that is the host's, and its addresses.
+    /// Each endpoint's namespace (`None` for the host) and addresses.
     places: BTreeMap<String, (Option<Container>, [IpAddr; 2])>,
     networks: Vec<String>,
     containers: usize,
@@ -72,13 +73,13 @@ impl AccessFixture {
         }
     }
 
-    /// Adds a place that answers, and that has or will have these addresses.
+    /// Adds an endpoint with echo servers, which has or will have these addresses.
     pub fn add_endpoint(&mut self, name: &str, container: Container, ips: [IpAddr; 2]) {
         self.serve(name, &container, &[Ipv6Addr::UNSPECIFIED.into()]);
         self.places.insert(name.into(), (Some(container), ips));
     }
 
-    /// Adds a place for further addresses of a container that answers already.
+    /// Adds an endpoint for further addresses of a container that already has echo servers.
     pub fn add_addresses(&mut self, name: &str, container: Container, ips: [IpAddr; 2]) {
         self.places.insert(name.into(), (Some(container), ips));
     }
@@ -111,7 +112,6 @@ impl AccessFixture {
         }
     }
 
-    /// The words that attach a container.
     pub fn attach_args(&self, name: &str, network: &str, options: &[&str]) -> Vec<String> {
         let [four, six] = self.ips(name);
         let line = format!("attach netns:{name} net:{network} {four}/24 {six}/64");
@@ -180,7 +180,7 @@ impl AccessFixture {
         all
     }
 
-    /// Claims a table whose rows are `FROM TO:PORT yes` or `FROM TO:PORT no`.
+    /// Asserts a table whose rows are `FROM TO:PORT yes` or `FROM TO:PORT no`.
     #[track_caller]
     pub fn assert_reachability(&self, table: &str) {
         let (mut open, mut shut) = (Vec::new(), Vec::new());
@@ -192,7 +192,8 @@ impl AccessFixture {
                 _ => panic!("no row: {row}"),
             }
         }
-        // The answers come first: a silence proves something only when neighbours are known.
+        // Probe the open rows first, because silence proves something only once neighbours are
+        // resolved.
         let mut faults = faults_of(&open, Probe::comes_through, "no answer");
         faults.extend(faults_of(&shut, |it| !it.is_answered(), "answered"));
         let heard = shut.iter().filter(|it| self.servers.have_received(&it.line));
@@ -216,10 +217,10 @@ impl AccessFixture {
     }
 }
 
-/// The wait of a held connection for an answer.
+/// How long a held connection waits for a reply.
 const HELD: Duration = Duration::from_secs(3);
 
-/// Asks all probes at once, and names those that fail.
+/// Runs all probes at once, and names those that fail.
 fn faults_of<'s>(all: &[Probe<'s>], is_right: fn(&Probe<'s>) -> bool, fault: &str) -> Vec<String> {
     thread::scope(|scope| {
         let asked = Vec::from_iter(all.iter().map(|it| (it, scope.spawn(move || is_right(it)))));
@@ -235,7 +236,7 @@ struct Probe<'s> {
     protocol: Option<Protocol>,
     own: IpAddr,
     to: SocketAddr,
-    /// No other probe says the same.
+    /// The payload, which is unique to this probe.
     line: String,
 }
 
@@ -265,11 +266,10 @@ impl Probe<'_> {
     }
 }
 
-/// Open connections.
 pub struct HeldConnections(Vec<(String, EchoClient)>);
 
 impl HeldConnections {
-    /// Claims that all still work. A connection that was reset fails at once.
+    /// Asserts that all connections still work. One that was reset fails at once.
     #[track_caller]
     pub fn assert_alive(&self) {
         let end = Instant::now() + REPLY_TIMEOUT;

@@ -3,7 +3,7 @@
 use super::scene::AccessFixture;
 use crate::support::needs;
 
-/// Gives `owner` further addresses of the Nth network, which no record of it has, as the place `name`.
+/// Gives `owner` unrecorded addresses in the Nth network, as the endpoint `name`.
 fn borrow(scene: &mut AccessFixture, name: &str, owner: &str, network: u8, last: u8) {
     let ips = [format!("10.{network}.0.{last}"), format!("fd00:{network}::{last}")];
     let container = scene.container(owner);

@@ -1,4 +1,4 @@
-//! Lists that commands and topology files give: `attach`, `network add`, `apply`, and the commands that show them.
+//! Setting access lists with `attach`, `network add` and `apply`, and the commands that show them.
 
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ fn lists(host: &Host) -> Value {
     json!(["in", "out", "network_in", "network_out"].map(|key| &all[0][key]))
 }
 
-/// It changes if the link is made anew.
+/// The index of `db`'s link, which changes if the link is recreated.
 fn index(host: &Host) -> String {
     let link = host.get_container("db").sh("ip -o link show eth1");
     link.split(':').next().unwrap().to_owned()

@@ -1,24 +1,21 @@
-//! Addresses, gateways, routes, pools.
+//! Invalid addresses, gateways, routes and pools.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const UNICAST: &str = "choose a unicast address";
 
-/// Attaches with one address.
 macro_rules! address {
     ($address:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", "br0", $address], 2, $says, $hint)
     };
 }
 
-/// Attaches 10.0.0.5/24 with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", "br0", "10.0.0.5/24", $option, $value], 2, $says, $hint)
     };
 }
 
-/// Registers a network with an option.
 macro_rules! network {
     ($option:expr, $value:expr, $says:expr) => {
         bad(&["network", "add", "acme", "--subnet", "10.0.0.0/24", $option, $value], 2, $says, "")

@@ -1,5 +1,5 @@
-//! What a compose.yaml may ask for and does not get. Compose shows no stderr: the same words go
-//! to stdout, as the one message there.
+//! Invalid options of the Compose provider. Compose shows no stderr, so the error is also the only
+//! message on stdout.
 
 use serde_json::Value;
 
@@ -189,7 +189,6 @@ fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
     assert!(wrong.is_empty(), "{wrong}");
 }
 
-/// A list longer than a transaction takes.
 #[test]
 fn too_many_addresses_are_refused_before_anything_is_made() {
     let host = new_test_host();
@@ -201,7 +200,7 @@ fn too_many_addresses_are_refused_before_anything_is_made() {
     check(&host, &line, (2, "61 addresses are more than the 60", "exclude")).unwrap();
     line.remove(5);
     host.netpipe(line.as_slice()).status(0);
-    // All of them may give way to others at once.
+    // All addresses can be replaced in one `up`.
     let others: Vec<_> = (101..=160).map(|nth| format!("--address=10.0.0.{nth}")).collect();
     line.truncate(5);
     line.extend(others.iter().map(String::as_str));
@@ -218,7 +217,6 @@ fn a_note_cannot_be_netpipes_own() {
         .stderr_has("are reserved for netpipe");
 }
 
-/// A record that something else wrote is named, and keeps nobody else from being served.
 #[test]
 fn a_record_that_cannot_be_read_is_reported() {
     let host = new_test_host();

@@ -1,8 +1,7 @@
-//! What is asked of DHCP servers and routers.
+//! Invalid options for DHCP and router advertisements.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
-/// Attaches with these words behind the link.
 macro_rules! to {
     ([$($word:expr),*], $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", "br0", $($word),*], 2, $says, $hint)

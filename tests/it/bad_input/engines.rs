@@ -1,4 +1,4 @@
-//! Engines that are not there, are something else, or do not behave.
+//! Engines that are missing, are something else, or misbehave.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -70,11 +70,11 @@ fn an_engine_of_another_host() {
         .stderr_has("engine `tcp://10.0.0.1:2375` is not a unix socket of this host");
 }
 
-/// A listener that says something of its own to whoever asks, as often as asked.
+/// A listener that sends `answer` to every client.
 fn fake(host: &Host, answer: &'static [u8]) -> String {
     let path: PathBuf = host.directory().join("fake.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    // Ends with the test's process; it holds nothing but its socket.
+    // The thread runs until the test process exits, and holds only its socket.
     thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
@@ -87,7 +87,7 @@ fn fake(host: &Host, answer: &'static [u8]) -> String {
     format!("unix://{}", path.display())
 }
 
-/// An engine that has one answer to everything.
+/// An engine that responds to every request with `json`.
 fn says(host: &Host, json: &str) -> String {
     let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: ";
     let answer = format!("{head}{}\r\n\r\n{json}", json.len());
@@ -138,7 +138,7 @@ fn an_engine_that_lies_about_the_process_does_not_reach_the_host() {
     sleeper.wait().unwrap();
 }
 
-/// An engine that takes every question and never says a word.
+/// An engine that accepts connections and never responds.
 fn mute(host: &Host) -> (UnixListener, String) {
     let path = host.directory().join("mute.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -165,7 +165,7 @@ fn a_signal_ends_the_wait_for_an_engine_that_hangs() {
     for line in ["attach web br0 none", "attach web br0 none --wait", "doctor"] {
         let call = host.command(line).env("NETPIPE_ENGINE", &url);
         let child = call.spawn_piped();
-        // The question is on its way, and nobody will answer.
+        // The request is on its way, and gets no response.
         let (_connection, _) = listener.accept().unwrap();
         let pid = Pid::from_raw(child.id().cast_signed());
         kill(pid, Signal::SIGINT).unwrap();
@@ -176,7 +176,7 @@ fn a_signal_ends_the_wait_for_an_engine_that_hangs() {
     }
 }
 
-/// An engine with a full queue: one has connected, and no other gets in until it is taken.
+/// An engine with a full backlog: one client has connected, and no other can until it is accepted.
 fn full(host: &Host) -> (UnixListener, UnixStream, String) {
     let (listener, url) = mute(host);
     listen(&listener, Backlog::new(0).unwrap()).unwrap();

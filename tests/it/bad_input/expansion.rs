@@ -1,5 +1,5 @@
-//! A small input that stands for a huge one is refused or handled, within a cap on memory and on
-//! processor time.
+//! A small input that expands to a huge one is refused or handled, within limits on memory and CPU
+//! time.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Drawings that nobody can make.
+//! Invalid arguments of `netpipe graph`.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 

@@ -1,11 +1,10 @@
-//! Wires, NICs that move, and InfiniBand.
+//! Invalid requests for veth pairs, moved NICs and InfiniBand.
 
 use super::{BadInputCase, assert_all_rejected, assert_each_rejected, bad, new_test_host};
 use crate::support::Host;
 
 const PKEY: &str = "it is a number from 1 to 0x7fff, with or without the bit 0x8000";
 
-/// Attaches `blue` to a link.
 macro_rules! attach {
     ($link:expr, [$($word:expr),*], $status:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", $link, $($word),*], $status, $says, $hint)

@@ -1,16 +1,14 @@
-//! Ports of bridges and routes to other hosts' containers.
+//! Invalid requests for `bridge port` and `direct-route`.
 
 use super::{BadInputCase, assert_all_rejected, bad};
 use crate::support::{Host, fixtures};
 
-/// `bridge port` with further words.
 macro_rules! port {
     ([$($word:expr),*], $status:expr, $says:expr, $hint:expr) => {
         bad(&["bridge", "port", $($word),*], $status, $says, $hint)
     };
 }
 
-/// `direct-route add` with further words.
 macro_rules! route {
     ([$($word:expr),*], $status:expr, $says:expr, $hint:expr) => {
         bad(&["direct-route", "add", $($word),*], $status, $says, $hint)
@@ -172,7 +170,7 @@ fn with_lan() -> Host {
     host.sh("ip address add 192.168.7.2/24 dev both0");
     host.sh("ip link add nic2 type veth peer name nic4 && ip link set nic2 master lan9 && \
          ip link add nic3 type veth peer name nic5 && ip address add 172.16.0.2/24 dev nic3");
-    // Its second subnet's route would hide the LAN's.
+    // Remove the second route to this subnet, which would hide the LAN's.
     host.sh("ip route del 192.168.7.0/24 dev both0");
     host
 }

@@ -1,5 +1,5 @@
-//! What cannot be done is refused: each with its exit status, a message that names what
-//! is wrong, a hint that says what to do, and nothing changed.
+//! Invalid requests are refused with the right exit status, a message that names the problem and a
+//! hint, and change nothing.
 
 mod addresses;
 mod compose;
@@ -28,7 +28,6 @@ use std::thread;
 
 use crate::support::{Host, RunOutput};
 
-/// One command line that must fail.
 pub struct BadInputCase<'a> {
     args: &'a [&'a str],
     status: i32,
@@ -36,8 +35,8 @@ pub struct BadInputCase<'a> {
     hint: &'a str,
 }
 
-/// A row of a table: words, exit status, a piece of the message, a piece of the hint
-/// (empty if the message says it all).
+/// A table row: arguments, exit status, a piece of the message, and a piece of the hint (empty if
+/// no hint is expected).
 pub const fn bad<'a>(
     args: &'a [&'a str],
     status: i32,
@@ -47,8 +46,7 @@ pub const fn bad<'a>(
     BadInputCase { args, status, says, hint }
 }
 
-/// A host with a container `blue`, a NIC `nic0`, and a bridge `lan9` of
-/// somebody else's.
+/// A host with a container `blue`, a NIC `nic0`, and a foreign bridge `lan9`.
 pub fn new_test_host() -> Host {
     let host = Host::new();
     host.add_container("blue");
@@ -60,9 +58,9 @@ pub fn new_test_host() -> Host {
 /// How many rows of a table run at once.
 const AT_ONCE: usize = 3;
 
-/// Runs every row of a table on a host that `make` makes. What is refused changes nothing, so no row
-/// waits for another, and one look at the host afterwards is enough. If something is wrong, each row
-/// has a look of its own on a new host, which names the one to blame.
+/// Runs all rows concurrently on a host from `make`. Refused commands change nothing, so one
+/// snapshot afterwards is enough. On a failure, the rows run again one by one on a new host, to
+/// find the culprit.
 pub fn assert_all_rejected(make: impl Fn() -> Host, table: &[BadInputCase<'_>]) {
     let host = make();
     let before = host.snapshot();
@@ -91,7 +89,7 @@ pub fn assert_all_rejected(make: impl Fn() -> Host, table: &[BadInputCase<'_>]) 
     );
 }
 
-/// Runs the rows one after the other, with a look at the host after each.
+/// Runs the rows one by one, and compares a snapshot after each.
 pub fn assert_each_rejected(host: &Host, table: &[BadInputCase<'_>]) {
     let before = host.snapshot();
     let mut wrong = String::new();

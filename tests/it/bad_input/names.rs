@@ -1,25 +1,22 @@
-//! Names of interfaces, links, targets, networks.
+//! Invalid names of interfaces, links, targets and networks.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const NAME: &str = "use 1 to 15 letters, digits, '-', '_' or '.', such as `eth1`";
 const KINDS: &str = "the kinds are";
 
-/// Attaches under a name inside the container.
 macro_rules! ifname {
     ($name:expr, $says:expr) => {
         bad(&["attach", "netns:blue", "br0", "none", "--ifname", $name], 2, $says, NAME)
     };
 }
 
-/// Attaches to a link.
 macro_rules! link {
     ($name:expr, $status:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", $name, "none"], $status, $says, $hint)
     };
 }
 
-/// Attaches a target.
 macro_rules! target {
     ($name:expr, $says:expr, $hint:expr) => {
         bad(&["attach", $name, "br0", "none"], 2, $says, $hint)

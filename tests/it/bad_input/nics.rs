@@ -1,9 +1,8 @@
-//! Links on a NIC: their modes, VLANs and MACs, and NICs that can have none.
+//! Invalid modes, VLANs and MACs of links on a NIC, and NICs that cannot be parents.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 use crate::support::{Host, needs};
 
-/// Attaches to a link with options.
 macro_rules! to {
     ([$($word:expr),*], $status:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", $($word),*], $status, $says, $hint)

@@ -1,4 +1,4 @@
-//! MACs, MTUs, settings, and command lines as such.
+//! Invalid MACs, MTUs and sysctls, and malformed command lines.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
@@ -6,7 +6,6 @@ const MAC: &str = "write six hex bytes such as 02:42:ac:11:00:02, or `U:some-str
 const MTU: &str = "it is a number of bytes from 68 to 65535, usually 1500";
 const SYSCTL: &str = "write KEY=VALUE below `net`";
 
-/// Attaches with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", "br0", "none", $option, $value], 2, $says, $hint)

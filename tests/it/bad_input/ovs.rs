@@ -1,4 +1,4 @@
-//! Open vSwitch: sockets that are none or misbehave, and names and VLANs that cannot be.
+//! Open vSwitch: sockets that are not a database or misbehave, and invalid names and VLANs.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -11,14 +11,12 @@ use crate::support::Host;
 
 const HOW: &str = "write unix:/PATH";
 
-/// Names a database with an address that cannot be one.
 macro_rules! address {
     ($address:expr, $says:expr) => {
         bad(&["--ovs-db", $address, "bridge", "list"], 2, $says, HOW)
     };
 }
 
-/// Attaches to a bridge of Open vSwitch with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", "ovs0", "none", $option, $value], 2, $says, $hint)
@@ -139,7 +137,7 @@ fn bad_names_and_vlans_of_open_vswitch_are_refused() {
     assert_all_rejected(with_ovs, CASES);
 }
 
-/// What a socket does that is no database's.
+/// The behaviour of a fake database socket.
 type Act = fn(UnixStream);
 
 fn socket(host: &Host, name: &str, act: Act) -> PathBuf {
@@ -225,11 +223,11 @@ fn older(stream: UnixStream) {
 
 const ELSEWHERE: &str = "pass the socket of ovsdb-server with --ovs-db unix:/PATH";
 const HANGS: &str = "check whether ovsdb-server hangs";
-/// What netpipe waits for a database that is silent.
+/// How long netpipe waits for a silent database.
 const SOON: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(9);
 
-/// Name, what it does, a piece of the message, one of the hint, and how long it may take.
+/// Name, behaviour, a piece of the message, a piece of the hint, and the time limit.
 type Row = (&'static str, Act, &'static str, &'static str, Duration);
 
 const SOCKETS: &[Row] = &[
@@ -267,7 +265,8 @@ fn sockets_that_are_no_databases_are_told_from_each_other() {
     }
 }
 
-/// Claims that an attach by that database fails for this reason, in time, changing nothing.
+/// Asserts that an attach through the database at `path` fails for this reason, in time, changing
+/// nothing.
 fn fails(host: &Host, path: &Path, (says, hint): (&str, &str), longest: Duration) {
     let before = host.snapshot();
     let start = Instant::now();
@@ -295,11 +294,11 @@ fn what_is_no_socket_is_told_of() {
     let dead = host.directory().join("dead");
     drop(UnixListener::bind(&dead).unwrap());
     fails(&host, &dead, ("Connection refused", nothing), soon);
-    // Without any sign of a switch, its name is not taken for anything else.
+    // Without any sign of Open vSwitch, `ovs0` still means one of its bridges.
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24")
         .status(1)
         .stderr_has("cannot reach the OVSDB server at `unix:/var/run/openvswitch/db.sock`");
-    // And what needs none does not miss it.
+    // Commands that need no Open vSwitch do not complain about it.
     host.netpipe("bridge list").status(0).stderr("");
     host.netpipe("gc").status(0).stderr("");
 }

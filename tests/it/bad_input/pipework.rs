@@ -1,8 +1,7 @@
-//! pipework's command line: whatever is wrong has the script's exit status, 1.
+//! Invalid pipework command lines, which all exit with the original script's status, 1.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
-/// A line of pipework.
 macro_rules! line {
     ([$($word:expr),*], $says:expr, $hint:expr) => {
         bad(&["pipework", $($word),*], 1, $says, $hint)
@@ -106,6 +105,6 @@ fn words_that_are_no_text() {
     let words = ["pipework", "br1", "netns:blue"].map(OsStr::new);
     let bytes = OsStr::from_bytes(b"10.0.0.\xff/24");
     host.netpipe(&[&words[..], &[bytes]].concat()[..]).status(1).stderr_has("is not UTF-8");
-    // The verb's own options are the command line's to refuse.
+    // Errors in netpipe's own options have the usual status, 2.
     host.netpipe("--state-dir").status(2);
 }

@@ -1,4 +1,4 @@
-//! Rates, sizes, times and percents that are none, and shapes whose parts do not agree.
+//! Invalid rates, sizes, times and percentages of `shape`, and options that contradict each other.
 
 use super::{BadInputCase, assert_all_rejected, assert_each_rejected, bad, new_test_host};
 use crate::support::needs;
@@ -8,7 +8,6 @@ const SIZE: &str = "write bytes, as 1600, or 32kb or 1mb";
 const TIME: &str = "write 1.5s, 100ms or 200us";
 const PERCENT: &str = "write 1% or 0.1%";
 
-/// Shapes with options.
 macro_rules! with {
     ([$($option:expr),+], $says:expr, $hint:expr) => {
         bad(&["shape", "netns:blue", "eth1", $($option),+], 2, $says, $hint)

@@ -1,4 +1,4 @@
-//! A store that cannot be read, or must not be.
+//! Stores that are unreadable, or must not be used.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use crate::support::Host;
 const COMMANDS: [&str; 3] =
     ["attach netns:blue br0 10.0.0.5/24", "list", "ip reserve br0 10.0.0.9"];
 
-/// A host whose store holds an attachment that is no more, and its file.
+/// A host whose store has been used, and the store's file.
 fn used() -> (Host, std::path::PathBuf) {
     let host = new_test_host();
     host.netpipe("ip reserve br0 10.0.0.1").status(0);
@@ -138,7 +138,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     assert_eq!(row["ifname"], "eth1");
     assert_eq!(row["key"], RECORD);
     assert!(row["drift"][0].as_str().unwrap().starts_with(&says));
-    // Another name of a target is looked for among all records.
+    // `list` searches all records for an unknown name, including the unreadable one.
     host.netpipe("list nosuch").status(0);
     host.remove_container(gone);
     let gc = host.netpipe("gc").status(1);
@@ -147,7 +147,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     host.netpipe("attach netns:red br0 10.0.2.6/24").status(0);
     host.netpipe("detach netns:red --all").status(0);
     host.netpipe("detach netns:blue eth2").status(0);
-    // Its link and its address are as they were.
+    // The unreadable record's link and address are untouched.
     let address = "/netpipe/v1/addresses/br0/10.0.0.5";
     let kept = host.dump_store();
     assert!(kept.iter().any(|(key, _)| key == address), "{kept:?}");

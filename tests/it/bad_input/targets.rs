@@ -1,4 +1,4 @@
-//! Files that are no namespace, and namespaces that are no target.
+//! Files that are not namespaces, and namespaces that cannot be targets.
 
 use std::os::unix::net::UnixListener;
 

@@ -1,11 +1,11 @@
-//! Tenants, NAT and published ports.
+//! Invalid requests for tenants, NAT and published ports.
 
 use std::net::{TcpListener, UdpSocket};
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 use crate::support::Host;
 
-/// Rows whose words have no blanks: command line, exit status, message, hint.
+/// Each row has a command line that is split at spaces, an exit status, a message and a hint.
 fn refuses_lines(make: impl Fn() -> Host, rows: &[(&str, i32, &str, &str)]) {
     let words: Vec<Vec<&str>> = rows.iter().map(|row| row.0.split(' ').collect()).collect();
     let rows = rows.iter().zip(&words);

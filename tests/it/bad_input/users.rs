@@ -1,4 +1,4 @@
-//! Without the rights it takes.
+//! Commands that are run without the necessary privileges.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -20,7 +20,7 @@ fn nobody(host: &Host, args: &str) -> RunOutput {
         .run()
 }
 
-/// Claims that the only output is the error for a missing `sudo`, with the command to paste.
+/// Asserts that the only output is the error for a missing `sudo`, with the command to paste.
 #[track_caller]
 fn assert_needs_root(host: &Host, args: &str) {
     let program = Path::new(checkout::netpipe_binary()).display();

@@ -1,18 +1,16 @@
-//! VLANs, lists of them, and ports that have none.
+//! Invalid VLAN IDs and lists, and ports that cannot have VLANs.
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
 const VLAN: &str = "a VLAN is a number from 1 to 4094";
 const LIST: &str = "write numbers and ascending ranges, each VLAN once, as in 10,20-29";
 
-/// Attaches with an option.
 macro_rules! with {
     ($option:expr, $value:expr, $says:expr, $hint:expr) => {
         bad(&["attach", "netns:blue", "br0", "none", $option, $value], 2, $says, $hint)
     };
 }
 
-/// Puts a port into VLANs.
 macro_rules! list {
     ($value:expr, $says:expr, $hint:expr) => {
         bad(&["vlan", "add", "br0", "nic0", $value], 2, $says, $hint)

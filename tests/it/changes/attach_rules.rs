@@ -1,4 +1,4 @@
-//! The three rules of a change, for attachments.
+//! The three rules of docs/changes.md, for attachments.
 
 use serde_json::{Value, json};
 

@@ -34,7 +34,7 @@ pub struct ChangeFixture<'a> {
 }
 
 impl<'a> ChangeFixture<'a> {
-    /// A host that has only what is not netpipe's.
+    /// A host that has only the group's foreign objects.
     fn new(group: &'a ChangeCaseGroup, way: ChangeMethod) -> Self {
         let host = Host::new();
         for name in ["web", "db", "app"] {

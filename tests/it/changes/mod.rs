@@ -65,7 +65,7 @@ groups! {
     shared_network: SHARED_NETWORK,
 }
 
-/// The options of a row at one step, and the facts of a fresh host that was given them.
+/// A row's options at one step, and the state of a fresh host that was given them.
 struct State {
     options: &'static str,
     fresh: StateLineCounts,

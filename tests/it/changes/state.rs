@@ -1,4 +1,4 @@
-//! The facts by which two hosts are compared.
+//! The state by which two hosts are compared.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ pub fn compare_states(
     Err(message)
 }
 
-/// The order within a list is no fact.
+/// Flattens JSON into lines, ignoring the order within lists.
 fn add_leaves(path: &str, value: &Value, lines: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {

@@ -1,4 +1,4 @@
-//! The agent as a process, with all that it has told.
+//! A running agent, with its captured output.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Child;
@@ -13,7 +13,7 @@ use crate::support::poll::until;
 /// The target of the attachment that [`Agent::settle`] needs.
 pub const SENTINEL_TARGET: &str = "netns:mark";
 
-/// It is killed with the value. If the test fails, its lines are printed.
+/// An agent that is killed on drop. If the test fails, its output is printed.
 pub struct Agent<'a> {
     host: &'a Host,
     process: Child,
@@ -21,13 +21,12 @@ pub struct Agent<'a> {
 }
 
 impl<'a> Agent<'a> {
-    /// One that answers, and may still be at its first pass.
+    /// Starts an agent that responds, but may still be in its first pass.
     #[track_caller]
     pub fn start(host: &'a Host) -> Self {
         Self::start_with(host, &[])
     }
 
-    /// The same with these variables.
     #[track_caller]
     pub fn start_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
         let call = host.command("agent --json").envs(variables.iter().copied());
@@ -40,13 +39,13 @@ impl<'a> Agent<'a> {
         agent
     }
 
-    /// One that is past its first pass: only events make it work from now on. It attaches [`SENTINEL_TARGET`].
+    /// Starts an agent and waits for its first pass, after which it acts only on events. Also
+    /// attaches [`SENTINEL_TARGET`].
     #[track_caller]
     pub fn start_settled(host: &'a Host) -> Self {
         Self::start_settled_with(host, &[])
     }
 
-    /// The same with these variables.
     #[track_caller]
     pub fn start_settled_with(host: &'a Host, variables: &[(&'static str, &str)]) -> Self {
         host.add_container("mark");
@@ -57,8 +56,9 @@ impl<'a> Agent<'a> {
         agent
     }
 
-    /// Waits until the agent has dealt with all that happened so far: it restores [`SENTINEL_TARGET`] twice, and
-    /// the second time begins after the first has ended. Five calls would be a fight.
+    /// Waits until the agent has handled everything so far: it must restore [`SENTINEL_TARGET`]
+    /// twice in a row. After five calls, the agent would treat the repairs as a fight with another
+    /// program.
     #[track_caller]
     pub fn settle(&self) {
         self.break_sentinel_and_wait();
@@ -76,20 +76,18 @@ impl<'a> Agent<'a> {
         self.process.id().into()
     }
 
-    /// How many of its lines have this text.
     pub fn count_log_lines(&self, text: &str) -> usize {
         let lines = self.lines.lock().unwrap();
         lines.iter().filter(|line| line.contains(text)).count()
     }
 
-    /// Its events so far.
     pub fn events(&self) -> Vec<Value> {
         let lines = self.lines.lock().unwrap();
         let all = lines.iter().flat_map(|line| serde_json::from_str(line));
         all.collect()
     }
 
-    /// Its events of one kind about a thing: a target, or what the detail names.
+    /// The agent's events of one kind about `thing`: a target, or an object that the detail names.
     pub fn events_about(&self, event: &str, thing: &str) -> Vec<Value> {
         let mut all = self.events();
         all.retain(|one| one["event"] == event && is_about(one, thing));
@@ -101,7 +99,7 @@ impl<'a> Agent<'a> {
         self.wait_for_more_events(0, event, thing);
     }
 
-    /// Waits until there are more than so many such events.
+    /// Waits until there are more than `than` such events.
     #[track_caller]
     pub fn wait_for_more_events(&self, than: usize, event: &str, thing: &str) {
         until(&format!("no event `{event}` of {thing}"), || {
@@ -110,7 +108,7 @@ impl<'a> Agent<'a> {
         });
     }
 
-    /// A list of `agent status`.
+    /// The array `field` of `agent status --json`.
     #[track_caller]
     pub fn status_list(&self, field: &str) -> Vec<Value> {
         let status = self.host.netpipe("agent status --json").status(0).json();
@@ -118,7 +116,7 @@ impl<'a> Agent<'a> {
         list.unwrap_or_else(|| panic!("no `{field}` in {status}")).clone()
     }
 
-    /// Waits until a thing is among the problems.
+    /// Waits until `agent status` lists `thing` as a problem.
     #[track_caller]
     pub fn wait_for_problem(&self, thing: &str) -> Value {
         until(&format!("{thing} is no problem"), || {

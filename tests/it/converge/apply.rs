@@ -1,4 +1,4 @@
-//! `plan` shows what `check` reports of the things in a file, and `apply` repairs it.
+//! `plan` shows the drift that `check` reports for a file's objects, and `apply` repairs it.
 
 use super::agent::Agent;
 use super::wired;
@@ -8,8 +8,8 @@ fn run(host: &Host, verb: &str, file: &str) -> RunOutput {
     host.command(format!("{verb} -f -")).stdin_text(file).run()
 }
 
-/// Does each damage, and claims that `plan` says so, with all that `check` says, and that `apply`
-/// undoes it.
+/// Applies each damage, and asserts that `plan` reports all that `check` does, and that `apply`
+/// repairs it.
 #[track_caller]
 fn repairs(host: &Host, file: &str, damages: &[(&str, &str)]) {
     run(host, "apply", file).status(0);

@@ -1,4 +1,4 @@
-//! The agent sees each step of a command as damage, and must undo none.
+//! To the agent, each step of a running command looks like damage, and it must not undo any.
 
 use std::fs;
 
@@ -8,8 +8,9 @@ use crate::support::{Host, needs};
 
 const ROUNDS: usize = 8;
 
-/// Runs these lines some times beside the agent, `N` being the round: a thing of a new name is in no fight.
-/// Claims that the agent does nothing, and that nothing is left.
+/// Runs these lines several times beside the agent. `N` is the round, because an object with a new
+/// name escapes the agent's back-off. Asserts that the agent does nothing, and that nothing is
+/// left.
 #[track_caller]
 fn leaves_nothing(host: &Host, lines: &[&str]) {
     let agent = Agent::start_settled(host);

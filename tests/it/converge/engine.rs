@@ -1,4 +1,4 @@
-//! Containers of a real engine.
+//! The agent's repairs for containers of a real engine.
 
 use std::io::Write;
 use std::os::unix::net::UnixListener;

@@ -1,4 +1,4 @@
-//! Bridges, VLAN links and ports' VLANs that are the administrator's.
+//! Repairs of attachments on foreign bridges, VLAN links and port VLANs.
 
 use serde_json::json;
 
@@ -98,7 +98,7 @@ fn nothing_creates_an_awaited_bridge() {
 fn a_bridge_from_attach_comes_back_after_a_boot() {
     let host = Host::new();
     host.add_container("web");
-    // The name was the administrator's once.
+    // The bridge's name has belonged to a foreign bridge before.
     host.sh(ADD_BRIDGE);
     make(&host, &["attach netns:web br0 10.0.0.5/24", "detach netns:web --all"]);
     host.sh("ip link del br0");
@@ -323,7 +323,7 @@ fn a_bridge_that_a_network_manager_has_taken_over_is_awaited_until_bridge_add() 
     let manager_up = "ip link add br0 address 02:00:00:00:07:02 up type bridge && \
          ip link set eth0 master br0 && ip address add 192.168.7.2/24 dev br0";
 
-    // So far, only netpipe has created it.
+    // So far, only netpipe has created the bridge.
     boot();
     make(&host, &["check --repair", "check"]);
 
@@ -393,7 +393,7 @@ fn the_outer_vlan_link_of_an_attachment_is_awaited() {
         host.add_container("db");
         host.sh(&add_outer);
         make(&host, &["attach netns:web eth0 10.0.0.5/24 --svlan 100 --vlan 10"]);
-        // Release 0.6.0 wrote no notes.
+        // Release 0.6.0 wrote no state files for foreign links.
         std::fs::remove_dir_all(host.state_dir().join("foreign-links")).unwrap();
         make(&host, &["check --repair"]);
 

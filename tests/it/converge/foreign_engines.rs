@@ -1,4 +1,5 @@
-//! No engine's call creates a foreign bridge that is away, whether or not a container has used it yet.
+//! No call from an engine creates a foreign bridge that is missing, whether or not a container has
+//! used it yet.
 
 use serde_json::{Value, json};
 

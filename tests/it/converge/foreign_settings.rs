@@ -1,4 +1,4 @@
-//! A foreign bridge keeps its choice of a MAC, and the state of its link.
+//! netpipe leaves a foreign bridge's MAC selection and link state alone.
 
 use super::agent::Agent;
 use super::foreign::ADD_SWITCH;
@@ -13,7 +13,7 @@ fn assert_bridge_has_mac(host: &Host, mac: &str) {
     host.try_sh("ip link show br0").stdout_has(&format!("ether {mac}"));
 }
 
-/// Claims that nothing has fixed the bridge's MAC.
+/// Asserts that nothing has pinned the bridge's MAC.
 #[track_caller]
 fn assert_bridge_follows_its_ports(host: &Host) {
     let lowest = "00:00:00:00:00:02";

@@ -1,4 +1,5 @@
-//! Damage on the host: to bridges, ports, tunnels, routes, the firewall and the file of devices.
+//! The agent repairs damage on the host: to bridges, ports, tunnels, routes, the firewall and the
+//! CDI file.
 
 use std::fs;
 
@@ -10,7 +11,7 @@ use crate::support::{Host, fixtures, needs};
 
 const TUNNEL: &str = "tunnel add vxlan vx0 --vni 7 --remote 192.168.7.9 --bridge br0";
 const ROUTE: &str = "direct-route add 10.2.0.0/24 via 192.168.7.9";
-/// The first one also makes the chains that are empty, so it comes before any snapshot.
+/// The first reload also creates the empty chains, so it must come before any snapshot.
 const RELOAD: &str = "iptables-save | grep -v netpipe | iptables-restore -w 10";
 
 #[test]
@@ -102,7 +103,7 @@ fn a_tunnel_comes_back() {
     until_sh(&host, "ip -d link show vx0 | grep 'remote 192.168.7.9 '");
 }
 
-/// As a DHCP server that gives the host another address.
+/// Simulates a DHCP server that gives the host another address.
 const RENUMBER: &str =
     "ip address del 192.168.7.2/24 dev eth0 && ip address add 192.168.7.3/24 dev eth0";
 
@@ -250,7 +251,7 @@ fn rules_come_back_after_a_reload_of_the_firewall() {
     assert!(host.get_container("web").eventually_reaches("10.0.0.6"));
 }
 
-/// They send no events.
+/// Legacy iptables sends no events.
 #[test]
 fn the_legacy_tables_get_their_rule_too() {
     if !needs("br_netfilter") {
@@ -263,7 +264,7 @@ fn the_legacy_tables_get_their_rule_too() {
     let _agent = Agent::start_settled(&host);
     for change in ["-P FORWARD DROP", "-F FORWARD"] {
         host.sh(&format!("iptables-legacy -w 10 {change}"));
-        // `-S` would take the lock, and the agent waits for that to rest.
+        // `-S` would take the xtables lock, and the agent waits until that lock is idle.
         until_sh(&host, "iptables-legacy-save | grep netpipe:br0");
     }
 }

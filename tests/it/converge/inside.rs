@@ -1,10 +1,10 @@
-//! Damage inside a container, of which the host's own namespace tells nothing.
+//! Damage inside a container, which causes no event in the host's namespace.
 
 use super::agent::Agent;
 use super::{undoes, wired};
 use crate::support::{Host, needs};
 
-/// Claims that the agent undoes each of these commands in a container that was attached with these words.
+/// Asserts that the agent repairs each damage in a container that was attached with these arguments.
 #[track_caller]
 fn undoes_inside(host: &Host, attach: &str, damages: &[&str]) {
     host.add_container("web");
@@ -58,7 +58,7 @@ fn routes_and_rules_come_back() {
     );
 }
 
-/// The kernel tells of few settings when they change, those of `ip netconf`. The others wait for a full pass.
+/// The kernel sends events only for the sysctls of `ip netconf`. The others wait for a full pass.
 #[test]
 fn a_setting_comes_back() {
     undoes_inside(

@@ -1,4 +1,4 @@
-//! What `netpipe route`, `rule` and `tc` delete or change stays so.
+//! Repairs do not undo what `netpipe route`, `rule` and `tc` delete or change.
 
 use super::agent::Agent;
 use super::{make, wired};

@@ -1,4 +1,4 @@
-//! Leases come and go by their own rules, and no repair works against those.
+//! Repairs do not interfere with DHCP leases that start and expire.
 
 use super::agent::Agent;
 use super::{make, undoes, wired};

@@ -1,7 +1,8 @@
-//! A host comes back to its records: whatever others do to it, the agent repairs.
+//! The agent restores a host to its records, whatever other programs do to it.
 //!
-//! No test here claims a speed. That one thing does not wait for another is shown by the order of events, and
-//! that the agent leaves a thing alone by repairs of another thing that was broken later ([`agent::Agent::settle`]).
+//! No test here asserts a speed. The order of events shows that one repair does not wait for
+//! another. A repair of later damage ([`agent::Agent::settle`]) shows that the agent left something
+//! alone.
 
 pub mod agent;
 mod apply;
@@ -41,8 +42,8 @@ fn until_same(damage: &str, before: &Snapshot, look: impl Fn() -> Snapshot) {
     });
 }
 
-/// Does each damage by a shell on the host, and claims that it is undone. The agent calls the tenth equal repair
-/// in a row a fight, so a list has fewer.
+/// Runs each damage in a shell on the host, and asserts that it is repaired. The agent backs off at
+/// the tenth equal repair in a row, so a list must be shorter.
 #[track_caller]
 fn undoes(host: &Host, damages: &[&str]) {
     let whole = host.kernel_snapshot();
@@ -53,13 +54,12 @@ fn undoes(host: &Host, damages: &[&str]) {
     until_checked(host);
 }
 
-/// Waits until `check` passes. A repair ends with its record, a moment after the kernel is whole.
+/// Waits until `check` passes. A repair writes its record shortly after it has fixed the kernel.
 #[track_caller]
 fn until_checked(host: &Host) {
     until("a repair does not end", || host.netpipe("check").into_result());
 }
 
-/// Runs lines of netpipe that must succeed.
 #[track_caller]
 fn make(host: &Host, lines: &[&str]) {
     for line in lines {
@@ -83,7 +83,7 @@ fn plug(host: &Host) {
          ip -n far address add 192.168.7.9/24 dev eth0 && ip -n far link set eth0 up");
 }
 
-/// A host that is plugged in.
+/// A host whose `eth0` is wired to the container `far`.
 fn wired() -> Host {
     let host = Host::new();
     host.add_container("far");
@@ -91,7 +91,7 @@ fn wired() -> Host {
     host
 }
 
-/// Detaches a target with the value. That ends the holder of its lease, which would outlive a failed test.
+/// Detaches a target on drop. That stops its DHCP renewer, which would outlive a failed test.
 struct Leased<'a>(&'a Host, &'a str);
 
 impl Drop for Leased<'_> {

@@ -21,7 +21,7 @@ fn with_web() -> Host {
     host
 }
 
-/// Claims that a paused thing stays damaged while others are repaired, and is repaired on resume.
+/// Asserts that a paused object stays damaged while others are repaired, and is repaired on resume.
 #[track_caller]
 fn is_left_alone(host: &Host, thing: &str, damage: &str) {
     let agent = Agent::start_settled(host);
@@ -51,7 +51,7 @@ fn of_a_bridge() {
     is_left_alone(&host, "br0", "ip address del 10.0.0.1/24 dev br0");
 }
 
-/// The repair of an attachment makes a missing bridge too.
+/// Repairing an attachment also creates its missing bridge.
 #[test]
 fn of_a_bridge_that_a_container_needs() {
     let host = Host::new();

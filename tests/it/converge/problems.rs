@@ -1,4 +1,4 @@
-//! A repair that fails, and one that another program undoes.
+//! How the agent handles a repair that fails, and one that another program undoes.
 
 use std::time::{Duration, Instant};
 
@@ -67,7 +67,7 @@ fn a_problem_goes_with_its_record() {
     agent.wait_for_no_problems();
 }
 
-/// No event tells that another machine has given up an address.
+/// No event announces that another machine has given up an address.
 #[test]
 fn a_failed_repair_is_tried_again_and_told_once() {
     if !needs("macvlan") {
@@ -79,7 +79,7 @@ fn a_failed_repair_is_tried_again_and_told_once() {
     let agent = Agent::start_settled(&host);
     far.sh("echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6 && \
             ip address add 192.168.7.50/24 dev eth0");
-    // All that it sends are answers to the agent's probes.
+    // `far` sends nothing but replies to the agent's probes.
     let answers = || far.sh("awk '$1 == \"eth0:\" {print $11}' /proc/net/dev");
     host.sh("ip -n web link del eth1");
     agent.wait_for_event("failed", "netns:web");
@@ -115,7 +115,7 @@ fn the_agent_backs_off_from_a_fight() {
     let problem = agent.wait_for_problem("br0");
     assert!(problem["detail"].as_str().unwrap().contains("nic0"));
     assert_eq!(counted(&host), 1);
-    // It waits a second before the next repair, and then twice as long each time.
+    // The agent waits a second before the next repair, and then twice as long each time.
     undo();
     undo();
     assert!(tenth.elapsed() >= Duration::from_secs(3), "it fights on");

@@ -1,5 +1,5 @@
-//! The bytes that a piece of work reads from a shared store do not grow with the store. `scripts/bench scale` has
-//! the same with ten times as many records.
+//! The bytes that an operation reads from a shared store do not grow with the store.
+//! `scripts/bench scale` measures the same with ten times as many records.
 
 use std::net::Ipv4Addr;
 
@@ -9,16 +9,16 @@ use crate::docker::hook::HookFixture;
 use crate::support::poll::until;
 use crate::support::{ByteCountingProxy, Container, Host, TestEtcd};
 
-/// So many attachments have other hosts, and this one.
+/// The numbers of attachments on other hosts, and on this one.
 const OF_OTHERS: u32 = 1000;
 const OWN: u32 = 60;
 
-/// For work that reads next to nothing from an empty store: an agent also renews its lease.
+/// Slack in bytes for operations that read almost nothing, because an agent also renews its lease.
 const NOISE: usize = 1000;
 
 const NETWORK: &str = "network add lab --bridge BRIDGE --subnet 10.64.0.0/16";
 
-/// A host whose store is behind a meter.
+/// A host whose store is behind a proxy that counts bytes.
 struct Shared<'a> {
     host: &'a Host,
     etcd: &'a TestEtcd,
@@ -96,9 +96,10 @@ impl<'a> Shared<'a> {
         batch.stdin_text(&own.collect::<String>()).run().status(0);
     }
 
-    /// Claims that some work reads at most twice as much from the full store. `measure` gets a number that no
-    /// earlier call got. The least of three counts, for the first may have to catch up with the filling. It is
-    /// compared with the median of three.
+    /// Asserts that an operation reads at most twice as much from the full store as from the empty
+    /// one. `measure` gets a unique number. The minimum of three runs on the full store counts,
+    /// because the first may have to catch up, and is compared with the median of three on the
+    /// empty store.
     #[track_caller]
     fn stays_cheap(&self, measure: impl Fn(u8) -> usize) {
         let empty = [1, 2, 3].map(&measure);
@@ -153,7 +154,7 @@ fn of_a_repair() {
             shared.meter.bytes_read_during(|| {
                 shared.host.sh("ip -n web link del eth1");
                 agent.wait_for_more_events(before, "repaired", "netns:web");
-                // It looks once more after a repair.
+                // The agent checks once more after a repair.
                 shared.meter.wait_until_idle();
             })
         });

@@ -13,7 +13,8 @@ use crate::support::poll::until;
 
 const FIRST: [u8; 4] = [10, 9, 0, 70];
 
-/// Waits for a request that extends the lease of an address: the repair of an expired one has no address.
+/// Waits for a request that renews the lease of `address`. A request after an expiry has no client
+/// address.
 fn renews(server: &ScriptedDhcpServer, address: [u8; 4]) {
     while server.wait_for_message(REQUEST).ciaddr.octets() != address {}
 }
@@ -93,9 +94,9 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
     held.assert_exits_with(0);
     server.wait_for_message(RELEASE);
     until_lease(host, "10.9.0.70/24", 602);
-    // Its thread gives a held lease back when the target ends.
+    // The agent's thread releases the lease when the target ends.
     agent.settle();
-    // Only a holder that was there before the namespace's end releases its lease.
+    // A renewer releases its lease only if it started before the namespace ended.
     until_sh(host, "ip netns exec blue grep -q '^[0-9a-f]' /proc/net/packet");
     host.sh("rm /run/netns/blue");
     server.wait_for_message(RELEASE);

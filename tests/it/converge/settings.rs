@@ -1,4 +1,4 @@
-//! A host knows its store: by its file of settings, in every shell and in a running agent.
+//! The settings file selects a host's store, in every shell and in a running agent.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -43,12 +43,12 @@ fn a_shell_without_variables_uses_the_shared_store() {
     assert!(!host.state_dir().join("kv.redb").exists());
     let devices = fs::read_to_string(host.directory().join("etc/cdi/netpipe.json")).unwrap();
     assert!(devices.contains("\"lan\"") && !devices.contains("--kv"), "{devices}");
-    // Settings that are not given stay, and `kv` has whole keys.
+    // Settings that are not given stay, and `netpipe kv` does not apply the prefix.
     setup(&host, "").status(0).stdout_lacks("written");
     host.netpipe("kv get /lab --prefix --keys-only").stdout_has("/other");
     let renamed = format!("--kv {}", etcd.url.replace("127.0.0.1", "localhost"));
     setup(&host, &renamed).status(2).stderr_has("has the prefix `/lab`");
-    // Options and variables go before the file.
+    // Options and environment variables override the file.
     let elsewhere = host.command("network list").env("NETPIPE_KV_PREFIX", "/b");
     elsewhere.run().status(0).stdout_lacks("other");
     // Another state directory is another registry.
@@ -114,7 +114,7 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
         let told = agent.events().iter().any(|it| it.to_string().contains(&line));
         told.ok_or(&directory)
     });
-    // As an editor of Windows saves it.
+    // Save the file as a Windows editor would, with a BOM and CRLF.
     let text = text.replace(&one.url, &two.url).replace('\n', "\r\n");
     fs::write(file(&host), format!("\u{feff}{text}")).unwrap();
     store_of_agent(&host, &two.url);

@@ -1,4 +1,4 @@
-//! A slow thing delays nothing else.
+//! One slow repair delays no other.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -74,7 +74,7 @@ fn the_silence_of_the_store_is_remembered() {
     };
     repair(names[0]);
     etcd.send_signal(Signal::SIGSTOP);
-    // A repair that waits for the store cannot be quicker than the timeout. One that is shows that it did not.
+    // A repair that waits for the store takes at least the timeout, so a quicker one did not wait.
     let times: Vec<_> = names[1..].iter().map(|name| repair(name)).collect();
     assert!(times.iter().any(|time| *time < STORE_TIMEOUT), "{times:?}");
     etcd.send_signal(Signal::SIGCONT);

@@ -1,4 +1,4 @@
-//! Asking for an address, and what becomes of it.
+//! Acquiring a DHCP lease, and what happens to it on a repair, a change or a detach.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -60,7 +60,7 @@ fn the_address_is_in_the_registry_and_detach_gives_it_back() {
     assert!(line.ends_with(" blue"), "{line}");
     let ip = address.trim_end_matches("/24");
     assert!(line.contains(ip), "{line}");
-    // Nobody else gets it.
+    // The leased address is reserved against other attachments.
     lan.host.add_container("red");
     lan.netpipe(&format!("attach netns:red br0 {address}"))
         .status(3)
@@ -98,7 +98,7 @@ fn without_a_server_nothing_is_attached() {
         .stderr_has("no DHCP server answered on `eth1` in ")
         .stderr_has("--dhcp-timeout");
     before.assert_same(&lan.host.snapshot());
-    // Ctrl-C while one is waited for.
+    // Ctrl-C while netpipe waits for a lease.
     let asked = ScriptedDhcpServer::start(&lan.srv, |_| Vec::new());
     let waiting = lan.spawn_netpipe("attach netns:blue br0 dhcp");
     asked.wait_for_message(DISCOVER);
@@ -189,7 +189,7 @@ fn lost_messages_are_repeated_and_a_second_server_is_ignored() {
 #[test]
 fn of_two_servers_one_that_does_not_confirm_is_left() {
     let lan = DhcpLan::new();
-    // One offers first and never confirms; the other does both.
+    // One server offers first and never acknowledges; the other does both.
     let mut first = true;
     let options = |server: u8| {
         let mut all = valid_lease_options(60);
@@ -224,10 +224,10 @@ fn a_repair_asks_for_the_same_address_and_takes_what_comes() {
     lan.netpipe("check").status(1).stdout_has("address 10.9.0.70/24 is missing");
     lan.netpipe("check --repair").status(0).stdout_has("repaired");
     let asked = server.wait_for_message(REQUEST);
-    // As one who was restarted: no server named (RFC 2131 section 4.3.2).
+    // The request is in the INIT-REBOOT form, without a server ID (RFC 2131 section 4.3.2).
     assert_eq!(asked.option(50), Some(&[10, 9, 0, 70][..]));
     assert_eq!(asked.option(54), None);
-    // A container that was restarted; the server has another address for it by now.
+    // After the container's restart, the server has another address for it.
     server.set_responder(|asked| match (asked.kind, asked.option(54)) {
         (REQUEST, None) => {
             vec![asked.build_reply(NAK, [0; 4].into(), &encode_option(54, &[10, 9, 0, 1]))]
@@ -246,7 +246,7 @@ fn a_repair_asks_for_the_same_address_and_takes_what_comes() {
     lan.netpipe("check --repair").status(0);
     assert!(blue.sh("ip -4 address show eth1").contains("10.9.0.80/24"));
     assert_eq!(lan.leases()[0]["address"], "10.9.0.80/24");
-    // The address of before is free.
+    // The previous address is free again.
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.70/24").status(0);
 }
@@ -306,7 +306,7 @@ fn a_replacement_gives_back_what_it_does_not_ask_for() {
     assert!(!kept.out.contains("dhclient -4 -r"), "{}", kept.out);
     let fixed = "attach netns:blue br0 10.9.0.5/24 -i eth1 --mtu 1400 --exact";
     lan.netpipe(&format!("{fixed} --dry-run")).status(0).stdout_has("dhclient -4 -r eth1");
-    // What fails puts the lease back that was given up.
+    // A failed change restores the lease that it had released.
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.6/24").status(0);
     lan.netpipe("attach netns:blue br0 10.9.0.6/24 -i eth1 --mtu 1400 --exact")

@@ -1,5 +1,4 @@
-//! A server that answers nonsense: an error that says so and nothing changed, or a warning,
-//! and always an end.
+//! Malformed DHCP replies cause a warning, or an error that changes nothing, and never a hang.
 
 use std::sync::Mutex;
 use std::thread;
@@ -9,7 +8,7 @@ use super::server::{
     encode_option, fixed_lease_responder, valid_lease_options,
 };
 
-/// What a server does, the exit status, and a piece of what is said.
+/// A name, the server's replies, the exit status, and a piece of the output.
 type Row = (&'static str, fn(&DhcpClientMessage) -> Vec<Vec<u8>>, i32, &'static str);
 
 fn with(asked: &DhcpClientMessage, ip: [u8; 4], options: &[u8]) -> Vec<Vec<u8>> {
@@ -206,7 +205,7 @@ const ROWS: &[Row] = &[
     ),
 ];
 
-/// What is wrong with what netpipe makes of these rows, on a LAN of their own.
+/// Runs rows from `next` on a private LAN, and describes the failures.
 fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
     let lan = DhcpLan::new();
     let before = lan.host.snapshot();
@@ -214,7 +213,7 @@ fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
     let mut wrong = String::new();
     while let Some((name, answer, status, says)) = next() {
         server.set_responder(*answer);
-        // Only a refusal waits until the time is over.
+        // Only a failing row waits for the whole timeout.
         let limit = if *status == 0 { 30 } else { 4 };
         let run =
             lan.netpipe(format!("attach netns:blue br0 dhcp --dhcp-timeout {limit}").as_str());
@@ -237,7 +236,7 @@ fn wrong(next: &(dyn Fn() -> Option<&'static Row> + Sync)) -> String {
     wrong
 }
 
-/// Most of them are given up only when the time is over, so several wait for that at once.
+/// Most rows fail only at the timeout, so several run at once.
 #[test]
 fn nonsense_is_refused_or_left_out() {
     let rows = Mutex::new(ROWS.iter());

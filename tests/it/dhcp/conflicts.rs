@@ -1,11 +1,11 @@
-//! Addresses that a server gives although somebody else has them.
+//! Addresses that a DHCP server offers although they are in use.
 
 use super::server::{
     ACK, DECLINE, DISCOVER, DhcpClientMessage, DhcpLan, OFFER, REQUEST, ScriptedDhcpServer,
     fixed_lease_responder, valid_lease_options,
 };
 
-/// Gives .70 until that is declined, and then .71.
+/// Offers .70 until that is declined, and then .71.
 fn learns() -> impl FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send {
     let mut last = 70;
     move |asked| {
@@ -37,7 +37,7 @@ fn what_a_neighbour_has_is_declined_and_another_taken() {
     assert_eq!(declined.option(50), Some(&[10, 9, 0, 70][..]));
     assert_eq!(declined.option(54), Some(&[10, 9, 0, 1][..]));
     lan.netpipe("check").status(0);
-    // A repair asks for the same address first, and it may be somebody's by then.
+    // A repair first requests the same address, which may be in use by then.
     lan.blue.sh("ip address flush dev eth1");
     lan.host.get_container("other").sh("ip address add 10.9.0.71/24 dev eth0");
     server.set_responder({
@@ -108,7 +108,7 @@ fn a_holder_declines_too_and_keeps_what_it_gets_then() {
     held.wait_for_line("renewed: eth1: 10.9.0.71 for 6 s");
 }
 
-/// The same reply with a lease of six seconds.
+/// Rewrites `reply` to a lease of six seconds.
 fn short(asked: &DhcpClientMessage, reply: &[u8]) -> Vec<u8> {
     let kind = if asked.kind == DISCOVER { OFFER } else { ACK };
     let ip: [u8; 4] = reply[16..20].try_into().unwrap();

@@ -1,4 +1,4 @@
-//! Keeping a lease.
+//! Renewing a DHCP lease, and the renewer process (`dhcp hold`).
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ fn a_hold_renews_with_udhcpd_and_follows_it_to_another_range() {
     held.wait_for_line("holding: netns:blue eth1 with");
     held.wait_for_line("renewed: eth1: 10.9.0.2");
     lan.netpipe("check").status(0);
-    // Another range: the server refuses, or gives something else.
+    // The server now has another range, so it refuses the renewal or offers another address.
     drop(server);
     std::fs::remove_file(lan.host.directory().join("udhcpd.leases")).unwrap();
     let _server = lan.start_udhcpd((120, 130), "opt lease 6");
@@ -47,7 +47,7 @@ fn renewals_name_neither_server_nor_address_in_options() {
     );
     let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
     held.wait_for_line("holding");
-    // The first is for the server that gave the lease, the second for any.
+    // The first request goes to the server that gave the lease, and the second to any server.
     let mut renewals = 0;
     server.set_responder(move |asked| {
         renewals += u32::from(!asked.ciaddr.is_unspecified());
@@ -81,7 +81,7 @@ fn another_server_renews_what_its_own_does_not() {
     lan.srv.sh("ip address add 10.9.0.2/24 dev eth0 && ip address del 10.9.0.1/24 dev eth0 && \
              ip address replace 10.9.0.2/24 dev eth0");
     let server = lan.start_dnsmasq(range);
-    // To be renewed at once, and at any server soon after.
+    // Make the renewal due at once, and the rebinding soon after.
     lan.host.rewrite_store_values(|value| {
         let (before, rest) = value.split_once("\"renew\":").unwrap_or((value, ""));
         match rest.split_once("\"rebind\":") {
@@ -115,9 +115,9 @@ fn a_background_holder_comes_back_with_its_target() {
     let lan = DhcpLan { host, blue, srv };
     server.set_responder(fixed_lease_responder([10, 9, 0, 80], valid_lease_options(8)));
     lan.netpipe("check --repair").status(0).stdout_has("repaired");
-    // Somebody renews again.
+    // A renewer is running again.
     while server.wait_for_message(REQUEST).ciaddr.octets() != [10, 9, 0, 80] {}
-    // One that was killed is missed, and comes back as well.
+    // `check` notices a killed renewer, and a repair or a repeated attach restarts it.
     for again in ["check --repair", "attach netns:blue br0 dhcp"] {
         let pid = Pid::from_raw(i32::try_from(holder(&lan).unwrap()).unwrap());
         kill(pid, Signal::SIGKILL).unwrap();
@@ -129,7 +129,7 @@ fn a_background_holder_comes_back_with_its_target() {
         lan.netpipe(again).status(0);
         lan.netpipe("check").status(0);
     }
-    // What fails leaves somebody who renews.
+    // A failed change leaves a renewer running.
     lan.host.add_container("red");
     lan.netpipe("attach netns:red br0 10.9.0.6/24").status(0);
     lan.netpipe("attach netns:blue br0 10.9.0.6/24 -i eth1 --exact").status(3);
@@ -176,7 +176,7 @@ fn a_server_that_is_gone_is_waited_for() {
     held.wait_for_line("holding");
     server.set_responder(|_| Vec::new());
     held.wait_for_line("the lease ended, requesting another one");
-    // What nobody renewed is used no more.
+    // An expired lease's address is removed.
     assert_eq!(addresses(&lan), "");
     lan.netpipe("check").status(1);
     server.set_responder(fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)));
@@ -231,7 +231,7 @@ fn a_hold_ends_with_its_target_and_gives_back() {
     lan.netpipe("dhcp hold netns:blue")
         .status(3)
         .stderr_has("another netpipe process renews the leases");
-    // It would ask again.
+    // A release is refused while a renewer runs, because it would request the lease again.
     lan.netpipe("dhcp release netns:blue").status(3).stderr_has("renews them\nhint: `kill ");
     let DhcpLan { host, blue, srv } = lan;
     host.remove_container(blue);
@@ -254,7 +254,7 @@ fn a_hold_ends_with_a_detach_and_runs_in_the_background() {
         .status(0)
         .stdout_has("holding: netns:blue eth1 by process");
     let holder = lan.leases()[0]["holder"].as_u64().unwrap();
-    // It renews by itself.
+    // The renewer renews the lease without a further command.
     loop {
         let asked = server.wait_for_message(REQUEST);
         if !asked.ciaddr.is_unspecified() {
@@ -282,7 +282,7 @@ fn ends(process: u64) {
 fn a_holder_in_the_background_holds_nothing_of_its_caller() {
     let lan = DhcpLan::new();
     let _server = lan.start_udhcpd((20, 30), "opt lease 600");
-    // Its reader waits for the end of all that have the pipe, by whatever number.
+    // The pipe's reader waits until every process has closed it, under any descriptor number.
     let line = format!(
         "exec 7>&1 8>&2 && cd {} && {} --state-dir state --host-name h --ovs-db unix:/none/db.sock \
          attach netns:blue br0 dhcp --hold=background",
@@ -299,7 +299,7 @@ fn a_holder_in_the_background_holds_nothing_of_its_caller() {
     let holder = list[0]["holder"].as_u64().unwrap();
     let of = |what: &str| format!("/proc/{holder}/{what}");
     let stat = std::fs::read_to_string(of("stat")).unwrap();
-    // Its session (proc(5)).
+    // The renewer leads its own session (proc(5)).
     let session = stat.rsplit(')').next().unwrap().split_whitespace().nth(3);
     assert_eq!(session, Some(holder.to_string().as_str()));
     assert_eq!(std::fs::read_link(of("cwd")).unwrap().to_str(), Some("/"));
@@ -326,7 +326,7 @@ fn a_link_that_was_down_and_an_address_that_was_taken_off_are_no_end() {
     );
     let held = lan.spawn_netpipe("attach netns:blue br0 dhcp --hold");
     held.wait_for_line("holding");
-    // There is nothing to renew by.
+    // Without its address, the interface cannot send a renewal.
     lan.blue.sh("ip address flush dev eth1");
     held.wait_for_line("eth1: 10.9.0.70 for 6 s");
     lan.blue.sh("ip link set eth1 down");
@@ -353,13 +353,13 @@ fn a_server_that_refuses_everything_is_not_asked_without_end() {
     });
     held.wait_for_line("the lease ended, requesting another one");
     let times: Vec<_> = times.iter().take(4).collect();
-    // Refused twice at once, and then with pauses.
+    // After two immediate attempts, the renewer backs off.
     assert!(times[3] - times[0] > Duration::from_secs(4));
     server.set_responder(fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600)));
     held.wait_for_line("changed: eth1: 10.9.0.70 for 600 s");
 }
 
-/// The agent starts holders too, which cannot have more than its unit gives it.
+/// The agent starts renewers too, which get no more capabilities than its unit allows.
 #[test]
 fn a_holder_needs_no_more_than_the_agent_may() {
     let unit = include_str!("../../../crates/host/src/setup/netpipe-agent.service");

@@ -1,4 +1,4 @@
-//! DHCPv6 and addresses of advertised prefixes.
+//! DHCPv6 and SLAAC addresses.
 
 use super::server::{DhcpLan, NO_RENEWAL_WARNING};
 
@@ -81,7 +81,7 @@ fn a_hold_renews_a_dhcpv6_lease() {
     let lan = DhcpLan::new();
     let server = lan.start_dnsmasq(STATEFUL);
     lan.netpipe("attach netns:blue br0 dhcp6").status(0);
-    // A lease that is to be renewed in two seconds: the least that this server gives is 120.
+    // Make the renewal due in two seconds, because this server's shortest lease is 120.
     lan.host.rewrite_store_values(|value| value.replace("\"renew\":60", "\"renew\":2"));
     let held = lan.spawn_netpipe("dhcp hold netns:blue");
     held.wait_for_line("holding");

@@ -1,4 +1,4 @@
-//! Addresses that servers and routers give: real servers, and one that says anything.
+//! Addresses from DHCP servers and router advertisements, with real servers and a scripted one.
 
 mod acquire;
 mod bad_replies;

@@ -1,10 +1,10 @@
-//! Questions by a bridge port that does not forward yet.
+//! DHCP through a bridge port that does not forward yet.
 
 use super::server::{
     DISCOVER, DhcpLan, ScriptedDhcpServer, fixed_lease_responder, valid_lease_options,
 };
 
-/// A bridge whose ports take twice that many seconds to forward.
+/// A bridge whose ports take twice `seconds` to start forwarding.
 fn learning(seconds: u32) -> DhcpLan {
     let lan = DhcpLan::new();
     lan.host
@@ -14,7 +14,7 @@ fn learning(seconds: u32) -> DhcpLan {
 
 #[test]
 fn a_question_waits_until_the_port_forwards() {
-    // As long as a server is waited for: none of that time is lost.
+    // The port's delay equals the DHCP timeout, and must not count against it.
     let lan = learning(10);
     let server = ScriptedDhcpServer::start(
         &lan.srv,

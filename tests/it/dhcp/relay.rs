@@ -1,4 +1,4 @@
-//! A server behind a relay: what is meant for it alone must come by the router.
+//! A DHCP server behind a relay: unicast messages to it must go through the router.
 
 use super::server::{DhcpLan, LoggingProcess, start_dnsmasq};
 use crate::support::{TestCommand, fixtures};
@@ -29,7 +29,7 @@ fn a_release_reaches_a_server_behind_a_relay() {
     assert_eq!(lan.leases()[0]["server"], "10.8.0.1");
     lan.netpipe("detach netns:blue").status(0).stderr("");
     server.wait_for_line("DHCPRELEASE(eth0) 10.9.0.");
-    // Also where the target's default route leads elsewhere, and if only the lease goes.
+    // This also works if the target's default route leads elsewhere, and if only the lease is released.
     fixtures::add_default_uplink(&lan.blue);
     lan.netpipe("attach netns:blue br0 dhcp").status(0);
     lan.netpipe("dhcp release netns:blue").status(0).stderr("");

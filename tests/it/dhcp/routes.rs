@@ -1,4 +1,4 @@
-//! Routes and gateways of the user's own in a subnet that only a lease tells.
+//! User-specified routes and gateways in a subnet that is known only from the lease.
 
 use super::server::{
     DhcpLan, NO_RENEWAL_WARNING, RELEASE, ScriptedDhcpServer, encode_option, fixed_lease_responder,
@@ -37,7 +37,7 @@ fn own_routes_come_with_the_lease_and_go_with_it() {
     lan.netpipe(OWN).status(0).stdout_has("unchanged");
     lan.netpipe("dhcp renew netns:blue").status(0).stderr("");
     assert_own(&lan);
-    // One route alone, then the address with all of them, then the whole link.
+    // Remove one route, then the address with all routes, then the whole link.
     for damage in [
         "ip route del 10.50.0.0/16",
         "ip address flush dev eth1",

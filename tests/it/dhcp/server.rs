@@ -1,4 +1,4 @@
-//! DHCP servers for tests: real ones, and one that says whatever a test wants it to.
+//! DHCP servers for tests: real ones, and a scripted one that can send any reply.
 
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader, Read};
@@ -13,10 +13,9 @@ use nix::sys::signal::Signal;
 
 use crate::support::{ChildGuard, Container, Host, RunOutput, TestCommand};
 
-/// How long a line is waited for.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// A process whose lines are read as they come. It ends with the value.
+/// A process whose output is read line by line. It is killed on drop.
 pub struct LoggingProcess {
     process: ChildGuard,
     lines: Receiver<String>,
@@ -32,7 +31,7 @@ impl LoggingProcess {
         Self { process: ChildGuard(child), lines, seen: RefCell::default() }
     }
 
-    /// Waits for a line that has this piece, among those that nobody has waited for yet.
+    /// Waits for a line that contains `piece`, among those that no earlier call has consumed.
     #[track_caller]
     pub fn wait_for_line(&self, piece: &str) -> String {
         let end = Instant::now() + PATIENCE;
@@ -50,7 +49,7 @@ impl LoggingProcess {
         }
     }
 
-    /// Waits for a line with `last`, and claims that no line up to it has this piece.
+    /// Waits for a line with `last`, and asserts that no line up to it contains `piece`.
     #[track_caller]
     pub fn assert_no_line_before(&self, piece: &str, last: &str) {
         self.wait_for_line(last);
@@ -66,7 +65,7 @@ impl LoggingProcess {
         self.process.send_signal(signal);
     }
 
-    /// Waits until it has ended, however it does.
+    /// Waits until the process has exited, with any status.
     pub fn wait_for_exit(&mut self) {
         self.process.0.wait().unwrap();
     }
@@ -76,7 +75,7 @@ impl LoggingProcess {
         let _ = self.process.0.wait();
     }
 
-    /// Waits for its end, and claims its exit status.
+    /// Waits until the process has exited, and asserts its status.
     #[track_caller]
     pub fn assert_exits_with(mut self, status: i32) {
         let ended = self.process.0.wait().unwrap();
@@ -131,7 +130,7 @@ impl DhcpLan {
         );
         std::fs::write(path("udhcpd.conf"), config).unwrap();
         let file = path("udhcpd.conf");
-        // Without the wait for an answer to ARP, which takes two seconds.
+        // `-a 0` skips the ARP probe, which takes two seconds.
         let words = ["udhcpd", "-f", "-a", "0", file.as_str()];
         let server =
             LoggingProcess::start(TestCommand::new(self.srv.namespaces(), "busybox", words));
@@ -143,18 +142,16 @@ impl DhcpLan {
         self.host.netpipe(args)
     }
 
-    /// A netpipe that goes on.
+    /// Starts netpipe in the background.
     pub fn spawn_netpipe(&self, args: &str) -> LoggingProcess {
         LoggingProcess::start(self.host.command(args))
     }
 
-    /// The leases of `blue` as JSON.
     pub fn leases(&self) -> serde_json::Value {
         self.netpipe("dhcp list --json").status(0).json()
     }
 }
 
-/// Makes the bridge and the two containers.
 pub fn create_bridge_and_containers(host: &Host) -> (Container, Container) {
     let (blue, srv) = (host.add_container("blue"), host.add_container("srv"));
     host.sh("ip link add br0 address 02:00:00:00:00:99 type bridge && \
@@ -179,7 +176,6 @@ pub fn start_dnsmasq(host: &Host, srv: &Container, args: &str) -> LoggingProcess
     server
 }
 
-/// What a client sent.
 #[derive(Debug, Clone)]
 pub struct DhcpClientMessage {
     pub kind: u8,
@@ -222,7 +218,7 @@ impl DhcpClientMessage {
         all.find(|(one, _)| *one == code).map(|(_, value)| &value[..])
     }
 
-    /// A reply of that type, with the options after the type as they are.
+    /// Builds a reply of type `kind`, with `options` appended verbatim after the type option.
     pub fn build_reply(&self, kind: u8, yiaddr: Ipv4Addr, options: &[u8]) -> Vec<u8> {
         let mut bytes = self.head.clone();
         bytes[0] = 2;
@@ -235,14 +231,13 @@ impl DhcpClientMessage {
     }
 }
 
-/// One option.
 pub fn encode_option(code: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = vec![code, value.len() as u8];
     bytes.extend(value);
     bytes
 }
 
-/// The options of a good lease of so many seconds.
+/// The options of a valid lease that lasts `seconds`.
 pub fn valid_lease_options(seconds: u32) -> Vec<u8> {
     [
         encode_option(54, &[10, 9, 0, 1]),
@@ -254,7 +249,7 @@ pub fn valid_lease_options(seconds: u32) -> Vec<u8> {
 
 type Answer = dyn FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send;
 
-/// A server that answers as it is told to, with raw bytes. It notes what it was asked.
+/// A DHCP server whose replies are raw bytes from a closure. It records the messages that it receives.
 pub struct ScriptedDhcpServer {
     answer: Arc<Mutex<Box<Answer>>>,
     asked: Receiver<DhcpClientMessage>,
@@ -272,7 +267,7 @@ impl ScriptedDhcpServer {
             socket.set_broadcast(true).unwrap();
             socket
         });
-        // It is looked at for the end of the test only.
+        // The timeout only lets the thread notice the end of the test.
         let often = Duration::from_millis(50);
         socket.set_read_timeout(Some(often)).unwrap();
         let answer: Arc<Mutex<Box<Answer>>> = Arc::new(Mutex::new(Box::new(answer)));
@@ -290,7 +285,7 @@ impl ScriptedDhcpServer {
                 };
                 let replies = answers.lock().unwrap()(&asked);
                 for reply in replies {
-                    // One who has the address is answered there (RFC 2131 section 4.1).
+                    // A client that has its address gets a unicast reply (RFC 2131 section 4.1).
                     let bound = !asked.ciaddr.is_unspecified() && reply.get(242) != Some(&NAK);
                     let to = if bound { from } else { "255.255.255.255:68".parse().unwrap() };
                     let _ = socket.send_to(&reply, to);
@@ -301,7 +296,6 @@ impl ScriptedDhcpServer {
         Self { answer, asked, stop, thread: Some(thread) }
     }
 
-    /// Answers otherwise from now on.
     pub fn set_responder(
         &self,
         answer: impl FnMut(&DhcpClientMessage) -> Vec<Vec<u8>> + Send + 'static,
@@ -309,7 +303,7 @@ impl ScriptedDhcpServer {
         *self.answer.lock().unwrap() = Box::new(answer);
     }
 
-    /// Waits until it is asked something of that type.
+    /// Waits for a client message of type `kind`.
     #[track_caller]
     pub fn wait_for_message(&self, kind: u8) -> DhcpClientMessage {
         loop {
@@ -342,6 +336,6 @@ pub fn fixed_lease_responder(
     }
 }
 
-/// All that an attach says on stderr if no agent runs.
+/// The whole stderr of an attach if no agent runs.
 pub const NO_RENEWAL_WARNING: &str = "warning: the lease will not be renewed, because no agent is running: \
     `netpipe setup` starts it; `netpipe dhcp hold` renews a lease without it\n";

@@ -1,4 +1,4 @@
-//! Recorded attachments are restored while their server is away.
+//! Recorded attachments are restored while their DHCP server is down.
 
 use super::server::{DhcpLan, NAK, ScriptedDhcpServer, encode_option};
 use crate::support::Container;

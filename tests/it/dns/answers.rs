@@ -1,4 +1,4 @@
-//! The order of the agent's answers, and queries of small devices.
+//! The order of records in the agent's DNS responses, and queries from small devices.
 
 use std::collections::BTreeSet;
 

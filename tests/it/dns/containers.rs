@@ -8,10 +8,10 @@ use crate::dhcp::server::{DhcpLan, LoggingProcess};
 use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
 use crate::support::{Host, TestCommand};
 
-/// The question by which a start finds out whether a container reaches the agent.
+/// The query by which a container's start tests whether it reaches the agent.
 const PROBE: &[u8] = b"np\0\0\0\x01\0\0\0\0\0\0\x07netpipe\0\0\x01\0\x01";
 
-/// What a container is told about a name by the server on its bridge.
+/// Runs `nslookup` in a container, and returns the output.
 fn asked(host: &Host, container: &str, line: &str) -> String {
     let place = host.get_container(container);
     let run = place.try_sh(&format!("busybox nslookup {line}"));
@@ -27,7 +27,7 @@ fn the_agent_answers_on_the_bridge() {
         host.add_container(name);
         host.netpipe(format!("attach netns:{name} net:lab {addresses}")).status(0);
     }
-    // The host's own servers: this one knows a name of the world.
+    // The host's upstream server, which knows an external name.
     let world = host.add_container("world");
     host.sh(&format!(
         "ip link add up0 type veth peer name eth0 netns {} && ip link set up0 up && \
@@ -63,7 +63,7 @@ fn the_agent_answers_on_the_bridge() {
         let told = asked(&host, "db", line);
         assert!(told.contains(address), "{line}: {told}");
     }
-    // Names of its own are nobody else's business.
+    // netpipe's own names resolve without the upstream server.
     assert!(!asked(&host, "db", "db 10.0.0.1").contains("NXDOMAIN"));
     until_within(RECONNECT_TIMEOUT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
@@ -71,7 +71,7 @@ fn the_agent_answers_on_the_bridge() {
     });
     host.netpipe("dns web.lab").status(0).stdout_has("10.0.0.5");
     host.netpipe("dns nosuch").status(4).stderr_has("no DNS record for `nosuch`");
-    // A container that has just come is not among the names yet, and is told that the agent is there.
+    // A new container that the agent does not know yet still gets a response to its probe.
     let db = host.get_container("db");
     db.sh("ip address add 10.0.0.99/24 dev eth1");
     let answer = db.namespaces().run(|| {
@@ -81,7 +81,7 @@ fn the_agent_answers_on_the_bridge() {
         socket.recv(&mut [0; 512])
     });
     assert!(answer.unwrap() > PROBE.len());
-    // Who is not on the bridge gets no answer.
+    // A client outside the bridge gets no response.
     let far = world.try_sh(
         "ip route add default via 192.0.2.1; busybox timeout 2 busybox nslookup web 10.0.0.1",
     );

@@ -32,14 +32,14 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     let failure = SERVFAIL.to_string();
     until("the stub is not asked", || told(&app, "far.test") == "192.0.2.99");
 
-    // The stub would pass the query on from the host.
+    // The stub resolver would forward the query from the host, bypassing the exit.
     host.netpipe("network add shop --exit vpn0").status(0);
     assert_eq!(told(&app, "far.test"), failure);
     assert_eq!(told(&app, "app"), "10.1.0.5");
     assert_eq!(told(&page, "far.test"), "192.0.2.99");
     assert!(app.sh("nft list tables").contains("netpipe-dns-guard"));
 
-    // So would a resolver in a container, at a published port of the host.
+    // A resolver in a container, at a published port of the host, would bypass the exit too.
     host.netpipe("attach netns:page net:blog 10.1.0.5/24 -p 10.8.0.2:53:5353/udp").status(0);
     let resolver = page.namespaces().run(|| UdpSocket::bind("0.0.0.0:5353")).unwrap();
     resolver.set_nonblocking(true).unwrap();
@@ -48,7 +48,7 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     assert!(resolver.recv(&mut [0; 512]).is_err());
     scene.set_resolv_conf("nameserver 127.0.0.53");
 
-    // The VPN's server comes behind one that the exit does not reach.
+    // The VPN's server is listed after one that the exit does not reach.
     host.sh(
         "set -e; mkdir -p /run/systemd/resolve
         printf 'nameserver 192.168.7.1\\nnameserver 10.8.0.1\\n' >/run/systemd/resolve/resolv.conf",

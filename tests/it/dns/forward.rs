@@ -1,4 +1,4 @@
-//! What the agent sends to the host's servers, and what it takes from them.
+//! How the agent forwards queries to the host's DNS servers, and which responses it accepts.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -14,7 +14,7 @@ use crate::checkout;
 
 #[test]
 fn the_servers_are_asked_in_turn() {
-    // The agent itself and a closed port come to nothing.
+    // The first two servers, the agent's own address and a closed port, yield no response.
     let scene = Scene::new(&format!(
         "nameserver 10.0.0.1\nnameserver 127.0.0.9\nnameserver 127.0.0.3\n{PATIENT}"
     ));
@@ -45,7 +45,7 @@ fn the_servers_are_asked_in_turn() {
     assert_eq!(gist(&client.told()), (6, NOERROR, 1));
     first.answer(NOERROR, 2);
     assert_eq!(gist(&client.told()), (5, NOERROR, 2));
-    // One that stays silent is not waited for beyond the client's time.
+    // The agent does not wait for a silent server beyond the client's timeout.
     scene.set_resolv_conf("nameserver 127.0.0.2\nnameserver 127.0.0.3\noptions timeout:1");
     client.ask(7, "absent.test");
     second.answer(NXDOMAIN, 0);
@@ -75,7 +75,7 @@ fn only_the_answer_to_the_question_is_taken() {
     }
     assert!(ids.len() > 4 && ports.len() > 4, "{ids:?} {ports:?}");
 
-    // A question that is asked again, as by a loop through other servers, waits for the first.
+    // A repeated query, as from a forwarding loop, waits for the first one's response.
     for (id, name) in [(2, "twice.test"), (3, "TWICE.test"), (4, "db")] {
         client.ask(id, name);
     }
@@ -84,7 +84,7 @@ fn only_the_answer_to_the_question_is_taken() {
     let both = BTreeSet::from([client.told(), client.told()].map(|told| gist(&told)));
     assert_eq!(both, [(2, NOERROR, 1), (3, NOERROR, 1)].into());
 
-    // A server from before EDNS.
+    // A server without EDNS support.
     let mut with_edns = build_a_query(5, "old.test");
     with_edns[11] = 1;
     with_edns.extend([0, 0, 41, 4, 0, 0, 0, 0, 0, 0, 0]);
@@ -93,7 +93,7 @@ fn only_the_answer_to_the_question_is_taken() {
     server.answer(NOERROR, 1);
     assert_eq!(gist(&client.told()), (5, NOERROR, 1));
 
-    // A server that truncates to nothing: a client without TCP still gets addresses.
+    // A server that truncates to an empty response: a client without TCP still gets addresses.
     let listener = scene.listener("127.0.0.2");
     client.ask(6, "many.test");
     let (asked, by) = server.asked();

@@ -1,4 +1,4 @@
-//! The names in the host's /etc/hosts.
+//! The DNS server answers names from the host's /etc/hosts.
 
 use std::fs;
 
@@ -28,7 +28,7 @@ fn containers_find_the_names_of_the_hosts_file() {
         ("nas", aaaa, 0, &[]),
         ("six", aaaa, 1, &[0, 3]),
         ("1.2.0.192.in-addr.arpa", ptr, 1, b"\x03NAS\x03lan\0"),
-        // A container comes first.
+        // A container's name takes precedence over /etc/hosts.
         ("db", a, 1, &[10, 0, 0, 6]),
     ];
     for (name, kind, count, end) in known {

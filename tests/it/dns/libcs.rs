@@ -1,4 +1,4 @@
-//! Programs with glibc and with musl find in a container what they find on the host.
+//! Programs with glibc and with musl resolve the same names in a container as on the host.
 
 use super::{Scene, start_dnsmasq};
 use crate::support::TestCommand;
@@ -55,7 +55,7 @@ fn a_container_finds_what_the_host_finds() {
         for options in ["", "options edns0", "options use-vc"] {
             assert_eq!(inside("glibc", options, name), count, "{options}: {text}");
         }
-        // Before 1.2.4 it has no TCP, and uses what fits into a datagram.
+        // Before 1.2.4, musl has no DNS over TCP, and uses what fits into a datagram.
         let found = inside("musl", "", name);
         assert!([count, count.min(30)].contains(&found), "{found}: {text}");
     }

@@ -1,4 +1,4 @@
-//! No client takes the service, or the agent's files, from another.
+//! No DNS client can starve the others, or exhaust the agent's file descriptors.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
@@ -22,7 +22,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
     send(&mut early, &build_a_query(1, "early.test"));
     let (waiting, by) = server.asked();
 
-    // A burst of open questions is within the limits.
+    // A burst of pending queries is within the limits.
     (0..200).for_each(|id| greedy.ask(id, &format!("n{id}.test")));
     let open: Vec<_> = (0..200).map(|_| server.asked()).collect();
     for (asked, by) in open {
@@ -48,7 +48,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
                 socket.bind(format!("10.0.0.{last}:0").parse().unwrap()).unwrap();
                 let stream = socket.connect(AGENT.parse().unwrap()).await.unwrap();
                 let mut stream = stream.into_std().unwrap();
-                // The start of a question that never comes.
+                // Send only the start of a query.
                 let _ = stream.write_all(&[0, 30, 0]);
                 all.push(stream);
             }
@@ -62,7 +62,7 @@ fn a_client_that_holds_all_it_can_leaves_the_others_served() {
         (scrapers.collect::<Vec<_>>(), callers.collect::<Vec<_>>())
     });
 
-    // What the other container had begun goes on, and it can begin more.
+    // The other container's pending query completes, and it can send more.
     server.say(by, &response(&waiting, NOERROR, 1));
     assert_eq!(gist(&receive(&mut early)), (1, NOERROR, 1));
     let mut late = connect(&scene.db);
@@ -93,7 +93,7 @@ fn names_that_do_not_exist_do_not_each_cost_the_list_of_sockets() {
     (0..100).for_each(|id| client.ask(id, &format!("n{id}.test")));
     (0..100).for_each(|_| server.answer(NXDOMAIN, 0));
     (0..100).for_each(|_| drop(client.told()));
-    // The list has 128 bytes for each socket.
+    // The kernel's list of sockets has 128 bytes for each.
     let lists = (read() - before) / (400 * 128);
     assert!(lists < 50, "{lists}");
 }

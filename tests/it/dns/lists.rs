@@ -1,4 +1,4 @@
-//! The names in a list `out`: which of them resolve, and which addresses they open.
+//! Names in an outbound list: which of them resolve, and which addresses they open.
 
 use std::fs;
 use std::io::Write as _;
@@ -31,7 +31,7 @@ fn agent(scene: &AccessFixture) -> LoggingProcess {
     agent
 }
 
-/// The answer to the first query, which has to be right already.
+/// The response to a single query, without retries.
 #[track_caller]
 fn told(scene: &AccessFixture, client: &str, name: &str, kind: u8) -> String {
     let mut stream = connect_tcp(&scene.container(client), GATEWAY);
@@ -79,7 +79,7 @@ fn only_listed_names_resolve(scene: &AccessFixture) {
     scene.assert_reachability("twin lan:80 yes");
 }
 
-/// As Netty and apt do.
+/// Netty and apt follow such records themselves.
 fn a_client_follows_cname_and_srv_itself(scene: &AccessFixture) {
     const SRV: u8 = 33;
     assert!(resolves(scene, "box", "edge.cdn.test") && !resolves(scene, "twin", "edge.cdn.test"));
@@ -158,7 +158,8 @@ fn the_oldest_addresses_make_room(scene: &AccessFixture) {
     assert!(resolves(scene, "box", "n0.wild.test") && resolves(scene, "box", "n1.wild.test"));
     let rules = scene.router_sh("acme", "nft list set inet netpipe-access learnt4");
     assert_eq!(rules.matches("10.1.0.10 . 198.18.").count(), 1024);
-    // The address of another name stays, and so does one that is in use. Use has given both a month.
+    // Another name's address stays, and so does one that is in use. Using them has extended both to
+    // a month.
     for used in ["203.0.113.1", "203.0.113.2"] {
         let (_, rest) = rules.split_once(&format!("10.1.0.10 . {used} ")).unwrap();
         let (_, left) = rest.split_once("expires ").unwrap();
@@ -190,7 +191,7 @@ fn a_machine_without_a_record_has_its_networks_names() {
     machine.sh("set -e; ip address flush dev eth1 scope global
         ip address add 10.1.0.200/24 dev eth1; ip route add default via 10.1.0.1
         ip route add fd00:1::1 dev eth1");
-    // Its only IPv6 address is link-local now.
+    // The machine's only IPv6 address is link-local now.
     let question = build_query("b.secret.test", A);
     let answer = until("no answer", || query_udp(&machine, "fd00:1::1", &question));
     assert_eq!(answer, "3");

@@ -23,10 +23,9 @@ use crate::support::{Container, Host, Namespaces, TestCommand};
 
 const AGENT: &str = "10.0.0.1:53";
 
-/// How long a message is waited for.
 const PATIENCE: Option<Duration> = Some(Duration::from_secs(40));
 
-/// With these the agent neither repeats a question nor gives up while a test decides on the answer.
+/// With these options, the agent neither retries nor gives up while a test prepares the response.
 const PATIENT: &str = "options timeout:30 attempts:1";
 
 const NOERROR: u8 = 0;
@@ -71,7 +70,7 @@ impl Scene {
         std::fs::write(self.host.directory().join("resolv.conf"), text).unwrap();
     }
 
-    /// A server of the host's, for which the test answers.
+    /// An upstream DNS server on the host, whose responses the test sends.
     fn server(&self, address: &str) -> Server {
         let socket = self.host.namespaces().run(|| UdpSocket::bind((address, 53)));
         let socket = socket.unwrap();
@@ -141,7 +140,7 @@ fn response(query: &[u8], code: u8, addresses: u8) -> Vec<u8> {
     bytes
 }
 
-/// The id, the code and the number of answers.
+/// The response's ID, response code and number of answers.
 fn gist(response: &[u8]) -> (u16, u8, u8) {
     let id = u16::from_be_bytes([response[0], response[1]]);
     (id, response[3] & 15, response[7])

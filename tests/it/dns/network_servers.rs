@@ -39,7 +39,7 @@ fn a_tenants_outside_names_come_from_the_servers_of_its_network() {
     await_answer(&app, "filter", "10.1.0.53");
     await_answer(&page, "far.test", "192.0.2.1");
 
-    // A server in the tenant can itself ask the gateway.
+    // A server in the tenant can itself query the gateway.
     host.netpipe("network add shop --dns 10.1.0.53").status(0);
     await_answer(&app, "far.test", "192.0.2.4");
     await_answer(&filter, "far.test", "192.0.2.1");

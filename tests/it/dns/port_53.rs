@@ -9,7 +9,7 @@ use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
 use crate::support::{Host, Namespaces, TestCommand};
 
 const DB: [u8; 4] = [10, 0, 0, 6];
-/// What the other server says of every name.
+/// The other server's answer for every name.
 const OTHERS: [u8; 4] = [192, 0, 2, 7];
 
 fn ask(server: IpAddr, name: &str, by_tcp: bool) -> std::io::Result<Vec<u8>> {
@@ -84,7 +84,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     ));
     lan.sh("ip link set eth0 up && ip address add 10.0.0.200/24 dev eth0 && \
             ip address add fd00::200/64 dev eth0 nodad");
-    // The other server is there first.
+    // The other server starts first.
     let first = other(host.namespaces(), "");
     let mut agent = agent(&host);
     is_told(db.namespaces(), "db", DB);
@@ -98,7 +98,8 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     drop(first);
     is_told(host.namespaces(), "db", DB);
 
-    // It comes later, and so does a container. The firewall is loaded anew, and knows port 53 alone.
+    // The other server starts later, as does a container. The firewall is reloaded, and allows only
+    // port 53.
     let _later = other(host.namespaces(), "--bind-interfaces --interface=br0");
     let web = host.add_container("web");
     host.netpipe("attach netns:web br0 10.0.0.5/24 fd00::5/64").status(0);
@@ -127,7 +128,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     assert_eq!(host.sh("nft list ruleset"), before);
     host.sh("nft flush ruleset && nft list ruleset | nft -f -");
     is_told(web.namespaces(), "db", DB);
-    // A ruleset that was saved with the table loads at the next boot, and leaves nothing of it.
+    // A ruleset that was saved with the table loads at the next boot, and leaves no trace of the table.
     let saved = "nft list ruleset | unshare --net sh -c 'nft -f - && nft list ruleset'";
     assert_eq!(host.sh(saved).trim(), "");
 

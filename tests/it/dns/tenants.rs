@@ -25,7 +25,7 @@ pub(super) fn build_query(name: &str, kind: u8) -> Vec<u8> {
     bytes
 }
 
-/// The data of an answer's records, or else its code.
+/// The data of a response's records, or else its response code.
 pub(super) fn summarize_response(response: &[u8]) -> String {
     let packet = Packet::parse(response).unwrap();
     let each = packet.answers.iter();
@@ -70,7 +70,8 @@ pub(super) fn query_udp(
     Ok(summarize_response(&response[..length]))
 }
 
-/// Waits for an answer: the agent hears of records a moment after they are written.
+/// Retries until the response is as expected, because the agent learns of records shortly after
+/// they are written.
 #[track_caller]
 fn told(
     client: &Container,
@@ -123,7 +124,7 @@ fn populate(host: &Host) {
 fn names_stay_within_their_tenant(scene: &Scene) {
     let [app, twin, safe, page] =
         ["app", "twin", "safe", "page"].map(|it| scene.host.get_container(it));
-    // The last record: the agent has all others then.
+    // Once the agent knows the last record, it knows all the others.
     told(&page, SHOP, ("web", A), "10.1.0.5");
     for (name, kind, wanted) in [
         ("twin", A, "10.2.0.6"),
@@ -134,7 +135,7 @@ fn names_stay_within_their_tenant(scene: &Scene) {
         ("pool", A, "10.1.0.5"),
         ("pool.back", A, "10.2.0.6"),
         ("5.0.1.10.in-addr.arpa", PTR, "app.shop"),
-        // Its default route is in `back`, and so are its replies.
+        // The default route of `both` is in `back`, and its replies leave there.
         ("both", A, "10.2.0.7"),
         ("keeper", A, "10.2.0.7"),
         ("both.vault", A, "10.3.0.7"),
@@ -195,7 +196,7 @@ fn a_container_in_two_tenants_has_one_view(host: &Host) {
     }
     told(&aside, "10.5.0.1", ("app", A), NXDOMAIN);
     told(&host.get_container("app"), SHOP, ("aside", A), NXDOMAIN);
-    // An address on a bridge does not prove who asks.
+    // An address on a bridge does not prove the client's identity.
     host.netpipe("attach netns:dual br0 10.0.0.9/24").status(0);
     told(&dual, SHOP, ("db", A), "10.0.0.6");
     told(&dual, "10.0.0.1", ("db", A), "10.0.0.6");
@@ -239,7 +240,7 @@ fn the_agent_follows_the_router(host: &Host) {
     let mut open = connect_tcp(&page, SHOP);
     send(&mut open, &build_query("web", A));
     receive(&mut open);
-    // The witness goes with the namespace, which no socket of the agent's may keep.
+    // The witness link vanishes with the namespace, which no socket of the agent's may keep alive.
     let delete = |tenant: &str, how: &str| {
         host.sh(&format!(
             "router=$(basename /run/netns/netpipe-{tenant}-*) && \
@@ -249,7 +250,7 @@ fn the_agent_follows_the_router(host: &Host) {
     let is_gone = "timeout 60 sh -c 'while ip link show witness; do sleep 0.02; done'";
     delete("emca", "ip netns del $router");
     host.sh(is_gone);
-    // The agent repairs it too, and may be faster.
+    // The agent also repairs the router, and may be faster.
     host.netpipe("check --repair");
     told(&page, SHOP, ("web", A), "10.1.0.5");
 

@@ -1,4 +1,4 @@
-//! The commands that a page shows, and whether a command printed what is shown.
+//! Parses the example commands of a documentation page, and matches their output against it.
 
 /// One command and what a page shows below it.
 #[derive(Debug)]
@@ -10,14 +10,13 @@ pub struct ExampleCommand {
 /// The commands of a page's ```` ```console ```` blocks.
 #[derive(Debug, Default)]
 pub struct ConsoleBlocks {
-    /// Those of the blocks that need no feature, in order.
+    /// The commands of the blocks that need no feature, in order.
     pub plain: Vec<ExampleCommand>,
-    /// Of those that name a feature, each block by itself.
+    /// Each block that names a feature, with that feature.
     pub of_features: Vec<(String, Vec<ExampleCommand>)>,
 }
 
 impl ConsoleBlocks {
-    /// Those of a page.
     pub fn parse(markdown: &str) -> Self {
         let mut blocks = Self::default();
         let mut lines = markdown.lines();
@@ -35,8 +34,7 @@ impl ConsoleBlocks {
     }
 }
 
-/// The commands of one block; none if it is no ```` ```console ````, whose lines are taken all the
-/// same.
+/// Consumes one block, and returns its commands if it is a ```` ```console ```` block.
 fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<ExampleCommand> {
     let mut all: Vec<ExampleCommand> = Vec::new();
     let is_console = opening == "console" || opening.starts_with("console ");
@@ -54,7 +52,7 @@ fn commands<'a>(lines: impl Iterator<Item = &'a str>, opening: &str) -> Vec<Exam
     all
 }
 
-/// Replaces whole words, and joins what blanks align.
+/// Replaces whole words, and collapses the spaces that align columns.
 pub fn substitute_names(text: &str, names: &[(&str, String)]) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -69,7 +67,6 @@ pub fn substitute_names(text: &str, names: &[(&str, String)]) -> String {
     collapse_whitespace(&out)
 }
 
-/// The same text with one blank where there are several.
 pub fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -92,7 +89,7 @@ fn line_fits(pattern: &str, line: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// Whether lines are those that a page shows.
+/// Whether output matches the lines that a page shows.
 pub fn matches_expected_lines(pattern: &[String], lines: &[String]) -> bool {
     match (pattern.split_first(), lines.split_first()) {
         (None, None) => true,

@@ -1,9 +1,8 @@
-//! Each example in the help of each command runs as printed, beside a real Docker.
+//! Each example in `--help` runs as printed, beside a real Docker.
 //!
-//! The examples are read from the manual pages, which have the text of `--help`, and which the
-//! program writes for all commands at once. tests/pages/help.sh runs them, and
-//! tests/pages/help-fixtures.bash prepares what they presume, such as a network or a store.
-//! The unit tests of src/cli/help.rs check that every example parses and fits 80 columns.
+//! The examples are read from the manual pages, which have the same text. tests/pages/help.sh runs
+//! them, and tests/pages/help-fixtures.bash prepares what they need. The unit tests of
+//! src/cli/help.rs check that every example parses and fits 80 columns.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -35,7 +34,7 @@ const KERNEL_FEATURES: [&str; 6] =
 /// Texts of the examples for the store and the fabric, which have a test of their own.
 const STORE_COMMANDS: [&str; 4] = ["netpipe kv ", "etcdctl ", "netpipe fabric ", "netpipe host "];
 
-/// The test that has an example.
+/// Which test runs an example.
 #[derive(PartialEq)]
 enum Runner {
     Containers,

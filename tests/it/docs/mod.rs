@@ -1,14 +1,10 @@
-//! What the documentation shows is what happens: every command of README.md and of the pages in
-//! docs/ runs, and prints what is shown there; the scripts it names exist; the examples work; its
-//! links lead somewhere.
+//! The examples of README.md and docs/ run and print what is shown, and their scripts and links exist.
 //!
-//! On a page, `…` stands for any text within a line, and alone in a line for any lines. Output that
-//! has an `error:` is that of a command that must fail.
-//!
-//! The ```` ```console ```` blocks of a page run one after the other on one host, beside the tests'
-//! engine. One that starts with ```` ```console FEATURE ```` stands for itself: it runs on a host of
-//! its own with an interface `eth0` and no engine, where the kernel has that feature
-//! (`links::pages`). [`scenes`] runs the ```` ```sh ```` blocks.
+//! On a page, `…` stands for any text within a line, or alone for any lines. A command whose output
+//! has `error:` must fail. A page's ```` ```console ```` blocks run in order on one host, beside
+//! the tests' engine. A ```` ```console FEATURE ```` block runs alone, on a host with `eth0` and no
+//! engine, where the kernel has that feature (`links::pages`). [`scenes`] runs the ```` ```sh ````
+//! blocks.
 
 mod console;
 mod help_examples;
@@ -74,8 +70,8 @@ pub fn list_page_features() -> BTreeSet<(String, String)> {
     pages().into_iter().flat_map(of_page).collect()
 }
 
-/// Claims that each page with commands that need no feature is among these, and that each other guide
-/// has commands that other tests run.
+/// Asserts that `tested` has each page with commands that need no feature, and that other tests run
+/// the commands of each other guide.
 fn every_page_is_run(tested: &[&str]) {
     let has_plain = |page: &String| blocks(page).plain.iter().any(reader::is_runnable_example);
     let (mut plain, others): (Vec<_>, Vec<_>) = pages().into_iter().partition(has_plain);
@@ -91,7 +87,7 @@ fn every_page_is_run(tested: &[&str]) {
     }
 }
 
-/// A test a page; the last one sees that no page lacks its test.
+/// Defines a test for each page, and one that checks that none is missing.
 macro_rules! pages {
     ($($test:ident: $page:literal),* $(,)?) => {
         $(#[test]

@@ -13,18 +13,17 @@ use crate::support::{Host, IntoArgs, RunOutput, TestCommand};
 const RUN: [&str; 4] = ["netpipe", "docker", "ip", "printf"];
 const ELSEWHERE: [&str; 1] = ["cargo"];
 
-/// A host of its own for the documentation. Containers are removed with the value, pass or fail.
+/// A private host for the documentation's examples. Its containers are removed on drop.
 pub struct ExampleRunner {
     pub host: Host,
     engine: Option<String>,
     containers: Vec<String>,
-    /// Names that other tests may use on the same engine, or that only a registry has, and what
-    /// they are here.
+    /// Replacements for names that other tests may use on the same engine, or that only a registry has.
     names: Vec<(&'static str, String)>,
 }
 
 impl ExampleRunner {
-    /// One beside the tests' engine, for commands that make these containers.
+    /// A runner beside the tests' engine, for commands that create these containers.
     pub fn with_engine(containers: Vec<String>) -> Self {
         let engine = require_env_var("NETPIPE_TEST_ENGINE");
         let reader =
@@ -38,7 +37,7 @@ impl ExampleRunner {
         reader
     }
 
-    /// The same for a page, which has containers of its own although all pages call them alike.
+    /// A runner for one page. Its containers get unique names, because all pages use the same ones.
     pub fn for_page(test: &str) -> Self {
         let own = ["web", "db"].map(|name| (name, format!("docs-{test}-{name}")));
         let mut reader = Self::with_engine(own.iter().map(|(_, name)| name.clone()).collect());
@@ -47,7 +46,7 @@ impl ExampleRunner {
         reader
     }
 
-    /// One with the interface `eth0` and without an engine.
+    /// A runner with the interface `eth0` and without an engine.
     pub fn with_interface() -> Self {
         let host = Host::new();
         host.sh("ip link add eth0 type veth peer name lan0 && ip link set lan0 up && \
@@ -70,7 +69,8 @@ impl ExampleRunner {
         TestCommand::new(self.host.namespaces(), program, args)
             .env("PATH", path)
             .env("DOCKER_HOST", self.engine.as_deref().unwrap_or_default())
-            // As wide as a page. In less, the size of a measured value decides which columns a table has.
+            // The width of a page. In a narrower terminal, measured values would decide which
+            // columns a table has.
             .env("COLUMNS", "120")
             .env("HOME", self.host.directory())
             .env("NETPIPE_STATE_DIR", self.host.state_dir())
@@ -79,12 +79,13 @@ impl ExampleRunner {
             .current_dir(repo_root())
     }
 
-    /// Runs a line as a shell does, with both outputs in one as a terminal has them.
+    /// Runs a shell line, with stderr merged into stdout as on a terminal.
     pub fn run_shell_line(&self, command: &str) -> RunOutput {
         self.call("sh", ["-c", &format!("exec 2>&1\n{command}")]).run()
     }
 
-    /// Runs a command, and claims that it prints what is shown; whether it is to be run here.
+    /// Runs a command, and asserts that it prints what is shown. Returns `false` if another test
+    /// runs it.
     pub fn run_and_assert_output(&self, shown: &ExampleCommand) -> bool {
         let ExampleCommand { command, output } = shown;
         let program = program(shown);
@@ -128,7 +129,7 @@ impl ExampleRunner {
 impl Drop for ExampleRunner {
     fn drop(&mut self) {
         if self.engine.is_none() {
-            // Servers that a block started and did not come to end.
+            // Kill the servers that a block started and did not stop.
             let all = "cd /run/netns && for each in *; do ip netns pids $each; done";
             self.run_shell_line(&format!("{{ {all}; }} 2>/dev/null | xargs -r kill"));
         }
@@ -140,7 +141,6 @@ fn program(shown: &ExampleCommand) -> &str {
     shown.command.split_whitespace().next().unwrap_or_default()
 }
 
-/// Whether a command is run here.
 pub fn is_runnable_example(shown: &ExampleCommand) -> bool {
     RUN.contains(&program(shown))
 }

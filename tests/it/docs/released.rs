@@ -1,7 +1,7 @@
-//! The manual of release 0.6.0 works with today's program.
+//! The manual of release 0.6.0 works with the current program.
 //!
-//! Sentences may change, so its examples claim only the stable interface: whether a command fails, the first word of
-//! each result line, and the columns of tables.
+//! Sentences may change, so its examples assert only the stable interface: whether a command fails,
+//! the first word of each result line, and the columns of tables.
 
 use std::process::Command;
 
@@ -82,7 +82,7 @@ fn replay_feature(feature: &str) {
     }
 }
 
-/// A test for each feature; the last one sees that none lacks its test.
+/// Defines a test for each feature, and one that checks that none is missing.
 macro_rules! features {
     ($($feature:ident),*) => {
         mod examples_with {

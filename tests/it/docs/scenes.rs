@@ -36,7 +36,6 @@ pub fn run_page_script(name: &str) {
     run_page_script_with(name, &[]);
 }
 
-/// Runs a scene with these arguments.
 #[track_caller]
 pub fn run_page_script_with(name: &str, args: &[String]) {
     let reader = ExampleRunner::with_interface();

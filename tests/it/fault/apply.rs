@@ -1,10 +1,10 @@
-//! Topologies: a target gets all of its attachments or none, and a killed apply is completed by
-//! the same command.
+//! Faults in `apply`: a target gets all of its attachments or none, and repeating a killed `apply`
+//! completes it.
 
 use super::{Collected, Failed, Plan};
 use crate::support::Host;
 
-/// Writes a file that commands of the host find in its own /run.
+/// Writes a file into the host's private /run.
 fn write(host: &Host, name: &str, text: &str) {
     let path = format!("/run/{name}");
     host.namespaces().run(|| std::fs::write(path, text).unwrap());
@@ -14,7 +14,7 @@ fn scene(host: &Host, file: &str) {
     host.add_container("blue");
     write(host, "t.yaml", &format!("version: 1\nname: shop\n{file}"));
     write(host, "none.yaml", "version: 1\nname: shop\n");
-    // The store is there before and after.
+    // Create the store first, so that it exists in both snapshots.
     host.netpipe("network add other --subnet 10.99.0.0/24").status(0);
 }
 
@@ -37,7 +37,7 @@ fn several_links_in_one_go() {
         },
         command: APPLY,
         reset: prune,
-        // Reservation, and for each link pair, mark, router's advertisements, address, up,
+        // Steps: reservation, and for each link pair, mark, router's advertisements, address, up,
         // announcement; a second address and a default route.
         least: 14,
         failed: Failed::Undone,

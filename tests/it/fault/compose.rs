@@ -1,4 +1,4 @@
-//! What a project of Compose asks for, broken at every point.
+//! The Compose provider's commands, with a fault at every step.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -31,7 +31,7 @@ fn a_service_comes_up() {
         setup: |_| {},
         command: UP,
         reset: down,
-        // Bridge 4, three parts, reservation and commit.
+        // Steps: bridge 4, three parts, reservation and commit.
         least: 8,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -50,7 +50,7 @@ fn a_service_with_a_tunnel_comes_up() {
         command: "compose --project-name=wan up --bridge=br-wan --tunnel=vx10 --kind=vxlan --vni=10 \
                   --remote=192.0.2.2 net",
         reset: |host| drop(host.netpipe("compose --project-name=wan down net").status(0)),
-        // Bridge 4, tunnel 4, their reservations and commits.
+        // Steps: bridge 4, tunnel 4, their reservations and commits.
         least: 12,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -69,7 +69,7 @@ fn a_service_that_is_up_asks_for_other_addresses() {
             down(host);
             up(host);
         },
-        // Three parts and the look at the record.
+        // Steps: three parts, and the check of the record.
         least: 3,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -84,7 +84,7 @@ fn a_service_goes_down() {
         setup: up,
         command: DOWN,
         reset: up,
-        // The mark, two addresses, network, bridge and commit.
+        // Steps: the mark, two addresses, network, bridge and commit.
         least: 6,
         failed: Failed::Completed,
         collected: Collected::Completed,
@@ -93,7 +93,7 @@ fn a_service_goes_down() {
     .survives_every_fault();
 }
 
-/// An attachment uses an address of it: it is left to that.
+/// An address that an attachment uses is left to that attachment.
 #[test]
 fn a_service_goes_down_whose_address_is_used() {
     Plan {
@@ -108,7 +108,7 @@ fn a_service_goes_down_whose_address_is_used() {
             up(host);
             host.netpipe(USE).status(0);
         },
-        // The mark and two addresses; network and bridge are in use.
+        // Steps: the mark and two addresses; network and bridge are in use.
         least: 3,
         failed: Failed::Completed,
         collected: Collected::Completed,
@@ -134,7 +134,7 @@ fn an_address_that_is_set_aside_is_used() {
     .survives_every_fault();
 }
 
-/// What may be set aside again is set aside again, and not freed.
+/// A detach returns a reserved address to its reservation, and does not free it.
 #[test]
 fn an_address_that_is_set_aside_is_given_back() {
     Plan {
@@ -170,7 +170,7 @@ fn a_service_hands_on_what_another_one_uses() {
             up(host);
             host.netpipe(OTHER).status(0);
         },
-        // The mark, the hand-over, two addresses, network, the bridge's address and commit.
+        // Steps: the mark, the hand-over, two addresses, network, the bridge's address and commit.
         least: 7,
         failed: Failed::Completed,
         collected: Collected::Completed,

@@ -1,4 +1,4 @@
-//! Attachments that ask servers: what a fault leaves is given back or asked for again.
+//! Faults in DHCP attachments: a lease that a fault leaves behind is released or requested again.
 
 use std::cell::RefCell;
 
@@ -10,7 +10,7 @@ use crate::dhcp::server::{
 use crate::support::Host;
 
 thread_local! {
-    /// The server of the test, which ends with its thread.
+    /// The test's DHCP server, which stops when the test's thread ends.
     static SERVER: RefCell<Option<LoggingProcess>> = const { RefCell::new(None) };
 }
 
@@ -30,8 +30,8 @@ fn attach_with_a_lease() {
         setup: served,
         command: "attach netns:blue br0 dhcp",
         reset: detach,
-        // Reservation, pair and mark, settings, up, question, address, route, announcement,
-        // commit.
+        // Steps: reservation, pair and mark, sysctls, up, DHCP request, address, route,
+        // announcement, commit.
         least: 8,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,

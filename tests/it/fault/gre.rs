@@ -1,5 +1,5 @@
-//! GRE tunnels, broken at the points that other tunnels do not have: those of layer 3 have no
-//! MAC that proves whose they are, and routes. These run in an emulated machine, slowly.
+//! Faults at the steps that only GRE tunnels have: layer 3 ones have routes, and no MAC that proves
+//! their owner. These tests need the slow emulated machine.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -27,7 +27,7 @@ fn a_tunnel_with_routes() {
         collected: Collected::AllOrNone,
         stays: None,
     }
-    // Made and not marked yet, marked, and with its route.
+    // After the link is created but not yet marked, after the mark, and after the route.
     .survives_faults_at(&[2, 3, 7]);
 }
 
@@ -39,7 +39,7 @@ fn a_port_in_a_vlan() {
     Plan {
         setup: |host| {
             underlay(host);
-            // A bridge of netpipe's own that tells VLANs apart goes on doing so.
+            // VLAN filtering stays on for a bridge that netpipe owns.
             host.netpipe("bridge add lan0 --vlan-filtering").status(0);
         },
         command: "tunnel add gretap tap1 --remote 192.0.2.2 --key 7 --bridge lan0 --vlan 10",
@@ -51,7 +51,7 @@ fn a_port_in_a_vlan() {
         collected: Collected::AllOrNone,
         stays: None,
     }
-    // In its VLAN, behind reservation, tunnel, mark, and port.
+    // The port's VLAN is set after the reservation, tunnel, mark and port.
     .survives_faults_at(&[5]);
 }
 

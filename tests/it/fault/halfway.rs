@@ -1,10 +1,10 @@
-//! What must hold of a command that was killed half way, beyond all or nothing.
+//! What must hold after a command is killed half-way, beyond atomicity.
 
 use netpipe_store::{Kv, LocalKv};
 
 use crate::support::{Host, fixtures, lock};
 
-/// Removes the keys of the store that have this piece.
+/// Deletes the store's keys that contain `piece`.
 fn forget(host: &Host, piece: &str) {
     let store = LocalKv::open(&host.state_dir()).unwrap();
     for (key, _) in host.dump_store() {
@@ -161,8 +161,8 @@ const OLD: &str = "attach netns:blue br0 10.0.0.5/24@10.0.0.1 -i eth1 \
     --sysctl net.ipv4.ip_forward=1";
 const NEW: &str = "attach netns:blue br1 10.1.0.5/24@10.1.0.1 -i eth1 --mtu 1400 --exact";
 
-/// Kills a replacement at every point, and then another one in its place at the same point;
-/// what they leave behind keeps neither the latter nor `gc` from a clean state.
+/// Kills a replacement at every point, and then a second one at the same point. The leftovers must
+/// not keep the second one or `gc` from reaching a clean state.
 fn replacements_are_killed(newest: &str) {
     let host = Host::new();
     let blue = host.add_container("blue");
@@ -228,7 +228,7 @@ fn a_target_that_changes_while_its_lock_is_waited_for_is_looked_up_again() {
     let lock = lock::acquire(&host, "target", "netns:blue");
     let call = host.command("attach netns:blue br0 10.0.0.5/24 -i eth1");
     let mut waiting = call.spawn();
-    // proc_locks(5): who waits for a lock is listed behind an arrow.
+    // /proc/locks lists a process that waits for a lock after an arrow (proc_locks(5)).
     let pid = format!(" {} ", waiting.id());
     let waits = |line: &str| line.contains("-> FLOCK") && line.contains(&pid);
     while !std::fs::read_to_string("/proc/locks").unwrap().lines().any(waits) {

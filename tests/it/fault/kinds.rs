@@ -1,4 +1,4 @@
-//! The operations on further kinds of link that are broken.
+//! Faults in attaching and detaching further kinds of link.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -21,7 +21,7 @@ fn attach_to_a_nic() {
         setup: container_and_nic,
         command: "attach netns:blue nic0 10.0.0.5/24 fd00::5/64",
         reset: detach,
-        // Reservation, link, alias, setting, addresses 2, up, announce, commit.
+        // Steps: reservation, link, alias, sysctl, addresses 2, up, announce, commit.
         least: 8,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -63,7 +63,7 @@ fn attach_to_a_missing_bridge_of_open_vswitch() {
         setup: container_and_switch,
         command: "attach netns:blue ovs0 10.0.0.5/24 fd00::5/64 --vlan 10",
         reset: detach,
-        // Reservation, bridge, accept_ra, up, pair, alias, port, setting, addresses 2, up,
+        // Steps: reservation, bridge, accept_ra, up, pair, alias, port, sysctl, addresses 2, up,
         // announce, commit.
         least: 11,
         failed: Failed::Undone,
@@ -155,7 +155,7 @@ fn a_tunnel_of_open_vswitch_is_made() {
 fn two_containers(host: &Host) {
     host.add_container("blue");
     let red = host.add_container("red");
-    // What the far end changes in its namespace comes back too.
+    // The sysctls that the peer end changes in its namespace are restored too.
     red.sh("for each in all default lo; do \
             echo 1 > /proc/sys/net/ipv6/conf/$each/disable_ipv6; done");
 }
@@ -173,7 +173,7 @@ fn attach_by_a_wire() {
         setup: two_containers,
         command: WIRE,
         reset: detach,
-        // Reservation, pair, aliases 2, settings 4, addresses 4, up 2, carrier, announce 2,
+        // Steps: reservation, pair, aliases 2, sysctls 4, addresses 4, up 2, carrier, announce 2,
         // commit.
         least: 17,
         failed: Failed::Undone,
@@ -193,7 +193,7 @@ fn detach_a_wire() {
             },
             command,
             reset: wire,
-            // Link, setting of the far end.
+            // Steps: link, sysctl of the far end.
             least: 2,
             failed: Failed::Completed,
             collected: Collected::Completed,
@@ -243,7 +243,7 @@ fn attach_a_nic_itself() {
         setup: container_and_furnished_nic,
         command: MOVE,
         reset: detach,
-        // Reservation, alias, move, MAC, MTU, setting, addresses 2, up, announce, commit.
+        // Steps: reservation, alias, move, MAC, MTU, sysctl, addresses 2, up, announce, commit.
         least: 11,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -263,7 +263,7 @@ fn detach_a_nic_itself() {
         reset: |host| {
             host.netpipe(MOVE).status(0);
         },
-        // Home, alias.
+        // Steps: the move back to the host, and the alias.
         least: 2,
         failed: Failed::Completed,
         collected: Collected::Completed,

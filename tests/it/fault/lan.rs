@@ -1,5 +1,4 @@
-//! The host's own network: a bridge that takes the addresses of its port, and gives them
-//! back.
+//! Faults while a bridge takes or returns its port's addresses, and while direct routes change.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, fixtures};
@@ -19,7 +18,7 @@ fn port_that_gives_its_addresses() {
         reset: |host| {
             host.netpipe("bridge port del br0 eth0").status(0);
         },
-        // MAC, addresses 3 + 1, port, routes 4 and their removal, connected routes 2, the
+        // Steps: MAC, addresses 3 + 1, port, routes 4 and their removal, connected routes 2, the
         // gateways' answers, removal of addresses 3, announcement, reservation, commit.
         least: 20,
         failed: Failed::Undone,
@@ -82,7 +81,7 @@ fn direct_route_added() {
         reset: |host| {
             host.netpipe("direct-route del 10.2.0.0/24").status(0);
         },
-        // Reservation, forwarding, rules, route, commit.
+        // Steps: reservation, forwarding, rules, route, commit.
         least: 5,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,

@@ -1,5 +1,5 @@
-//! All or nothing: every operation is broken after every single thing it does, by a
-//! failure, by Ctrl-C and by SIGKILL, and what is left is compared with what was there.
+//! Atomicity: each operation is interrupted after each of its steps, by a failure, by Ctrl-C and by
+//! SIGKILL, and the result is compared with the state before.
 
 mod apply;
 mod compose;
@@ -20,37 +20,36 @@ mod vlan_group;
 
 use crate::support::{Host, Snapshot};
 
-/// What becomes of an operation that fails half way.
+/// The expected outcome of an operation that fails half-way.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Failed {
-    /// It is undone.
+    /// The operation is rolled back.
     Undone,
-    /// It is a teardown: the same command again completes it.
+    /// The operation is a teardown, which repeating the command completes.
     Completed,
 }
 
-/// What `gc` makes of an operation that was killed half way.
+/// The expected outcome of `gc` after an operation was killed half-way.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Collected {
-    /// All of it or none is left.
+    /// The operation is either complete or fully undone.
     AllOrNone,
-    /// All of it is done.
+    /// The operation is complete.
     Completed,
-    /// All of it or none is recorded, and a repair makes what is.
+    /// The operation is recorded fully or not at all, and a repair creates what is recorded.
     Recorded,
-    /// The same command still has work to do, and does it.
+    /// Repeating the command completes the operation.
     Repeatable,
 }
 
-/// One operation to be broken.
+/// An operation to inject faults into.
 struct Plan {
-    /// What there is on the host before.
+    /// Prepares the host.
     setup: fn(&Host),
-    /// The operation.
     command: &'static str,
     /// Takes a host from after the operation back to before it.
     reset: fn(&Host),
-    /// The steps that it has at least, so that a fault that never fires is noticed.
+    /// The minimum number of steps, so that a fault that never fires is noticed.
     least: u32,
     failed: Failed,
     collected: Collected,
@@ -58,7 +57,7 @@ struct Plan {
     stays: Option<&'static str>,
 }
 
-/// A host on which a plan is broken again and again.
+/// A host on which faults are injected into a plan repeatedly.
 struct Trial<'a> {
     plan: &'a Plan,
     host: Host,
@@ -78,7 +77,7 @@ impl Plan {
         trial
     }
 
-    /// Breaks the plan in every way, but only at some points: where each run takes long.
+    /// Injects every kind of fault, but only at `points`. For operations that are slow to run.
     fn survives_faults_at(&self, points: &[u32]) {
         let trial = self.trial();
         for nth in points.iter().copied() {
@@ -90,7 +89,7 @@ impl Plan {
         }
     }
 
-    /// Breaks the plan at every point in every way.
+    /// Injects every kind of fault at every point.
     fn survives_every_fault(&self) {
         let trial = self.trial();
         let points = trial.fails();
@@ -115,13 +114,13 @@ impl Trial<'_> {
         self.reset();
     }
 
-    /// The command completes whatever was left.
+    /// Asserts that repeating the command completes the operation.
     fn repeat(&self) {
         self.host.netpipe(self.plan.command).status(0);
         self.is_done();
     }
 
-    /// Fails at one point after the other; gives how many there are.
+    /// Injects a failure at each point in turn, and returns the number of points.
     fn fails(&self) -> u32 {
         for nth in 1.. {
             let call = self.host.command(self.plan.command);
@@ -156,11 +155,11 @@ impl Trial<'_> {
     fn interrupted(&self, nth: u32, points: u32) {
         let call = self.host.command(self.plan.command);
         let run = call.inject_fault(&format!("int:{nth}")).run();
-        // A signal behind the last step finds everything done.
+        // A signal after the last step finds the operation complete.
         if nth == points && run.code() == Some(0) {
             return self.is_done();
         }
-        // What `gc` would finish, the command does itself.
+        // The command itself finishes what `gc` would.
         if self.plan.collected == Collected::Completed {
             run.status(0);
             return self.is_done();
@@ -177,7 +176,7 @@ impl Trial<'_> {
     fn killed_then_repeated(&self, nth: u32) {
         self.kill(nth);
         if self.plan.failed == Failed::Completed {
-            // With the record gone there is nothing left to repeat, but for `gc`.
+            // Once the record is gone, the repeated command has nothing to do, and `gc` cleans up.
             self.host.netpipe(self.plan.command).status(0);
             self.host.netpipe("gc").status(0);
             return self.is_done();

@@ -1,5 +1,4 @@
-//! The operations on NICs that are broken. For kinds that only other kernels have, see
-//! `links::faults`.
+//! Faults in operations on NICs. `links::faults` covers the kinds that need other kernels.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -15,7 +14,7 @@ fn detach(host: &Host) {
     host.netpipe("detach netns:blue --all").status(0);
 }
 
-/// An attach that is broken at each point, and its detach.
+/// Injects a fault at each point of an attach, and detaches between runs.
 fn attach(command: &'static str, least: u32) {
     Plan {
         setup: nic,
@@ -29,7 +28,7 @@ fn attach(command: &'static str, least: u32) {
     .survives_every_fault();
 }
 
-/// The detach of what `setup` attached, which is done by `reset` too.
+/// Injects faults into the detach of what `setup` attached. `reset` attaches it again.
 fn detached(setup: fn(&Host), reset: fn(&Host), least: u32) {
     Plan {
         setup,
@@ -43,7 +42,7 @@ fn detached(setup: fn(&Host), reset: fn(&Host), least: u32) {
     .survives_every_fault();
 }
 
-/// Attaches that, and detaches it.
+/// Defines the fault tests for an attach and for its detach.
 macro_rules! both {
     ($attach:ident, $detach:ident: $command:literal, $needs:expr, $least:expr, $less:expr) => {
         #[test]
@@ -77,7 +76,7 @@ both!(attach_in_mode_source, detach_in_mode_source:
     "attach netns:blue nic0 10.0.0.5/24 --mode source --source-mac 02:00:00:00:00:01",
     "macvlan", 6, 1);
 
-// Reservation, link, mark, shim, mark, settings 5, up, proxy, routes 2, and the usual.
+// Steps: reservation, link, mark, shim, mark, sysctls 5, up, proxy, routes 2, and the usual.
 both!(attach_with_a_shim, detach_with_a_shim:
     "attach netns:blue nic0 10.0.0.5/24 fd00::5/64 --host-shim", "macvlan", 18, 2);
 
@@ -99,7 +98,7 @@ fn extend_with_a_shim() {
             detach(host);
             first(host);
         },
-        // Reservation, address, announcement, route, commit.
+        // Steps: reservation, address, announcement, route, commit.
         least: 5,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -108,7 +107,7 @@ fn extend_with_a_shim() {
     .survives_every_fault();
 }
 
-/// Takes away what the host has of it, and changes the rest.
+/// Deletes the host's shim, and changes the container's link.
 fn damage(host: &Host) {
     host.sh("for name in $(ip -br link | cut -d@ -f1 | grep ^nh); do ip link del $name; done");
     host.sh("nsenter --net=/run/netns/blue ip link set eth1 type macvlan mode vepa");

@@ -1,4 +1,4 @@
-//! A line of pipework that is broken.
+//! Faults in a pipework command.
 
 use super::{Collected, Failed, Plan};
 use crate::support::fixtures;
@@ -14,7 +14,7 @@ fn a_line_with_a_gateway_that_is_in_no_subnet() {
         reset: |host| {
             host.netpipe("detach netns:blue").status(0);
         },
-        // Bridge 3, rules, pair 2, address, up, the gateway's route, the old default route,
+        // Steps: bridge 3, rules, pair 2, address, up, the gateway's route, the old default route,
         // the new one, announcement, reservation and commit.
         least: 12,
         failed: Failed::Undone,

@@ -1,4 +1,4 @@
-//! The operations that are broken.
+//! Faults in the basic operations on bridges and their attachments.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, fixtures};
@@ -30,7 +30,7 @@ fn attach_with_everything_to_a_missing_bridge() {
         setup: container_with_uplink,
         command: EVERYTHING,
         reset: detach,
-        // Bridge 3, rules, pair 2, settings, addresses 2, up, routes 2 + 2 + 2, announce,
+        // Steps: bridge 3, rules, pair 2, sysctls, addresses 2, up, routes 2 + 2 + 2, announce,
         // reservation and commit.
         least: 18,
         failed: Failed::Undone,
@@ -49,7 +49,7 @@ fn attach_with_a_table_of_its_own() {
             detach(host);
             host.sh("nsenter --net=/run/netns/blue ip rule | (! grep 'lookup 100')");
         },
-        // Bridge 3, pair 2, setting, address, up, routes 2, rule, announce.
+        // Steps: bridge 3, pair 2, sysctl, address, up, routes 2, rule, announce.
         least: 12,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -90,8 +90,8 @@ fn extend_by_further_addresses() {
         least: 5,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
-        // The first IPv6 address turns router advertisements off on netpipe's own
-        // interface, and that goes with the interface.
+        // The first IPv6 address turns router advertisements off on netpipe's own interface, and
+        // that sysctl stays until the interface is deleted.
         stays: Some("/eth1/accept_ra="),
     }
     .survives_every_fault();
@@ -129,7 +129,7 @@ fn detach_the_only_attachment() {
         },
         command: "detach netns:blue",
         reset: attach_everything,
-        // Link, routes 2, setting, rules, bridge.
+        // Steps: link, routes 2, sysctl, rules, bridge.
         least: 6,
         failed: Failed::Completed,
         collected: Collected::Completed,
@@ -161,7 +161,7 @@ fn detach_all_attachments() {
     .survives_every_fault();
 }
 
-/// What somebody might do to an attachment whose links stay.
+/// Damages an attachment without deleting its links.
 fn damage(host: &Host) {
     host.sh("nsenter --net=/run/netns/blue ip address del 10.0.0.5/24 dev eth1");
     host.sh("nsenter --net=/run/netns/blue ip link set eth1 mtu 1300");
@@ -187,7 +187,7 @@ fn repair_in_place() {
     .survives_every_fault();
 }
 
-/// Moves the port to a bridge of somebody else's, and takes an address away.
+/// Moves the port to a foreign bridge, and removes an address.
 fn move_port(host: &Host) {
     host.sh("nsenter --net=/run/netns/blue ip address del 10.0.0.5/24 dev eth1");
     host.sh("for port in $(ip -br link show master br0 | cut -d@ -f1); do \
@@ -205,7 +205,7 @@ fn repair_of_a_port_that_was_moved_to_another_bridge() {
         },
         command: "check --repair",
         reset: move_port,
-        // Port, address, announcement.
+        // Steps: port, address, announcement.
         least: 3,
         failed: Failed::Undone,
         collected: Collected::Repeatable,
@@ -214,7 +214,7 @@ fn repair_of_a_port_that_was_moved_to_another_bridge() {
     .survives_every_fault();
 }
 
-/// Takes the pair away, and with it the interface inside.
+/// Deletes the veth pair, and with it the container's interface.
 fn unplug(host: &Host) {
     host.sh("for port in $(ip -br link show master br0 | cut -d@ -f1); do ip link del $port; done");
 }

@@ -1,4 +1,4 @@
-//! Replacements of one kind of link by another, and batches on a NIC, that are broken.
+//! Faults while one kind of link replaces another, and in batches on a NIC.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -20,7 +20,7 @@ fn detach(host: &Host) {
     host.netpipe("detach netns:blue --all").status(0);
 }
 
-/// Replaces the one by the other, broken at each point.
+/// Defines a test that replaces one link by another, with a fault at each point.
 macro_rules! replaced {
     ($name:ident: $before:ident, $after:literal, $least:expr) => {
         #[test]

@@ -1,4 +1,4 @@
-//! Shapes that are broken while they are made and taken away.
+//! Faults while traffic shaping is set and cleared.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -25,7 +25,7 @@ fn a_shape_is_set() {
         setup: attached,
         command: "shape netns:blue eth1 --rate 8mbit",
         reset: clear,
-        // Record and step.
+        // Steps: record and step.
         least: 2,
         failed: Failed::Undone,
         collected: Collected::Recorded,
@@ -89,7 +89,7 @@ fn a_shaped_link_is_made_anew() {
         reset: |host| {
             host.sh("nsenter --net=/run/netns/blue ip link del eth1");
         },
-        // Reservation, pair, alias, shape, address, up, announce, commit.
+        // Steps: reservation, pair, alias, shape, address, up, announce, commit.
         least: 8,
         failed: Failed::Undone,
         collected: Collected::Repeatable,

@@ -1,4 +1,4 @@
-//! Routers, NAT and published ports that are broken while they are made and taken away.
+//! Faults while routers, NAT and published ports are created and removed.
 
 use super::{Collected, Failed, Plan};
 use crate::support::Host;

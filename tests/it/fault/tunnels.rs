@@ -1,4 +1,4 @@
-//! Tunnels, broken at every point.
+//! Tunnel commands, with a fault at every step.
 
 use super::{Collected, Failed, Plan};
 use crate::support::{Host, needs};
@@ -24,7 +24,7 @@ fn a_tunnel_and_its_bridge() {
         setup: underlay,
         command: "tunnel add vxlan vx10 --remote 192.0.2.2 --vni 10 --bridge br0",
         reset: del,
-        // Bridge 4, tunnel 2, port, up, reservation and commit.
+        // Steps: bridge 4, tunnel 2, port, up, reservation and commit.
         least: 9,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -45,7 +45,7 @@ fn a_tunnel_in_a_bridge_whose_mtu_was_set() {
         },
         command: "tunnel add vxlan vx10 --remote 192.0.2.2 --vni 10 --bridge lan0",
         reset: del,
-        // Tunnel 2, port, MTU, up, reservation and commit.
+        // Steps: tunnel 2, port, MTU, up, reservation and commit.
         least: 7,
         failed: Failed::Undone,
         collected: Collected::AllOrNone,
@@ -88,7 +88,7 @@ fn a_tunnel_removed() {
         },
         command: "tunnel del vx10",
         reset: add,
-        // The mark of the removal, tunnel, MTU.
+        // Steps: the mark of the removal, tunnel, MTU.
         least: 3,
         failed: Failed::Completed,
         collected: Collected::Completed,

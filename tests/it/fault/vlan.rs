@@ -1,18 +1,16 @@
-//! The operations on bridges with VLANs that are broken. Only the emulated machine has
-//! them, and there a whole snapshot takes seconds: so this looks at the host's links and
-//! VLANs and at the records alone.
+//! Faults in operations on bridges with VLANs. These need the emulated machine, where a full
+//! snapshot takes seconds, so only the host's links, VLANs and records are compared.
 
 use crate::support::{Host, needs};
 
-/// One operation to be broken.
 struct Plan {
     setup: fn(&Host),
     command: &'static str,
     /// Takes a host from after the operation back to before it.
     reset: fn(&Host),
-    /// Whether it is a teardown, which a failure does not undo: the same again completes it.
+    /// Whether the operation is a teardown, which a failure does not undo and a repetition completes.
     teardown: bool,
-    /// The steps that it has at least.
+    /// The minimum number of steps.
     least: u32,
 }
 
@@ -27,8 +25,8 @@ pub(super) fn dump_vlans_and_records(host: &Host) -> String {
 }
 
 impl Plan {
-    /// Breaks it at every point by a failure, and by SIGKILL with `gc` behind it; Ctrl-C
-    /// takes the way of a failure, and is tried once.
+    /// Injects a failure, and a SIGKILL followed by `gc`, at every point. Ctrl-C is handled like a
+    /// failure, so it is tried once.
     fn survives_every_fault(&self) {
         let host = Host::new();
         (self.setup)(&host);
@@ -48,13 +46,13 @@ impl Plan {
             }
             run.status(1);
             self.is_undone_or_completed(&host, &before, &after);
-            // At every other point, for each takes seconds in the emulated machine.
+            // Only every other point, because each takes seconds in the emulated machine.
             if nth % 2 == 0 {
                 continue;
             }
             broken(&format!("kill:{nth}")).assert_killed();
             host.netpipe("gc").status(0);
-            // Whatever that made of it, the same again is all of it.
+            // After gc, the operation must be either undone or complete.
             if dump_vlans_and_records(&host) != before {
                 assert_eq!(dump_vlans_and_records(&host), after, "kill:{nth}");
             }
@@ -95,13 +93,13 @@ fn attach_with_a_vlan_to_a_missing_bridge() {
         command: "attach netns:blue br0 none --vlan 10",
         reset: detach,
         teardown: false,
-        // Reservation, bridge, alias, up, filtering, pair, VLANs, alias, up, commit.
+        // Steps: reservation, bridge, alias, up, filtering, pair, VLANs, alias, up, commit.
         least: 10,
     }
     .survives_every_fault();
 }
 
-/// A bridge of somebody else's.
+/// Adds a container and a foreign bridge.
 fn foreign(host: &Host) {
     container(host);
     host.sh("ip link add br9 address 02:00:00:00:00:09 type bridge && ip link set br9 up");
@@ -119,7 +117,7 @@ fn attach_with_vlans_to_a_bridge_of_somebody_elses() {
         command: FOREIGN,
         reset: detach,
         teardown: false,
-        // Reservation, filtering, pair, VLANs, alias, up, commit.
+        // Steps: reservation, filtering, pair, VLANs, alias, up, commit.
         least: 7,
     }
     .survives_every_fault();
@@ -140,7 +138,7 @@ fn detach_from_a_bridge_of_somebody_elses() {
             host.netpipe(FOREIGN).status(0);
         },
         teardown: true,
-        // Link, filtering.
+        // Steps: link, filtering.
         least: 2,
     }
     .survives_every_fault();

@@ -1,17 +1,16 @@
-//! Replacements and batches with VLANs that are broken: see `vlan`.
+//! Faults in replacements and batches with VLANs, checked as in `vlan`.
 
 use super::vlan::dump_vlans_and_records;
 use crate::support::{Host, needs};
 
-/// One operation to be broken.
 struct Plan {
     setup: fn(&Host),
     command: &'static str,
     /// Takes a host from after the operation back to before it.
     reset: fn(&Host),
-    /// Whether what succeeded before a failure stays: each line of a batch is by itself.
+    /// Whether what succeeded before a failure stays, as the lines of a batch are independent.
     is_batch: bool,
-    /// The steps that it has at least.
+    /// The minimum number of steps.
     least: u32,
 }
 
@@ -26,8 +25,8 @@ impl Plan {
         (self.reset)(&host);
         assert_eq!(dump_vlans_and_records(&host), before);
         let broken = |fault: &str| host.command(self.command).inject_fault(fault).run();
-        // At some points, for a run takes seconds in the emulated machine. In turn it
-        // fails, is killed and collected, and is killed and repeated as it is.
+        // Only some points, because a run takes seconds in the emulated machine. The command in
+        // turn fails, is killed and collected, and is killed and repeated.
         for (turn, nth) in (3_u32..).step_by(7).enumerate() {
             let way = if turn % 3 == 0 { "fail" } else { "kill" };
             let run = broken(&format!("{way}:{nth}"));
@@ -68,7 +67,7 @@ impl Plan {
         assert_eq!(dump_vlans_and_records(&host), before);
     }
 
-    /// The command completes whatever was left.
+    /// Asserts that repeating the command completes the operation.
     #[track_caller]
     fn completes(&self, host: &Host, after: &str) {
         host.netpipe(self.command).status(0);

@@ -40,7 +40,7 @@ pub const NETPIPE_NETWORKS: &[(usize, &str)] = &[
     ),
 ];
 
-/// The same for `docker network create`.
+/// Arguments of `docker network create`, with `@A.B.C` as in `NETPIPE_NETWORKS`.
 pub const DOCKER_NETWORKS: &[&str] = &[
     "other @172.31.0 --ipv6",
     "project -d netpipe --ipv6",
@@ -49,14 +49,14 @@ pub const DOCKER_NETWORKS: &[&str] = &[
     "green -d netpipe -o ovs=ovs0 -o vlan=20 @10.9.0 --ipv6",
 ];
 
-/// Containers that have one row of the table.
+/// Containers that share one row of the table.
 pub struct Group {
     pub name: &'static str,
     /// The host of each container.
     pub hosts: &'static [usize],
     /// For `DockerRun`, the network has this name without `net:`.
     pub link: &'static str,
-    /// The start of the IPv4 addresses, or nothing if Docker chooses them.
+    /// The first three bytes of the IPv4 addresses, or `None` if Docker chooses them.
     pub subnet: Option<&'static str>,
     pub entry_points: &'static [EntryPoint],
     /// Options of `attach`, which are also labels.
@@ -123,7 +123,7 @@ pub struct Member {
     /// A group's only container has the group's name.
     pub name: String,
     pub host: usize,
-    /// The end of its addresses, which no other container has.
+    /// The last part of the container's addresses, which is unique.
     pub number: usize,
     pub entry_point: EntryPoint,
 }

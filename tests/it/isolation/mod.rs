@@ -52,7 +52,8 @@ impl Judge<'_> {
             && (self.phase != Phase::Flushed || is_neighbour)
     }
 
-    /// The word of the one who has got a probe, if the table forbids that. It need not be the address's owner.
+    /// The table's name for the party that received a probe, if the table forbids that. It need not
+    /// be the address's owner.
     fn find_leak<'p>(&self, probe: &'p Probe, receiver: Option<usize>) -> Option<&'p str> {
         if receiver == Some(probe.sender) {
             return None;

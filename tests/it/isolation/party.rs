@@ -14,7 +14,7 @@ pub enum Role {
 
 pub struct Party {
     pub name: String,
-    /// Its word in the table.
+    /// The party's name in the table.
     pub group: &'static str,
     pub role: Role,
     pub place: Namespaces,

@@ -10,14 +10,14 @@ use crate::tenants::sockets::{PROTOCOLS, Protocol};
 /// Every party listens here.
 pub const PORT: u16 = 7;
 
-/// The etcd's word in the table. It is no party, because it sends nothing.
+/// The etcd's name in the table. It is not a party, because it sends nothing.
 pub const ETCD: &str = "etcd";
 
 #[derive(Clone)]
 pub struct Target {
-    /// Its word in the table.
+    /// The target's name in the table.
     pub word: String,
-    /// The place among the parties of the one who has the address. The etcd has none.
+    /// The index of the party that has the address, or `None` for the etcd.
     pub owner: Option<usize>,
     pub address: SocketAddr,
     /// Whether it must be reached if the table says so. Other addresses only may be.

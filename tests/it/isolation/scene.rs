@@ -35,7 +35,7 @@ pub struct IsolationScene {
     /// Its router is the LAN's switch and gateway.
     fabric: FabricFixture,
     engine: Engine,
-    /// Last, for h1 is in it.
+    /// Dropped last, because h1 lives in its namespaces.
     private_engine: PrivateEngine,
 }
 

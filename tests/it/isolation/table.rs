@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The order is that of strength.
+/// Ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
     Never,

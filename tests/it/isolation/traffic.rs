@@ -1,4 +1,4 @@
-//! Sends the probes, and notes where each arrives. All sockets belong to the test's own process.
+//! Sends the probes, and records where each arrives. All sockets belong to the test process.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -26,10 +26,10 @@ const SWEEPS: usize = 40;
 /// The groups on Open vSwitch. Their kernels would drop another VLAN's frames unseen, so these capture frames too.
 const CAPTURING_GROUPS: [&str; 4] = ["office", "red", "green", "untagged"];
 
-/// The places of a probe and of the party that has got it. The etcd is no party.
+/// The indexes of a probe and of the party that received it (`None` for the etcd).
 pub type Arrival = (usize, Option<usize>);
 
-/// A mark of the round, and the probe's place.
+/// A mark of the round, and the probe's index.
 type Message = [u8; 12];
 
 struct Receiver {
@@ -83,7 +83,8 @@ impl Receiver {
     }
 }
 
-/// A socket of the thread's namespace that has begun to connect, unless it has no route. Writing is the same for UDP.
+/// Starts to connect a socket in the thread's namespace, unless there is no route. `TcpStream` also
+/// serves for a connected UDP socket.
 fn dial(probe: &Probe) -> Option<TcpStream> {
     let family = match probe.target.address {
         SocketAddr::V4(_) => AddressFamily::Inet,

@@ -1,11 +1,12 @@
-//! A move that undoes itself when the gateways stop answering.
+//! `bridge port add --take-address` rolls back if the gateways stop answering.
 
 use super::port::setup_lan_host_with_bridge;
 use crate::support::Host;
 
 const ADD: &str = "bridge port add br0 eth0 --take-address --confirm 1";
 
-/// Drops on the bridge what a switch or firewall might: only as a port is `eth0` affected.
+/// Drops traffic on the bridge, as a switch or firewall might. `eth0` is affected only while it is
+/// a port.
 fn drop_on_bridge(host: &Host, what: &str) {
     host.sh(&format!(
         "nft add table bridge t && \
@@ -43,7 +44,7 @@ fn an_interrupt_while_the_gateway_is_waited_for_undoes_the_move() {
     let before = host.snapshot();
     let add = "bridge port add br0 eth0 --take-address --confirm 3600";
     let child = host.command(add).spawn_piped();
-    // It waits once the bridge has the default route.
+    // The command waits for the gateways once the bridge has the default route.
     host.sh("timeout 20 sh -c 'until ip route | grep -q \"default.*dev br0\"; do :; done'");
     let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();

@@ -1,4 +1,4 @@
-//! Hosts of one LAN with a subnet of containers each.
+//! `direct-route`: hosts of one LAN, each with its own subnet of containers.
 
 use serde_json::json;
 
@@ -12,7 +12,7 @@ struct Node {
     number: usize,
 }
 
-/// So many hosts on one switch, with what each has before a route is added.
+/// Creates `count` hosts on one switch, without any direct route yet.
 fn nodes(count: usize, docker: bool) -> (Host, Vec<Node>) {
     let lan = Host::new();
     let switch = lan.add_container("switch");
@@ -306,7 +306,7 @@ fn a_route_follows_the_addresses_to_the_bridge() {
     host.netpipe("bridge port del br0 eth0").status(0);
     host.sh("ip route show 10.2.0.0/24 dev eth0 | grep -q via");
     host.netpipe("check").status(0);
-    // One that was removed while the bridge had it does not come back with the addresses.
+    // A route that was deleted while the bridge had it does not return with the addresses.
     host.netpipe("bridge port add br0 eth0 --take-address").status(0);
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
     host.netpipe("bridge port del br0 eth0").status(0);
@@ -323,7 +323,7 @@ fn a_route_of_somebody_elses_is_taken_as_it_is_and_stays() {
     before.assert_same(&host.snapshot());
 }
 
-/// What a boot does to the kernel and to what the records say of it.
+/// Simulates a reboot: the route is gone, forwarding is off, and the records have an old boot ID.
 fn reboot(host: &Host) {
     host.sh("ip route flush 10.2.0.0/24 && sysctl -q net.ipv4.ip_forward=1 net.ipv4.ip_forward=0");
     fixtures::set_stale_boot_id_in_records(host);

@@ -1,4 +1,4 @@
-//! A new address of the host takes nothing from its LAN, its routes or its other guests.
+//! A new address of the host must not conflict with its LAN, its routes or its other containers.
 
 use serde_json::json;
 

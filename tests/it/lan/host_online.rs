@@ -44,7 +44,8 @@ impl Server {
         assert!(self.switch.eventually_reaches(HOST_IP));
     }
 
-    /// Claims that the command succeeds, and that the switch reaches the host without a new ARP request.
+    /// Asserts that the command succeeds, and that the switch reaches the host without a new ARP
+    /// request.
     #[track_caller]
     fn allows(&self, command: &str) {
         self.host.netpipe(command).status(0);
@@ -54,7 +55,8 @@ impl Server {
         );
     }
 
-    /// Claims that each command is refused because of the host's address on `link`. Returns the last one's first hint.
+    /// Asserts that each command is refused because of the host's address on `link`. Returns the
+    /// last one's first hint.
     #[track_caller]
     fn refuses(&self, link: &str, commands: &[&str]) -> String {
         let before = self.host.snapshot();
@@ -105,7 +107,7 @@ fn a_repair_leaves_out_a_port_that_has_got_the_hosts_address() {
         let server = Server::new();
         server.host.netpipe("bridge add br0").status(0);
         server.host.netpipe(command).status(0);
-        // An address from SLAAC keeps no port out.
+        // A SLAAC address does not prevent a NIC from becoming a port.
         server.host.sh("ip link set eth0 nomaster && ip address add fd07::2/64 dev eth0 nodad valid_lft 600 preferred_lft 600");
         server.host.netpipe("check --repair").status(0);
         assert!(server.host.sh("ip link show eth0").contains("master br0"));
@@ -128,7 +130,7 @@ fn the_hosts_bridge_keeps_its_uplink_and_its_mac() {
     server.allows("bridge port add br0 eth1");
     assert!(server.host.sh("ip link show br0").contains("02:00:00:00:00:10"));
     server.allows("tunnel add vxlan wan --vni 7 --remote 192.168.7.1 --bridge br0");
-    // netpipe has to find out anew behind which port the gateway is.
+    // netpipe has to rediscover which port the gateway is behind.
     server.host.sh("ip neighbour flush dev br0");
     server.refuses("br0", &["bridge port del br0 eth0", "bridge port del br0 eth0 --dry-run"]);
     server.allows("bridge port del br0 eth1");
@@ -366,7 +368,8 @@ fn a_recorded_port_stays_while_the_administrators_address_needs_it() {
     server.host.sh(&format!("ip address add {HOST_IP}/24 dev br0"));
     server.refuses("br0", &["bridge port del br0 eth0"]);
 
-    // The gateway of an engine's containers keeps no port.
+    // An address that is only the gateway of an engine's containers does not keep the port from
+    // being removed.
     server.host.sh(&format!("ip address del {HOST_IP}/24 dev br0"));
     server.host.netpipe("bridge port del br0 eth0").status(0);
 }

@@ -99,7 +99,7 @@ fn only_the_policy_is_overridden(flavour: &str) {
         way_out(&host, false);
         tables(&host, flavour, &[&format!("-D {chain} -o eth0 -j DROP")]);
     }
-    // One that is appended counts once netpipe's rules are last again.
+    // An appended rule takes effect once netpipe's rules are last again.
     tables(&host, flavour, &["-A FORWARD -o eth0 -j DROP"]);
     host.netpipe("check").status(1).stdout_has("netpipe:nat:");
     host.netpipe("check --repair").status(0);

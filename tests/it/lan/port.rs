@@ -1,4 +1,4 @@
-//! A bridge that takes the addresses of its port, and gives them back.
+//! A bridge takes over the addresses of its port, and returns them.
 
 use serde_json::json;
 
@@ -17,7 +17,7 @@ pub fn setup_lan_host_with_bridge() -> (Host, Container) {
     (host, blue)
 }
 
-/// What `ip` says of a link: its MAC and its MTU.
+/// A link's MAC and MTU.
 pub fn mac_and_mtu(host: &Host, link: &str) -> (String, String) {
     let words = host.sh(&format!("ip -o link show {link}"));
     let behind = |name: &str| {
@@ -139,7 +139,7 @@ fn no_packet_of_a_running_ping_is_lost() {
             let received: u32 = lost
                 .and_then(|line| line.split(", ").nth(1)?.split(' ').next()?.parse().ok())
                 .unwrap();
-            // A packet or two may be in the air just then.
+            // A packet or two may be in flight during the move.
             assert!(received >= 198, "{command} {address}: {told}");
         }
     }

@@ -60,7 +60,7 @@ fn a_lease_is_warned_of_and_its_renewal_on_the_port_reaches_the_bridge() {
     host.sh(&format!("ip address add {LEASE} valid_lft 9900 preferred_lft 9900"));
     host.netpipe("check --repair").status(0);
     host.sh("ip -o address show br0 | grep '192.168.8.2/24.* valid_lft 9...sec'");
-    // dhcpcd would ask for it again after each deletion.
+    // The port keeps the address, because dhcpcd would request it again after each deletion.
     host.sh("ip address show eth0 | grep 192.168.8.2/24");
     host.netpipe("check").status(0);
 }

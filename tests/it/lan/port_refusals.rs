@@ -1,4 +1,4 @@
-//! Ports that cannot be, and bridges that hold what is not theirs.
+//! Refusals of `bridge port` commands, and of deleting a bridge that holds its port's addresses.
 
 use super::port::setup_lan_host_with_bridge;
 use crate::support::{Host, fixtures};
@@ -150,7 +150,7 @@ fn a_dry_run_refuses_what_the_real_one_does() {
         .stderr_has("differs from the record");
 }
 
-/// Names share 256 files of locks, and these two the same one.
+/// Names are hashed to 256 lock files, and these two collide.
 #[test]
 fn a_bridge_and_a_nic_may_have_one_lock() {
     let host = Host::new();

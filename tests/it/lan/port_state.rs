@@ -1,4 +1,4 @@
-//! What becomes of ports and their records when things change around them.
+//! Bridge ports and their records when the host changes around them.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
     host.netpipe("gc")
         .status(0)
         .stdout("port eth0 of br0: returned, the bridge no longer exists\n");
-    // The bridge stays recorded, for a repair to make it again.
+    // The bridge stays recorded, so that a repair can recreate it.
     let now =
         host.snapshot().without_lines_containing("store").without_lines_containing("/bridges/");
     before.assert_same(&now);
@@ -54,7 +54,8 @@ fn of_an_interface_that_is_gone_the_bridge_keeps_nothing() {
     fixtures::create_lan(&host);
     host.netpipe(ADD).status(0);
     host.sh("ip link del eth0");
-    // It may be there under another name: the host keeps its addresses until it is told.
+    // The NIC may exist under another name, so the host keeps its addresses until the user says
+    // otherwise.
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     assert!(host.sh("ip -4 -br address show br0").contains("192."));
     host.netpipe("bridge port del br0 eth0").status(0);
@@ -138,7 +139,7 @@ fn a_bridge_of_a_larger_mtu_has_its_own_again() {
     }
 }
 
-/// Makes the records those of another boot, whose kernel forgot all of it.
+/// Simulates a reboot: the bridge is gone, and the records have an old boot ID.
 fn reboot(host: &Host) {
     host.sh("ip link set eth0 nomaster && ip link del br0");
     fixtures::set_stale_boot_id_in_records(host);
@@ -161,7 +162,7 @@ fn after_a_boot_a_repair_makes_the_port_anew() {
     reboot(&host);
     host.netpipe("check").status(1).stdout_has("it is from before the reboot");
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
-    // What fails has not forgotten what was asked for.
+    // A failed repair keeps the records.
     for fault in ["fail:1", "fail:3", "kill:1"] {
         let call = host.command("check --repair").env("NETPIPE_FAULT", fault);
         assert_ne!(call.run().code(), Some(0), "{fault}");
@@ -184,7 +185,7 @@ fn a_boot_during_a_repair_loses_nothing() {
         host.netpipe("gc").status(0);
         host.netpipe(how).status(0);
         is_joined(&host);
-        // The same again after a command that was killed.
+        // Repeating a killed command completes it.
         reboot(&host);
         let call = host.command(how).env("NETPIPE_FAULT", "kill:3");
         assert_eq!(call.run().signal(), Some(9));

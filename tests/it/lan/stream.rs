@@ -1,4 +1,4 @@
-//! A TCP connection between two namespaces that outlives what is done to them.
+//! A TCP connection between two namespaces, to show that it survives changes to them.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use crate::support::Namespaces;
 
-/// No transfer of a test takes longer.
+/// The timeout of a transfer.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// A connection to something that sends back what it gets.
 pub struct TcpEchoConnection(TcpStream);
 
 impl TcpEchoConnection {
@@ -32,7 +31,7 @@ impl TcpEchoConnection {
         Self(stream)
     }
 
-    /// Sends so many bytes and claims that they come back.
+    /// Sends `bytes` bytes, and asserts that they are echoed.
     #[track_caller]
     pub fn assert_echoes_bytes(&mut self, bytes: usize) {
         let mut out = self.0.try_clone().unwrap();

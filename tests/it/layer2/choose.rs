@@ -1,4 +1,4 @@
-//! The steps of a seed.
+//! Generates the steps from a seed.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ const STEPS: usize = 36;
 struct StepChooser {
     random: Rng,
     model: Layer2Model,
-    /// Each with the hosts that it is to join.
+    /// Each tunnel, with the hosts that it is to join.
     tunnels: Vec<(TunnelParams, Vec<usize>)>,
 }
 

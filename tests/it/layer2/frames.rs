@@ -109,7 +109,7 @@ struct FrameSweep<'a> {
     reach: &'a BTreeMap<Station, BTreeSet<Station>>,
     patience: Duration,
     macs: BTreeMap<Station, Mac>,
-    /// The sender of each frame, and those who have got it.
+    /// The sender of each frame, and the stations that received it.
     sent: BTreeMap<u32, (Station, BTreeSet<Station>)>,
 }
 
@@ -146,7 +146,7 @@ pub fn verify_frame_delivery(
     };
     for (from, all) in reach {
         for to in all.iter().filter(|to| reach[to].contains(from)) {
-            // As TCP agrees on it.
+            // The smaller MTU, as TCP would negotiate it.
             let (size, mac) = (mtu(from).min(mtu(to)), sweep.macs[to]);
             sweep.deliver(
                 "a full-sized packet is lost",
@@ -210,7 +210,7 @@ impl FrameSweep<'_> {
         number
     }
 
-    /// Judges the frames that have arrived. Returns whether there were any within that time.
+    /// Checks the frames that have arrived. Returns whether there were any within that time.
     fn collect(&mut self, milliseconds: u16) -> Result<bool, BrokenRule> {
         let sockets = self.taps.values().map(|tap| tap.socket.as_fd());
         let mut polled = Vec::from_iter(sockets.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));

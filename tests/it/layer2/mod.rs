@@ -1,12 +1,8 @@
-//! Random bridges, VLANs, tunnels and attachments on three hosts, among reboots, repairs and hosts that
-//! are rebuilt from their exports. After each step, frames must arrive just where [`model`] says.
-//!
-//! A broadcast must arrive once and with the right tag, and packets of the full MTU must pass. Even seeds include
-//! Open vSwitch. With `--all`, the model and the site also run with br_netfilter and Docker's rules, and with
-//! fragments, IPv6 and multicast queries.
-//!
-//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
-//! NETPIPE_TEST_PROGRAM names another netpipe.
+//! Random bridges, VLANs, tunnels and attachments on three hosts, among reboots, repairs and
+//! rebuilds from exports. After each step, frames must arrive exactly where [`model`] says:
+//! broadcasts once and with the right tag, and packets of the full MTU. With `--all`, this also
+//! runs with Docker's rules. NETPIPE_TEST_SEED gives the first seed, NETPIPE_TEST_ROUNDS the number
+//! of seeds, and NETPIPE_TEST_PROGRAM another netpipe.
 
 mod choose;
 mod frames;
@@ -28,7 +24,7 @@ use crate::support::{Host, env_number, needs, poll};
 /// Only even seeds have Open vSwitch.
 const SEEDS: [u64; 4] = [111, 84, 118, 308];
 
-/// Shrinking ends after so many seconds, so that the test reports before the runner's limit ends it.
+/// The time limit for shrinking, in seconds, so that the test reports before the runner kills it.
 const SHRINKING: u64 = 180;
 
 /// A rule, and how it is broken.

@@ -1,4 +1,5 @@
-//! Three switches as IEEE 802.1Q and the manual describe them. It asks neither netpipe nor the kernel.
+//! A model of three switches, as IEEE 802.1Q and the manual describe them. It queries neither
+//! netpipe nor the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub enum VxlanSenders {
 #[derive(Clone, Default)]
 pub struct ModelBridge {
     pub ovs: bool,
-    /// Without `bridge add`, it ends with its last port.
+    /// Whether `bridge add` created the bridge. Otherwise it is deleted with its last port.
     permanent: bool,
     pub filtering: bool,
     pub ports: BTreeMap<PortName, ModelPort>,
@@ -48,7 +49,7 @@ impl Layer2Model {
         Self(ovs.map(ModelBridge::new), VxlanSenders::Peers)
     }
 
-    /// Takes a step, unless it makes no sense now or may close a loop. netpipe must accept all others.
+    /// Applies a step, unless it is invalid now or may close a loop. netpipe must accept all others.
     pub fn try_apply_step(&mut self, step: &HostStep) -> bool {
         let mut next = self.clone();
         let takes = next.0[step.host].take(&step.action).is_some() && !next.may_loop();
@@ -92,7 +93,7 @@ impl Layer2Model {
         })
     }
 
-    /// Each station, also with tags that it has no right to, and those that get its broadcast.
+    /// For each station, also with tags that it may not use, the stations that receive its broadcast.
     pub fn expected_broadcast_receivers(&self) -> BTreeMap<Station, BTreeSet<Station>> {
         let mut reach = BTreeMap::new();
         for (host, bridge) in self.0.iter().enumerate() {

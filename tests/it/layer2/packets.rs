@@ -22,7 +22,7 @@ const FRAGMENT: usize = 1024;
 
 #[derive(Debug, Clone, Copy)]
 pub enum TestPacket {
-    /// IPv4 with "don't fragment", of so many bytes.
+    /// An IPv4 packet of this many bytes, with "don't fragment".
     Whole(usize),
     Fragments4,
     Fragments6,

@@ -1,13 +1,11 @@
-//! What can happen to a host, and the command line for it.
+//! The actions on a host, and their command lines.
 
 use std::collections::BTreeSet;
 
 pub const HOST_COUNT: usize = 3;
 
-/// On each host.
 pub const CONTAINERS_PER_HOST: usize = 3;
 
-/// The tenants' VLANs.
 pub const TENANT_VLANS: [u16; 3] = [10, 20, 30];
 
 /// The VLAN of ports that were given none.

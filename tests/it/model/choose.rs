@@ -1,4 +1,4 @@
-//! The random choice of steps. Names and addresses are few, so that steps get in each other's way.
+//! Generates random steps. Names and addresses are few, so that steps collide.
 
 use fastrand::Rng;
 use serde_json::json;
@@ -12,7 +12,7 @@ use super::step::{LinkSelector, ModelAction, ModelStep};
 struct Segment {
     link: &'static str,
     network: &'static str,
-    /// Its subnet, without the last number.
+    /// The segment's subnet, without the last byte.
     prefix: &'static str,
 }
 
@@ -22,7 +22,7 @@ const SEGMENTS: [Segment; 3] = [
     Segment { link: NIC, network: NIC, prefix: "192.168.7." },
 ];
 
-/// What one step is about, as far as it needs it.
+/// The random parameters of one step, which uses those that it needs.
 struct Choice {
     container: &'static str,
     segment: Segment,
@@ -229,7 +229,7 @@ impl Choice {
                 .expect_address(all, lab.link, &wish)
                 .allow_address_loss([all])
         };
-        // The agent ends the work of each, at a time of its own.
+        // The agent finishes each of these steps asynchronously.
         let step = match random.u8(..7) {
             0 | 1 => run(
                 "--network none --device netpipe/net=lab",

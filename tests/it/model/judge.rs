@@ -16,9 +16,10 @@ pub struct AddressModel {
     /// What the kernel had after the last step.
     addresses: BTreeSet<ObservedAddress>,
     snapshot: Snapshot,
-    /// What commands have given, and none has taken away. Damage takes nothing from this.
+    /// The addresses that commands have assigned and none has removed. Damage does not change this.
     promised: BTreeSet<ObservedAddress>,
-    /// Whether nothing has gone wrong since netpipe last found all in order. If not, it may mend at any time.
+    /// Whether nothing has gone wrong since netpipe last found no drift. Otherwise it may repair at
+    /// any time.
     is_in_order: bool,
 }
 
@@ -49,7 +50,7 @@ impl AddressModel {
                 scene.netpipe("check --repair").into_result()?;
                 // It waits for the locks of the agent, which may be about to finish a record.
                 scene.netpipe("gc").into_result()?;
-                // Only the agent learns whose an address of Docker's is.
+                // Only the agent learns which container owns an address that Docker requested.
                 let mut records = dump_store(&scene.host().state_dir())?.into_iter();
                 let nameless = ["/docker///", "/docker-ip///"];
                 match records.find(|(_, value)| nameless.iter().any(|it| value.contains(it))) {
@@ -127,7 +128,7 @@ impl AddressModel {
             (ModelStepOutcome::Outside, action) => {
                 match action {
                     ModelAction::Restart(name) => self.promised.retain(|one| one.place != *name),
-                    // Only what is live can be had back from the host.
+                    // Only addresses that exist in the kernel can be recovered from the host.
                     ModelAction::Restore => self.promised.retain(|one| now.contains(one)),
                     _ => {}
                 }

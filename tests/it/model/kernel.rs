@@ -1,4 +1,4 @@
-//! Who has which address on which segment, as the kernel tells it. netpipe has no part in this.
+//! Reads from the kernel who has which address on which segment, without using netpipe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -12,10 +12,10 @@ use crate::support::kernel_tables::bytes_to_ip;
 use crate::support::netlink::{dump, find_attribute, get, parse_string, parse_u32};
 use crate::support::{Host, Namespaces, TestCommand, routers};
 
-/// The place of the host's own addresses.
+/// The location of the host's own addresses.
 pub const HOST_LOCATION: &str = "host";
 
-/// The place of a port that leads to no container, and of a router without a gateway.
+/// The location of a port that leads to no container, and of a router without a gateway.
 pub const UNOWNED_LOCATION: &str = "nobody";
 
 /// The host's NIC, and the name of the segment behind it.
@@ -41,7 +41,7 @@ struct Link {
     master: Option<u32>,
     /// The other end of a veth pair, or the parent of a macvlan.
     lower: Option<u32>,
-    /// The namespace of that link, by the number that this link's namespace has for it.
+    /// The ID that this link's namespace has for the namespace of `lower`.
     lower_in: Option<u32>,
     addresses: Vec<IpAddr>,
 }
@@ -52,7 +52,7 @@ type Ports = BTreeMap<u16, (IpAddr, u16)>;
 struct Router {
     tenant: String,
     links: Vec<Link>,
-    /// None without its table.
+    /// `None` if the nftables table is missing.
     ports: Option<Ports>,
     place: Namespaces,
 }
@@ -199,7 +199,7 @@ fn ports(place: &Namespaces, table: &str) -> Option<Ports> {
     (run.code() == Some(0)).then(|| elements.collect())
 }
 
-/// The number that the calling thread's namespace has for another, if a link leads there.
+/// The ID that the calling thread's namespace has for `other`, if a link leads there.
 fn number_of(other: &Namespaces) -> Option<u32> {
     // linux/net_namespace.h
     const NETNSA_NSID: u16 = 1;

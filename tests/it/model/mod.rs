@@ -92,7 +92,7 @@ fn play(mut scene: ModelFixture, steps: &[ModelStep], tell: fn(&str)) -> Result<
     Ok(())
 }
 
-/// Leaves out ever smaller parts while the rest still fails, until no single item can go.
+/// Drops ever smaller parts while the rest still fails, until no single item can be dropped.
 pub fn shrink_failing_steps<T: Clone>(
     mut items: Vec<T>,
     mut fails: impl FnMut(&[T]) -> bool,

@@ -1,4 +1,4 @@
-//! The host on which the steps are done: in a LAN, with the network `lab` and a bystander in it.
+//! The host on which the steps run: in a LAN, with the network `lab` and a bystander container in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::symlink;
@@ -32,7 +32,7 @@ pub enum ModelStepOutcome {
     Done(String),
     Failed(String),
     Killed,
-    /// Not netpipe has acted.
+    /// The step was an outside change, not one of netpipe's.
     Outside,
 }
 
@@ -169,7 +169,7 @@ impl ModelFixture {
             && config["type"] != "netpipe"
             && !why.contains("already exists")
         {
-            // As runtimes do, for the reference plugin cleans up only when it is told to.
+            // Send DEL as runtimes do, because the reference plugin cleans up only on request.
             self.run_step(&ModelStep::new(ModelAction::Cni("DEL", *links, config.clone())));
         }
         outcome
@@ -226,7 +226,7 @@ impl ModelFixture {
 }
 
 impl ModelStepOutcome {
-    /// Whether a fault has hit a part that cannot be taken back, and the command says so.
+    /// Whether a fault hit a part that cannot be rolled back, and the command reported that.
     fn is_unfinished(&self) -> bool {
         let (Self::Done(text) | Self::Failed(text)) = self else {
             return false;

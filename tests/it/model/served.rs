@@ -1,4 +1,4 @@
-//! The steps about tenants, NAT and published ports. Two tenants have the same subnet.
+//! Random steps for tenants, NAT and published ports. Two tenants have the same subnet.
 
 use fastrand::Rng;
 use serde_json::json;
@@ -12,7 +12,7 @@ pub struct ModelNetwork {
     pub name: &'static str,
     /// Its tenant, or the bridge whose gateway the host is.
     pub segment: &'static str,
-    /// Its subnet, without the last number.
+    /// The network's subnet, without the last byte.
     pub prefix: &'static str,
     options: &'static str,
 }
@@ -37,7 +37,7 @@ pub const NETWORKS: [ModelNetwork; 4] = [
     ModelNetwork { name: "out", segment: BRIDGE, prefix: "10.7.0.", options: "--nat --bridge br3" },
 ];
 
-/// A bystander has the last.
+/// A bystander has the last port.
 pub const PORTS: [u16; 4] = [8080, 8081, 8082, 8083];
 
 impl ModelNetwork {
@@ -66,7 +66,7 @@ pub fn random_step(random: &mut Rng) -> ModelStep {
         13 | 14 => apply(network, container, random),
         _ => attachment(network, container, random),
     };
-    // A router takes many steps.
+    // Creating a router takes many steps.
     let latest = [6, 12, 40][random.usize(..3)];
     step.with_random_fault(random, latest)
 }

@@ -1,4 +1,4 @@
-//! One step: what is done, what its success promises, and what it may take away.
+//! One step: its action, what its success guarantees, and what it may remove.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -15,9 +15,9 @@ pub struct ModelStep {
     /// A value of NETPIPE_FAULT.
     pub fault: Option<String>,
     pub gives: Vec<ExpectedAddress>,
-    /// These may be lost. All other addresses are bystanders.
+    /// The links that may lose their addresses. All others must keep them.
     pub may_take: Vec<LinkSelector>,
-    /// These have no address after a success.
+    /// The links that have no address after a success.
     pub takes: Option<LinkSelector>,
     /// `apply` is all or nothing only for each target, and a repair for each record.
     pub is_atomic: bool,
@@ -25,18 +25,18 @@ pub struct ModelStep {
 
 #[derive(Clone)]
 pub enum ModelAction {
-    /// The words of a command, and its input.
+    /// A command's arguments, and its stdin.
     Netpipe(String, String),
     /// A verb for the plugin that the configuration names, about a container's interface.
     Cni(&'static str, LinkSelector, Value),
     Netavark(&'static str, &'static str, Value),
-    /// The words of Docker's client about a container.
+    /// A container, and the arguments of Docker's client.
     Docker(&'static str, String),
-    /// A line for a shell on the host, which takes things away.
+    /// A shell command on the host that removes something.
     Damage(String),
-    /// Somebody gives a bridge an address that is not in use.
+    /// Adds an unused address to a bridge, without netpipe.
     Foreign(&'static str, String),
-    /// A container's namespace ends, and a new one gets its name.
+    /// Replaces a container's namespace with a new one of the same name.
     Restart(&'static str),
     Backup,
     Restore,
@@ -111,7 +111,7 @@ impl ModelStep {
         self
     }
 
-    /// One of five gets a fault, at one of its steps up to the `latest`.
+    /// Gives one step in five a fault, at a point up to `latest`.
     pub fn with_random_fault(mut self, random: &mut Rng, latest: u8) -> Self {
         if random.u8(..5) == 0 {
             let kind = ["kill", "kill", "fail", "int"][random.usize(..4)];

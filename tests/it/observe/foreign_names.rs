@@ -2,7 +2,8 @@
 
 use crate::support::Host;
 
-/// Two links whose names differ only in a byte that is not UTF-8, with all that carries a name.
+/// Creates two links whose names differ only in a byte that is not UTF-8, and all that can carry
+/// such a name.
 const LATIN_1: &str = r#"one=$(printf 'b\374ro') two=$(printf 'b\366ro')
 ip link add "$one" type bridge && ip link add "$two" type veth peer name plain &&
 ip link set "$one" alias "$two" up && ip link property add dev plain altname "x$one" &&

@@ -39,14 +39,14 @@ fn of_netpipe_itself() {
         .stderr_has("anyone who can reach 0.0.0.0:9273 could read the metrics");
 }
 
-/// Whether netpipe has a series of cAdvisor's. It does not add up a container's files, and leaves out what is
-/// zero unless cAdvisor is asked for it or built with it. File systems without a device come and go with
-/// other tests.
+/// Whether netpipe is expected to export a cAdvisor series. It does not add up a container's files,
+/// and omits series that are zero unless cAdvisor is configured or built for them. File systems
+/// without a device vary with other tests.
 fn is_told(labels: &str) -> bool {
     let without = ["cpu_load_average_10s", "tasks_state", "machine_nvm_"];
     let is_hosts = labels.contains(r#""id":"/""#);
     if is_hosts && labels.contains("container_network") {
-        // cAdvisor reads those of process 1, which is not on the test's host.
+        // cAdvisor reads the host's interfaces from process 1, which is not on the test's host.
         return false;
     }
     let is_of_disk = is_hosts && labels.contains(r#""device":"/dev/"#);
@@ -68,7 +68,7 @@ fn series(answer: &Value, job: &str) -> BTreeMap<String, f64> {
     own.collect()
 }
 
-/// Dashboards that are made for cAdvisor show the same: Prometheus scrapes both.
+/// Prometheus scrapes both, so that dashboards for cAdvisor are known to show the same.
 #[test]
 fn of_cadvisor() {
     let private = PrivateEngine::start(None);
@@ -162,8 +162,8 @@ scrape_configs: [{job_name: hosts, static_configs: [{targets: ['127.0.0.1:9282']
     awaits("firing MetricsMissing netpipe on 127.0.0.1:9282", true);
 }
 
-/// Waits until netpipe has told each series of cAdvisor's alike, among which is `some`. The two look at
-/// different moments, so what changes agrees only now and then.
+/// Waits until netpipe has matched each of cAdvisor's series, which must include `some`. The two
+/// sample at different times, so changing values agree only occasionally.
 fn comes_to_agree(host: &Host, query: &str, some: &str) {
     let ask =
         format!("curl -sG --data-urlencode 'query={query}' http://127.0.0.1:9283/api/v1/query");
@@ -188,13 +188,12 @@ fn comes_to_agree(host: &Host, query: &str, some: &str) {
 }
 
 fn is_near(labels: &str, own: f64, theirs: f64) -> bool {
-    // A packet or a write more is a large part of few.
+    // With small counters, one more packet or write is a large relative change.
     let moves = labels.contains("container_network") || labels.contains("io_current");
     let slack = if labels.contains("container_cpu") { 0.2 } else { 0.0 };
     moves || (own - theirs).abs() <= theirs.abs() * 0.2 + slack
 }
 
-/// Each metric that the dashboard asks for is there, with the values of a lease, a tunnel and a repair.
 #[test]
 fn of_the_dashboard() {
     let engine = Engine::docker();

@@ -1,4 +1,4 @@
-//! What runs, and how much it uses.
+//! `netpipe stats`: which containers run, and their resource usage.
 
 use std::io::Read;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn of_an_engine(engine: &Engine, net: u8) {
         containers.find(|one| one["target"] == name).unwrap().clone()
     };
     let told = of(&busy.name);
-    // Others may have the processors for longer than one look.
+    // Other tests may occupy the CPUs for longer than one sample.
     let works = (0..200).any(|_| {
         let now = stats(&host, engine, &busy.name);
         now["containers"][0]["cpu_percent"].as_f64() > Some(5.0)
@@ -69,7 +69,7 @@ fn of_podman() {
     of_an_engine(&Engine::podman(), 78);
 }
 
-/// Without any engine: namespaces, and containers that only their groups tell of.
+/// Without an engine, containers are known only by their cgroups.
 #[test]
 fn of_namespaces() {
     let host = Host::new();
@@ -112,7 +112,7 @@ fn saved_lists_of_many_containers_hide_no_change() {
     let before = saved();
     web.run_cli_with_args("exec", "true");
     assert_eq!((state(), saved()), ("running".into(), before));
-    // The engine forgets its events, and so there is none of the container's end.
+    // The restarted engine has forgotten the event of the container's exit.
     private.run_engine_script(&["restart"]);
     assert_eq!(state(), "exited");
 }

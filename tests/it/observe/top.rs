@@ -1,4 +1,4 @@
-//! The live screen, on a real terminal.
+//! `netpipe top`, on a real terminal.
 
 use std::io::{Read as _, Write as _};
 
@@ -29,7 +29,7 @@ fn it_draws_and_leaves() {
     plain.status(2).stderr_has("netpipe stats --watch --json");
 }
 
-/// No event of the kernel's tells of a container that has no link.
+/// No kernel event announces a container that has no link.
 #[test]
 fn a_new_container_appears_without_any_change_of_links() {
     let (host, engine, name) = (Host::new(), Engine::docker(), Engine::unique_name());

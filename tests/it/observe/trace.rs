@@ -32,7 +32,7 @@ impl Site {
         Self { host, a, b, c }
     }
 
-    /// Breaks something, and claims what is said of the way from `a`; then puts it right.
+    /// Breaks something, asserts what a trace from `a` reports, and repairs it.
     #[track_caller]
     fn says(&self, place: &Container, broken: &str, right: &str, to: &str, piece: &str) {
         place.sh(broken);
@@ -67,7 +67,7 @@ fn in_another_subnet() {
     site.host.add_container("d");
     site.host.netpipe("attach netns:d br0 10.0.9.8/24").status(0);
     let why = "are in different subnets";
-    // By a gateway that has no way there, and without one.
+    // Through a gateway that has no route there, and without a gateway.
     site.says(&site.a, "true", "true", "netns:d", why);
     site.says(&site.a, "ip route delete default", "true", "netns:d", why);
 }
@@ -122,7 +122,7 @@ fn on_one_bridge() {
     let take = |mac: &str| format!("ip link set eth1 address {}", mac.trim());
     site.says(b, &take(&mac), &take(&own), "netns:b", "have the same MAC");
 
-    // Whoever answers first is heard.
+    // With a duplicate address, the first reply wins.
     site.host.netpipe("detach netns:c").status(0);
     site.host.netpipe("attach netns:c br0 10.0.0.7/24").status(0);
     site.says(
@@ -139,7 +139,7 @@ fn on_one_bridge() {
 #[test]
 fn only_a_bridge_without_strangers_shortens_the_wait_for_a_second_owner() {
     let site = Site::new();
-    // The longest poll that ran out, in milliseconds.
+    // The longest poll that timed out, in milliseconds.
     let longest_wait = || -> u32 {
         let program = checkout::netpipe_binary();
         let line = format!("-e trace=poll {program} trace netns:a netns:b");
@@ -198,7 +198,7 @@ fn in_the_hosts_firewall() {
     says("netns:b", "br_netfilter passes frames on `br0` to the FORWARD chain");
     site.host.netpipe("check --repair").status(0);
     site.reaches("netns:b");
-    // One that rejects answers in the other side's name.
+    // A rejecting rule replies with the destination's address.
     for target in ["DROP", "REJECT"] {
         let rule = format!("FORWARD -s 10.0.0.5 -j {target}");
         site.host.sh(&format!("iptables -w 10 -I {rule}"));
@@ -315,7 +315,7 @@ fn on_the_way_out_of_the_host() {
     trace().status(0);
     host.sh("iptables -w 10 -D FORWARD 1");
     trace().status(1).stdout_has("drops the answers to traffic");
-    // It is masqueraded now, so that is not to blame.
+    // The traffic is masqueraded now, so missing NAT must not be blamed.
     host.sh("iptables -w 10 -P FORWARD ACCEPT");
     wan.router_sh(
         "iptables -w 10 -A INPUT -m ttl --ttl-lt 64 -j DROP || nft 'add table t; \
@@ -460,7 +460,6 @@ fn in_a_tunnel_without_the_peer_or_the_port() {
     trace().stdout_has("UDP port 4789 is blocked: chain `INPUT`");
 }
 
-/// Docker keeps the containers of two networks apart.
 #[test]
 fn between_two_networks_of_docker() {
     let engine = Engine::docker();

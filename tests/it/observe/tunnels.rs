@@ -57,7 +57,7 @@ impl Tunnelled {
         }
     }
 
-    /// Claims a finding of the first host, and returns its remedy.
+    /// Asserts a finding on the first host, and returns its remedy.
     #[track_caller]
     fn tells(&self, kind: &str, piece: &str) -> String {
         let all = self.findings(1, &[kind]);
@@ -71,7 +71,7 @@ impl Tunnelled {
         self.run(1, &format!("trace netns:a1 {to}")).status(1).stdout_has(piece);
     }
 
-    /// Claims a problem whose remedy is to create `wan` again with a setting, and does so.
+    /// Asserts a problem whose remedy is to recreate `wan` with a setting, and follows it.
     #[track_caller]
     fn recreate(&self, problem: &str, setting: &str, options: &str) {
         let hint = self.tells("problems", problem);
@@ -145,7 +145,7 @@ const STEALTH: &str = "for it in iptables ip6tables; do $it -w 10 -A INPUT -i up
     echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore";
 
 impl Tunnelled {
-    /// Lets the second host's packets vanish behind the router, and claims that `status` fails for it.
+    /// Drops the second host's packets at the router, and asserts that `status` reports it.
     #[track_caller]
     fn loses_second_host(&self, remote: &str) -> String {
         let length = if remote.contains(':') { 128 } else { 32 };

@@ -10,7 +10,7 @@ use crate::support::{Container, Host, RunOutput, TestCommand};
 
 pub(super) const REFERENCE_PLUGINS_DIR: &str = "/usr/lib/cni";
 
-/// A runtime with one network.
+/// A simulated container runtime with one network.
 pub struct FakeCniRuntime<'h> {
     host: &'h Host,
     pub config: Value,
@@ -104,7 +104,7 @@ fn a_container_that_was_not_disconnected_gets_its_address_back() {
     host.remove_container(red);
     let white = host.add_container("white");
     assert_eq!(lan.add("db", &white)["ips"][0]["address"], other["ips"][0]["address"]);
-    // The runtime knows only one of them any more.
+    // The runtime now knows only one of the containers.
     let valid = json!([{ "containerID": "web", "ifname": "eth0" }]);
     let gc = FakeCniRuntime::new(
         &host,
@@ -218,8 +218,8 @@ fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
     host.netpipe("ip release lab 10.0.0.1").status(0);
 }
 
-/// An option beside those of a good call, the command, the container and its namespace; the code and a
-/// part of the message.
+/// Each row: a changed option, the command, the container and its namespace; then the error code
+/// and a part of the message.
 const BAD: &str = r#"
 cniVersion="2.0.0" ADD web blue => 1 version 2.0.0
 cniVersion=null ADD web blue => 1 version 0.1.0
@@ -270,7 +270,7 @@ fn bad_calls_are_refused_with_cnis_codes() {
     before.assert_same(&host.snapshot());
 }
 
-/// Kubernetes cleans up after a pod when the next one of its name runs already.
+/// Kubernetes may clean up after a pod when the next one of its name is already running.
 #[test]
 fn a_late_end_does_not_disconnect_the_next_pod() {
     let host = Host::new();

@@ -59,7 +59,7 @@ fn a_file_for_the_bridge_plugin_works() {
     host.netpipe("check --repair").status(0);
     let flags = host.sh(&format!("ip -d link show {port}"));
     assert!(flags.contains("hairpin on") && flags.contains("isolated on"), "{flags}");
-    // A failure at the very end leaves nothing, at `host-local` neither.
+    // A failure at the very end leaves nothing, not even in `host-local`.
     lan.config["ipam"]["subnet"] = "10.5.0.0/24".into();
     let before = host.snapshot();
     let refused = lan.run("ADD", "db", &red.netns_path()).status(1).json();
@@ -70,7 +70,7 @@ fn a_file_for_the_bridge_plugin_works() {
     lan.add("db", &red);
     let held = host.sh("ip -4 -o address show cni0");
     assert!(held.contains("10.5.0.1/24") && !held.contains("10.4.0.1"), "{held}");
-    // A file for `ptp` is not taken for that of a bridge.
+    // A configuration for `ptp` is not mistaken for a bridge's.
     let ptp = FakeCniRuntime::new(&host, &json!({ "ipMasq": false, "ipam": ipam }));
     let refused = ptp.run("ADD", "ptp", &host.add_container("green").netns_path());
     refused.status(1).stdout_has("specifies no link");
@@ -159,7 +159,7 @@ fn plugins_for_the_hosts_side_follow() {
     assert_eq!(state(), chained);
 }
 
-/// A plugin for addresses that fails unless the interface is there, and notes its calls.
+/// An IPAM plugin that fails unless the interface exists, and logs its calls.
 const PLUGIN: &str = r#"#!/bin/sh
 echo "$CNI_COMMAND" >> "$0.calls"
 [ "$CNI_COMMAND" = ADD ] || exit 0
@@ -254,7 +254,7 @@ fn netpipe_takes_the_place_of_host_local() {
         let call = |command, id, pod: &Container| lan.call(plugin, command, id, &pod.netns_path());
         let result = call("ADD", "web", &blue).run().status(0).json();
         assert_eq!(addresses(&result), ["10.4.0.11/24", "fd04::2/64"]);
-        // Older releases of `bridge` drop what the plugin for addresses says of DNS.
+        // Older releases of `bridge` drop the IPAM plugin's DNS settings.
         assert!(plugin == "bridge" || result["dns"]["search"] == json!(["a", "b"]));
         assert!(blue.sh("ip route").contains("default via 10.4.0.1"));
         lan.run("STATUS", "", "").status(0);

@@ -1,4 +1,4 @@
-//! CNI's containers in networks whose gateway is netpipe's.
+//! CNI containers in managed networks.
 
 use std::net::TcpListener;
 
@@ -45,7 +45,7 @@ fn a_network_gives_its_card_mtu_and_dns_servers() {
         .stderr_has("stop it, repeat this command, and start it again");
 }
 
-/// The life of two containers in the network that these options register.
+/// Tests the life cycle of two containers in the network that these options create.
 fn serves(options: &str) {
     let (host, other) = on_lan();
     let (blue, red) = (host.add_container("blue"), host.add_container("red"));
@@ -73,7 +73,7 @@ fn serves(options: &str) {
 
     let refused = shop.run("ADD", "db", &red.netns_path()).status(1);
     refused.stdout_has("8080").stdout_has("`web`");
-    // As a second network it leaves the default route, and its ports answer all the same.
+    // As a second network it leaves the default route alone, and its ports still work.
     red.sh("ip link add first up type veth peer name far && ip link set far up && \
             ip address add 10.244.0.5/24 dev first && ip route add default via 10.244.0.1");
     shop.config["runtimeConfig"] = json!({ "portMappings": ports(8081) });
@@ -171,7 +171,7 @@ fn ip_masq_is_a_network_with_nat_while_it_has_containers() {
     assert_eq!(networks(), json!([]));
 }
 
-/// nerdctl binds the ports, and tells each of a container's networks of all, in any order.
+/// nerdctl binds the ports, and passes all of them to each of a container's networks, in any order.
 #[test]
 fn one_of_a_containers_networks_gets_its_ports() {
     let (host, other) = on_lan();

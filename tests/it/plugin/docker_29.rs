@@ -188,7 +188,7 @@ fn dockers_own_bridge_keeps_the_port_for_ipv4() {
     assert_eq!(arrivals(&client, &web), ["172.18.0.2", "fd01::9"]);
 }
 
-/// Docker 29 lists a gateway that it has made up like one that the user has named.
+/// Docker 29 lists a gateway that it has invented like one that the user has named.
 #[test]
 fn the_first_address_is_a_gateway_once_a_router_has_it() {
     let host = Host::new();

@@ -1,4 +1,4 @@
-//! Calls as Docker makes them, for VLANs and GRE: the engines of the tests run on kernels without.
+//! Simulated Docker driver calls for VLANs and GRE, which the test engines' kernels lack.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,12 +12,11 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::wan::Wan;
 use crate::support::{Container, Host, needs};
 
-/// An agent that serves Docker, and where.
+/// Starts an agent as Docker's plugin, and returns it with its socket.
 pub fn start_plugin_agent(host: &Host) -> (LoggingProcess, PathBuf) {
     start_plugin_agent_with_engine(host, None)
 }
 
-/// The same with the address of Docker's API.
 pub fn start_plugin_agent_with_engine(
     host: &Host,
     engine: Option<&str>,

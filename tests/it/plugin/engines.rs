@@ -7,7 +7,7 @@ use crate::checkout::{self, require_env_var};
 use crate::dhcp::server::DhcpLan;
 use crate::support::{Host, RunOutput, TestCommand};
 
-/// The start of both: a place of their own for what they mount, and the file system of a container.
+/// The start of both engines' scripts: a private place for their mounts, and a container's file system.
 const BEGIN: &str = r#"
 set -eu
 cd "$1"
@@ -136,7 +136,7 @@ trap 'kill $!; wait' EXIT
 /// A script starts many containers, and each of its waits may take a minute.
 const SCRIPT_TIMEOUT: std::time::Duration = std::time::Duration::from_mins(5);
 
-/// Runs a script with an engine of its own; gives the names of the containers that netpipe listed.
+/// Runs a script with a private engine, and returns the names of the containers that netpipe listed.
 #[track_caller]
 pub fn run_engine_script(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let directory = host.directory();

@@ -131,7 +131,7 @@ fn a_renamed_container_keeps_its_link_when_another_gets_its_name() {
         .stdout_has("1f1f1f1f1f1f  eth0")
         .stdout_has("web           eth0");
 
-    // It is asked for under its new name, also when it starts again after the host did.
+    // The container is requested under its new name, also when it restarts after a reboot.
     let renamed = build_request(&network, (&first, "old"), &json!(["10.6.0.5"]));
     work("teardown", &blue, &renamed);
     work("setup", &blue, &renamed);

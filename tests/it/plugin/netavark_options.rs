@@ -1,4 +1,4 @@
-//! Networks of Podman's own drivers that change only the driver's name.
+//! Network definitions for Podman's own drivers work when only the driver's name is changed to netpipe.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Real connections, which tell the address that their server sees.
+//! Probes that report the source address that a server sees.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub fn probe_tcp_source_ip(
     listener.accept().unwrap().1.ip().to_canonical().to_string()
 }
 
-/// The same for a datagram of IPv4 and its answer.
+/// Like `probe_tcp_source_ip`, for an IPv4 datagram and its reply.
 #[track_caller]
 pub fn probe_udp_source_ip(
     from: &Namespaces,

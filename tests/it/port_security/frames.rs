@@ -118,7 +118,7 @@ fn names(all: &[Sample]) -> Vec<&'static str> {
     all.iter().map(|(name, _)| *name).collect()
 }
 
-/// Those of the source addresses whose packets arrive.
+/// Returns the source addresses whose packets arrive.
 pub fn probe_allowed_sources(
     from: &Container,
     ifname: &str,

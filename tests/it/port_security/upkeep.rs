@@ -1,4 +1,4 @@
-//! The table follows its attachment.
+//! The port security table is updated, repaired and removed with its attachment.
 
 use super::frames::{assert_secured, probe_allowed_sources};
 use super::{SECURED, scene, tables};

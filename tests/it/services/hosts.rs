@@ -33,7 +33,7 @@ fn with_backends(scene: &FabricFixture) -> (Vec<TenantContainer>, TenantContaine
     (all, scene.start_container(1, "shop", 99))
 }
 
-/// Asks by TCP alone, because a drain would wait for UDP flows to expire.
+/// Probes by TCP only, because a drain would wait for UDP flows to expire.
 #[track_caller]
 fn spreads(place: &Namespaces, port: u16, names: &str) {
     until_within(FAILOVER_TIMEOUT / 3, names, || {
@@ -164,7 +164,7 @@ fn a_drain_waits_for_connections_outlasts_a_boot_and_comes_before_a_leave() {
     let done = RunOutput::wait(command, "host drain h2", FAILOVER_TIMEOUT);
     done.status(0).stdout_has("drained: host h2");
 
-    // A connection that stays is explained, and closed only on request.
+    // A drain reports a connection that stays open, and closes it only on request.
     scene.run_until_ok(2, "host drain --undo");
     let open = hold(&client, "shop-12");
     let failed = scene.netpipe(1, "host drain h2 --timeout 1").status(1);
@@ -257,7 +257,7 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
             is_answered(port, Duration::from_secs(1))
         });
     }
-    // A new agent knows it without the store, and notices the return.
+    // A new agent knows without the store that h3 is unreachable, and notices its return.
     scene.stop_agent(1, Signal::SIGTERM);
     scene.start_agent(1);
     is_served_by(&client, "shop-11 shop-12");

@@ -63,7 +63,7 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
     listed.stdout_has("10.1.0.254").stdout_lacks("10.1.0.10");
     assert_eq!(scene.run_until_ok(2, "dns 10.1.0.254 --json").json()[0]["service"], true);
 
-    // Without backends the name goes to the container that has it, and otherwise stays.
+    // Without backends, the name resolves to a container of that name, or else still to the service.
     let far = &clients[1].container;
     scene.run_until_ok(1, "detach netns:one");
     scene.run_until_ok(1, "detach netns:two");

@@ -12,7 +12,7 @@ use crate::support::poll::until_within;
 use crate::support::{Container, Namespaces, RunOutput, needs};
 use crate::tenants::sockets::{EchoClient, EchoServers, PROTOCOLS, Protocol, REPLY_TIMEOUT};
 
-/// The wait for an answer that must not come.
+/// How long to wait for a reply that must not come.
 const SILENCE: Duration = Duration::from_millis(700);
 
 const SHARER: &str = "a backend of service `api` in tenant `acme`";
@@ -139,7 +139,7 @@ fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
     scene.host.netpipe("check").status(0);
 }
 
-/// Claims that nothing answers these clients, each from its address or from any.
+/// Asserts that these clients get no reply. Each has an optional source address, and a destination.
 #[track_caller]
 fn is_silent(place: &Namespaces, all: &[(Option<IpAddr>, SocketAddr)]) {
     thread::scope(|scope| {
@@ -235,7 +235,8 @@ impl Fabric {
         self.scene.netpipe(2, &line[..]).status(0);
     }
 
-    /// The client's own link is wide, so the backend learns the path's MTU only from an error that passes both hosts.
+    /// The client's own link has a large MTU, so the backend learns the path MTU only from an ICMP
+    /// error that passes both hosts.
     fn sends_a_megabyte(&self) {
         let listener = self.api.namespaces().run(|| TcpListener::bind("[::]:91")).unwrap();
         for to in self.at(1, 8444) {

@@ -62,7 +62,7 @@ fn a_service_keeps_its_address_until_gc_or_the_removal_of_its_network() {
         refused.stderr_has("belongs to the service `api`");
     }
 
-    // A lost store gets the services back.
+    // The services are restored after the store is lost.
     let both = "admin=10.2.0.254 api=10.1.0.254";
     does("attach netns:c net:shop --service idle");
     does("detach netns:c");
@@ -252,7 +252,7 @@ fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
     assert_eq!(services(2), all);
     scene.run_until_ok(1, "gc").stdout("nothing to collect\n");
 
-    // The agent of a backend gives a lost service back.
+    // A backend's agent republishes a lost service.
     scene.run_until_ok(1, "kv del /netpipe/v1/addresses/:services/acme/db");
     until_within(FAILOVER_TIMEOUT, "the service stays lost", || {
         scene.list_store_keys(1, "addresses/:services/acme/db").pop().ok_or("no key")

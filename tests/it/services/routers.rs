@@ -134,7 +134,7 @@ fn a_changed_table_is_found_and_repaired() {
         scene.host.netpipe("check --repair").status(0);
         scene.host.netpipe("check").status(0);
     }
-    // A new backend does not rely on a table that spreads nothing.
+    // A new backend does not trust a table that no longer balances.
     scene.router_sh("acme", &damages[0]);
     scene.attach("c", "shop", &["--service", "api"]);
     check_backends(web.namespaces(), &api, 80, "a b c").unwrap();

@@ -1,4 +1,4 @@
-//! Questions to a service. The hosts and containers are those of `access::scene` or `fabric::scene`.
+//! Helpers that probe a service's backends, on the hosts of `access::scene` or `fabric::scene`.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -9,13 +9,13 @@ use crate::support::Namespaces;
 use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
 use crate::tenants::sockets::{EchoClient, EchoReply, PROTOCOLS, Protocol};
 
-/// The wait for one answer.
+/// The timeout for one reply.
 const WAIT: Duration = Duration::from_secs(3);
 
-/// So many connections of each protocol miss one of four backends once in a million times.
+/// This many connections per protocol miss one of four backends once in a million times.
 const TRIES: usize = 52;
 
-/// Asks once, on a new connection.
+/// Sends one request on a new connection.
 pub fn query_backend(
     place: &Namespaces,
     protocol: Protocol,
@@ -24,8 +24,8 @@ pub fn query_backend(
     EchoClient::connect(place, protocol, None, to, WAIT)?.round_trip("who")
 }
 
-/// The names of those who answer new connections, in order and with spaces between them. Any failure is the whole
-/// result, such as `refused`.
+/// The names of the backends that answer new connections, sorted and separated by spaces. A
+/// failure, such as `refused`, replaces the whole result.
 pub fn probe_backend_names(place: &Namespaces, protocol: Protocol, to: SocketAddr) -> String {
     let mut names = BTreeSet::new();
     for _ in 0..TRIES {
@@ -58,7 +58,7 @@ pub fn check_backends(
     Ok(())
 }
 
-/// Waits until that is so.
+/// Waits until [`check_backends`] succeeds.
 #[track_caller]
 pub fn await_backends(place: &Namespaces, ips: &[IpAddr], port: u16, wanted: &str) {
     until_within(RECONNECT_TIMEOUT, "other backends answer", || {

@@ -22,7 +22,7 @@ impl Scene {
         place.host.directory().join(name).display().to_string()
     }
 
-    /// Starts the store anew: from the snapshot, or empty.
+    /// Replaces the store with one from the snapshot, or with an empty one.
     fn replace(&self, release: ServerProgram, has_backup: bool) {
         self.stop();
         let (data, backup) = (self.file("etcd"), self.file("backup"));
@@ -36,7 +36,7 @@ impl Scene {
         self.start();
     }
 
-    /// The boot id that commands on a host read from now on.
+    /// Sets the boot ID that commands on a host read from now on.
     fn boot(&self, number: usize, last: u32) {
         let host = &self.site(number).host;
         let file = host.directory().join(format!("boot{last}"));
@@ -62,7 +62,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
         scene.attach(1, "web", 2);
         let (keys, kernel) = (scene.keys(), scene.site(1).host.kernel_snapshot());
 
-        // The second host comes first, and its address is the first one's in the backup.
+        // The second host reconnects first, and the backup has its address as the first host's.
         scene.replace(release, true);
         scene.netpipe(2, "gc").status(0);
         for _ in 0..8 {
@@ -75,7 +75,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
         assert_eq!(scene.keys(), keys);
         assert!(!scene.holder(1).contains("netns:old"));
 
-        // After a reboot only the copy knows.
+        // After a reboot, only the local copy has the records.
         scene.replace(release, false);
         scene.site(1).host.sh("rm -r /run/netpipe/journal");
         let _agent = LoggingProcess::start(scene.call(2, "agent --no-dns"));

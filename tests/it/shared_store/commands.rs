@@ -1,4 +1,4 @@
-//! The program as a whole on etcd: what it does elsewhere it does here.
+//! netpipe's commands work on etcd as they do on the embedded store.
 
 use super::{RELEASES, Scene};
 use crate::support::server::{Etcd34, Etcd35};
@@ -14,7 +14,7 @@ fn everything_is_recorded_in_etcd_and_undone() {
         assert!(!host.state_dir().join("kv.redb").exists(), "there is a store beside it");
         let keys = scene.keys();
         assert!(keys.contains(&"/netpipe/v1/addresses/br0/10.0.0.5".to_owned()), "{keys:?}");
-        // Again: nothing to do; another: a conflict, told as elsewhere.
+        // Repeating the attach changes nothing, and another target gets the usual conflict.
         scene.netpipe(1, "attach netns:web br0 10.0.0.5/24").status(0);
         host.add_container("app");
         scene
@@ -43,7 +43,6 @@ fn everything_is_recorded_in_etcd_and_undone() {
     }
 }
 
-/// A crash half way is settled from what etcd has.
 #[test]
 fn what_a_crash_left_is_settled() {
     let scene = Scene::new(Etcd35, 1);
@@ -129,7 +128,6 @@ fn users_and_prefixes() {
     scene.netpipe(1, "list --kv-user lab").status(2).stderr_has("NETPIPE_KV_PASSWORD");
 }
 
-/// What goes together, and what no store is asked for.
 #[test]
 fn options_that_do_not_fit_are_refused() {
     let host = crate::support::Host::new();

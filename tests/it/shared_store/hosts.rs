@@ -1,4 +1,4 @@
-//! Two hosts on one etcd: no address is had twice.
+//! Two hosts on one etcd never assign an address twice.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,7 @@ fn two_hosts_never_get_one_address() {
                 scene.site(host).host.add_container(&name(number));
             }
         }
-        // All at once, on both: each host has one attach after the other run beside those of the
-        // other host.
+        // Run all attaches at once, alternating between the hosts.
         let calls: Vec<_> = (0..EACH)
             .flat_map(|number| [(1, number), (2, number)])
             .map(|(host, number)| {
@@ -40,7 +39,7 @@ fn two_hosts_never_get_one_address() {
         let distinct: BTreeSet<_> = addresses.iter().collect();
         assert_eq!(distinct.len(), 2 * EACH, "{addresses:?}");
 
-        // One that is asked for by name is refused to the second, who is told whose it is.
+        // An explicit address is refused to the second host, with an error that names its owner.
         scene.site(1).host.add_container("web");
         scene.site(2).host.add_container("web");
         scene.netpipe(1, "attach netns:web net:lab 10.1.0.77/24").status(0);
@@ -48,7 +47,7 @@ fn two_hosts_never_get_one_address() {
             .netpipe(2, "attach netns:web net:lab 10.1.0.77/24")
             .status(3)
             .stderr_has("of host `h1`");
-        // Each keeps house for itself alone.
+        // `gc` and `check` concern only their own host.
         scene.netpipe(2, "gc").status(0);
         scene.netpipe(1, "check").status(0);
         scene.netpipe(2, "check").status(0);
@@ -95,7 +94,7 @@ fn what_others_wrote_is_told_apart() {
     assert_eq!(scene.keys(), before);
     scene.etcdctl("del /netpipe/v1/hosts/h2");
 
-    // A newer netpipe has registered a network: the others can be used all the same.
+    // A network from a newer netpipe does not prevent the use of the others.
     scene.etcdctl(r#"put /netpipe/v1/networks/new {"version":99}"#);
     scene.netpipe(2, line).status(0);
     scene
@@ -103,7 +102,7 @@ fn what_others_wrote_is_told_apart() {
         .status(1)
         .stderr_has("/networks/new` has version 99");
 
-    // What has the address is detached where it is: here is one of the same name.
+    // The owner must be detached on its own host, although this host has a container of the same name.
     scene
         .netpipe(1, line)
         .status(3)

@@ -1,5 +1,5 @@
-//! Without the store, what is recorded works by the plugins, the names and the metrics too, and nobody
-//! waits for a silence that is known.
+//! Without the store, plugins, DNS and metrics work from the local copy, and nothing waits for a
+//! store that is known to be down.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,7 +14,7 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::poll::{RECONNECT_TIMEOUT, until_within};
 use crate::support::{Container, Host, RunOutput, TestCommand, TestEtcd};
 
-/// What work that can do without the store waits for it, unless it knows better.
+/// How long an operation that can use the local copy waits for the store, unless the outage is known.
 const SOON: Duration = Duration::from_secs(3);
 
 /// A host with the network `lab`, whose first addresses another host has.
@@ -102,8 +102,8 @@ fn address(added: RunOutput) -> Value {
     added.status(0).json()["ips"][0]["address"].clone()
 }
 
-/// Expects that work ends before anybody would give up on the store. One of several tries is enough,
-/// since the machine may be busy.
+/// Asserts that `work` ends before the store's timeout. One of several tries is enough, since the
+/// machine may be busy.
 #[track_caller]
 fn does_not_wait(work: impl Fn() -> Duration) {
     let mut tries = (0..5).map(|_| work());
@@ -234,7 +234,7 @@ fn podman_stops_and_starts_its_containers() {
     site.call("ip list lab").run().stdout_lacks("10.0.0.2 ");
 }
 
-/// As at a boot before the members have a majority.
+/// This happens at a boot, before the members have a majority.
 #[test]
 fn an_agent_that_starts_in_the_silence_serves_from_the_copy() {
     let site = Site::new();

@@ -1,4 +1,4 @@
-//! Hosts that share a store: real etcd, or netpipe's own, on a host of its own.
+//! Hosts that share a store on a separate host: a real etcd, or netpipe's own.
 
 mod backup;
 mod commands;
@@ -21,7 +21,7 @@ use crate::support::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServe
 use crate::support::wan::{Wan, WanHost};
 use crate::support::{IntoArgs, RunOutput, TestCommand};
 
-/// The least and the newest etcd that a store may be, and `netpipe kv serve`.
+/// The oldest and the newest supported etcd, and `netpipe kv serve`.
 const RELEASES: &[ServerProgram] = &[Etcd34, Etcd35, Netpipe];
 
 /// Hosts h1, h2… and one more, on which etcd runs.
@@ -47,7 +47,7 @@ impl Scene {
         scene
     }
 
-    /// Starts the store, also with what it had before it was stopped.
+    /// Starts or restarts the store, keeping its data.
     fn start(&self) {
         self.etcd.borrow_mut().spawn();
         until("etcd does not respond", || self.try_etcdctl("get any").into_result());
@@ -86,13 +86,12 @@ impl Scene {
         call.env("ETCDCTL_API", "3").run()
     }
 
-    /// What etcdctl prints.
     #[track_caller]
     fn etcdctl(&self, line: &str) -> String {
         self.try_etcdctl(line).status(0).out
     }
 
-    /// The keys of etcd, but for those that are each host's own.
+    /// The keys in etcd, except each host's own.
     fn keys(&self) -> Vec<String> {
         let all = self.etcdctl("get / --prefix --keys-only");
         let all = all.lines().filter(|key| !key.is_empty());

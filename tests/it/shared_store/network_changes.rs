@@ -105,7 +105,7 @@ fn the_next_agent_finishes_the_change_of_a_killed_one() {
 #[test]
 fn a_change_of_addressing_reads_only_the_holders_of_addresses() {
     let (scene, _web) = create_remote_member();
-    // Whoever reads this record fails.
+    // Any command that reads this malformed record fails.
     scene.etcdctl(r#"put /netpipe/v1/attachments/h3/db/eth1 {"network":"n"}"#);
     scene.netpipe(1, ENLARGE_NETWORK).status(0).stderr_has("on h2");
     scene.netpipe(1, ENLARGE_NETWORK.replace("br0", "br1")).stderr_has("h3/db/eth1");

@@ -1,4 +1,4 @@
-//! The host of a member, which has no settings of a store.
+//! A host that runs a store member, but has no store settings.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;

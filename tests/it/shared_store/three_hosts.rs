@@ -8,7 +8,7 @@ use crate::dhcp::server::LoggingProcess;
 use crate::support::wan::Wan;
 use crate::support::{ChildGuard, TestCommand};
 
-/// What the page has typed on host `number`, block by block.
+/// The commands that the page shows for host `number`, block by block.
 fn blocks(number: usize) -> Vec<String> {
     let page = checkout::repo_root().join("docs/cluster.md");
     let page = std::fs::read_to_string(page).unwrap();
@@ -17,8 +17,7 @@ fn blocks(number: usize) -> Vec<String> {
     blocks.map(|block| here(block.split("```").next().unwrap(), number)).collect()
 }
 
-/// A block that is the first host's, with this one's name and address, and the addresses that the
-/// hosts have here.
+/// Rewrites a block of the first host for host `number`, with the test's addresses.
 fn here(block: &str, number: usize) -> String {
     let mut text = block.replace("--name a", ["--name a", "--name b", "--name c"][number - 1]);
     for flag in ["--listen-client", "--listen-peer"] {
@@ -50,16 +49,16 @@ fn three_hosts_share_a_registry_as_shown() {
         panic!("the chapter has other blocks");
     };
     call(1, certs).run().status(0);
-    // A store without records, as the package's agent leaves it, is in nobody's way.
+    // An empty store, as the package's agent leaves it, does not block the setup.
     call(2, "netpipe gc; test -e $NETPIPE_STATE_DIR/kv.redb").run().status(0);
     assert!(setup.starts_with("netpipe setup"));
-    // Below another root, systemd's part is the test's.
+    // With another root, the test must start what systemd would.
     let serve = |number| {
         call(number, &blocks(number)[1]).run().status(0);
         call(number, "cd / && exec netpipe kv serve").spawn()
     };
     let mut members = [1, 2, 3].map(serve).map(ChildGuard);
-    // A reader has seen them start.
+    // A reader of the page would wait until the members have started.
     let started = "until netpipe kv endpoint health >/dev/null 2>&1; do :; done";
     call(1, &format!("{started}\n{network}")).run().status(0);
     for number in 1..=3 {

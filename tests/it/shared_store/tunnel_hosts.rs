@@ -28,7 +28,7 @@ impl Scene {
         self.netpipe(1, format!("apply -f {} {options}", path.display())).status(0)
     }
 
-    /// Claims that the links and ports of h1 send to just these addresses.
+    /// Asserts that the links and ports of h1 send to exactly these addresses.
     #[track_caller]
     fn assert_h1_sends_to(&self, expected: &[&str]) {
         let host = &self.site(1).host;
@@ -146,7 +146,7 @@ fn a_tunnel_waits_for_its_only_host() {
     let file = "wan: {kind: vxlan, vni: 7, bridge: br0, remote: 192.0.2.2}";
     scene.apply_tunnels(file, "");
     scene.netpipe(2, "tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.1.2").status(0);
-    // This one has no counterpart.
+    // This tunnel has no counterpart on h2.
     scene.netpipe(1, "tunnel add vxlan pair --vni 8 --remote 192.0.2.2").status(0);
 
     scene.netpipe(1, "host del h2").status(0);

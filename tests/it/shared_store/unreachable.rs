@@ -1,4 +1,4 @@
-//! A store that does not answer: what is recorded for a host works all the same.
+//! A host's recorded objects keep working while the store is unreachable.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -37,14 +37,14 @@ impl Scene {
         self.etcdctl(&format!("put {key} {}", value.replace(from, to)));
     }
 
-    /// Has host 1 reboot after its last command: the links are gone, and all is of an earlier boot.
+    /// Simulates a reboot of host 1: the links are gone, and the records have an old boot ID.
     fn reboot(&self, attached: &[&str]) {
         let boot = boot();
         for name in attached {
             let end = format!("netns:{name}/eth1");
             self.rewrite(&end, &boot, "11111111-2222-3333-4444-555555555555");
         }
-        // Any command that changes something keeps the copy.
+        // Any command that changes something refreshes the local copy.
         self.netpipe(1, "network add lab --subnet 10.9.0.0/24 --bridge br9").status(0);
         self.stop();
         self.site(1).host.sh("ip link del br0");
@@ -141,7 +141,7 @@ fn a_container_keeps_its_address_if_the_host_boots_on_a_copy_that_lags() {
     assert_eq!(request_address("db", 5), "10.1.0.3/24");
 }
 
-/// Each command brings the copy only what has changed.
+/// Each command copies only the records that have changed.
 #[test]
 fn the_copy_follows_every_kind_of_change() {
     let scene = Scene::new(Etcd35, 1);
@@ -232,7 +232,7 @@ fn repairs_at_the_same_time_keep_each_others_changes() {
     }
 }
 
-/// One that starts at boot may live for years.
+/// A renewer that starts at boot may run for years.
 #[test]
 fn a_holder_that_started_without_the_store_returns_to_it() {
     let scene = Scene::new(Etcd35, 1);
@@ -275,7 +275,7 @@ fn the_agent_tells_what_somebody_changed_meanwhile() {
     assert!(told.contains("`netpipe gc`"), "{told}");
 }
 
-/// A disk that was copied to another machine has the first one's records, whose links are there.
+/// A cloned disk has the records of the original machine, which still has their links.
 #[test]
 fn only_a_whole_copy_of_this_machines_records_is_used() {
     let scene = Scene::new(Etcd35, 1);
@@ -283,7 +283,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
     let web = host.add_container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene.netpipe(1, line).status(0);
-    // What cannot be read is made anew.
+    // An unreadable copy is recreated.
     let directory = host.state_dir().join("copy");
     fs::write(directory.join("kv.redb"), "of another release").unwrap();
     scene.netpipe(1, "network add lab --subnet 10.9.0.0/24 --bridge br9").status(0);
@@ -309,7 +309,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
     assert!(source.contains("\"h9\""), "{source}");
 }
 
-/// As a member does that has no majority: it takes connections.
+/// A member without a majority also accepts connections and never responds.
 #[test]
 fn a_store_that_says_nothing_is_not_waited_for() {
     let scene = Scene::new(Etcd35, 1);
@@ -331,7 +331,7 @@ fn a_store_that_says_nothing_is_not_waited_for() {
     });
     let begin = Instant::now();
     scene.netpipe(1, "check --repair").status(0);
-    // Others wait for 15 seconds.
+    // Commands that need the store wait for 15 seconds.
     assert!(begin.elapsed() < Duration::from_secs(10));
     web.sh("ip link show eth1");
     tell(Signal::SIGCONT);

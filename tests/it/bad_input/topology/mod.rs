@@ -1,5 +1,4 @@
-//! Topology files that are wrong: each mistake is told with its place, what it is and what to
-//! do, and nothing is changed.
+//! Invalid topology files: each mistake is reported with its position and a hint, and nothing changes.
 
 mod rows;
 
@@ -12,7 +11,7 @@ fn plan(host: &Host, text: impl AsRef<[u8]>) -> RunOutput {
     host.netpipe(["apply", "-f", file.to_str().unwrap()])
 }
 
-/// What is not as it should be of a refusal.
+/// Describes how a refusal differs from the expected one, if it does.
 fn wrong(run: &RunOutput, (text, says, hint): &BadTopologyCase, status: i32) -> Option<String> {
     let mut hints = run.err.lines().filter(|line| line.starts_with("hint: "));
     let hinted = hint.is_empty() || hints.any(|line| line.contains(hint));
@@ -68,7 +67,7 @@ fn files_that_are_no_text_or_too_much_of_it() {
     let long = format!("version: 1\nname: {}\n", "x".repeat(10 << 20));
     let wide = format!("version: 1\nbridges: {{br0: {{port: [{}]}}}}\n", "a,".repeat(1 << 20));
     let deep = format!("version: 1\nbridges: {}\n", "[".repeat(100_000));
-    // What takes time by the square of it or worse would not end.
+    // An algorithm that is quadratic in the file's size would not finish.
     let chain: String = (0..30_000).map(|n| format!("  b{n}: {{port: b{}}}\n", n + 1)).collect();
     let chain = format!("version: 1\nnames: x\nbridges:\n{chain}");
     let ring = format!("{}  b30000: {{port: b0}}\n", chain.replace("names: x\n", ""));
@@ -152,7 +151,7 @@ fn what_cannot_be_told_from_the_file_alone() {
         .stderr_has("--prune requires the topology's name")
         .stderr_has("add one, such as");
     before.assert_same(&host.snapshot());
-    // Those that the target or the link is there for.
+    // Mistakes that depend on the host's links and networks.
     for (one, says) in [
         ("{link: net:none, address: auto}", "no such network: none"),
         ("{link: lan, address: none}", "no such link on this host: lan"),

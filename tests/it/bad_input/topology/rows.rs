@@ -1,4 +1,4 @@
-//! The files, each with what is said of it.
+//! The invalid topology files, each with its expected error.
 
 /// A file, a piece of its message, and a piece of a hint.
 pub type BadTopologyCase = (&'static str, &'static str, &'static str);
@@ -214,7 +214,7 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
 ];
 
-/// Those of a single attachment, behind [`ATTACHMENT_YAML_PREFIX`].
+/// The cases for a single attachment, which follow [`ATTACHMENT_YAML_PREFIX`].
 pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     (
         "{link: br0, address: [10.0.0.5/24, 10.0.0.6/33]}",

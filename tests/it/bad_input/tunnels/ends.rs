@@ -1,4 +1,4 @@
-//! Kinds, names, numbers, and ends of tunnels.
+//! Invalid kinds, names, IDs and endpoints of tunnels.
 
 use crate::bad_input::{BadInputCase, bad};
 

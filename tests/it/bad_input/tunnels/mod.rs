@@ -1,9 +1,8 @@
-//! Tunnels that cannot be.
+//! Invalid requests for tunnels.
 
 use super::{assert_all_rejected, assert_each_rejected, bad, new_test_host};
 use crate::support::{Host, needs, needs_no};
 
-/// Adds a tunnel `t0` of a kind, with these words behind.
 macro_rules! add {
     ([$($word:expr),+], $status:expr, $says:expr, $hint:expr) => {
         bad(&["tunnel", "add", $($word),+], $status, $says, $hint)
@@ -13,8 +12,8 @@ macro_rules! add {
 mod ends;
 mod uses;
 
-/// The host of all tables, with a way to 192.0.2.0/24 and fd00:2::/64, and tunnels: `vx9`
-/// of netpipe's and `mine` of somebody else's.
+/// The host for all tables. It has routes to 192.0.2.0/24 and fd00:2::/64, netpipe's tunnel `vx9`,
+/// and the foreign tunnel `mine`.
 fn with_underlay() -> Host {
     let host = new_test_host();
     host.sh("ip link add up0 type veth peer name up1 && ip link set up1 up && \

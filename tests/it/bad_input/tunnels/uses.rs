@@ -1,4 +1,4 @@
-//! Groups, bridges, routes, peers, and what is taken.
+//! Invalid multicast groups, bridges, routes and peers of tunnels, and conflicts with existing ones.
 
 use crate::bad_input::{BadInputCase, bad};
 

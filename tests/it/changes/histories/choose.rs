@@ -1,4 +1,4 @@
-//! Draws a history from a seed.
+//! Generates a history from a seed.
 
 use std::time::Duration;
 

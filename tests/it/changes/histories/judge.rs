@@ -34,7 +34,7 @@ pub struct HistoryJudge {
     site: HistorySite,
     /// The models that explain all that has been seen. They differ only in what `export` does not show.
     hosts: Vec<HostModel>,
-    /// Every model that the host may have equalled during this step.
+    /// Every model that the host may have matched during this step.
     passed: Vec<HostModel>,
     /// Each command so far, with its output.
     pub story: String,
@@ -148,7 +148,7 @@ impl HistoryJudge {
 
         let completed = self.predict(&self.hosts.clone(), action);
         self.hosts.extend(completed);
-        // It fails if it has undone a creation. The `check` after the step judges its work.
+        // The repair fails if it has undone a creation. The `check` after the step verifies its work.
         let repair = self.site.host.netpipe("check --repair");
         self.tell("check --repair", &repair);
         self.run_line("gc", SUCCEEDS)

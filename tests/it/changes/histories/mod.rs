@@ -1,9 +1,8 @@
-//! Random histories of commands, files and hooks, with races and kills. Afterwards the host equals a fresh one with
-//! the final settings, no guard has gone unnamed, and `--dry-run` has predicted what happened.
+//! Random histories of commands, files and hooks, with races and kills, checked against a model of
+//! docs/changes.md while packets probe the guards. The host must end like a fresh one with the
+//! final settings, no guard may be dropped implicitly, and `--dry-run` must predict each step.
 //!
-//! A model of the three rules in docs/changes.md judges each step, while packets try the guards.
-//!
-//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of histories, one for each seed.
+//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of seeds.
 
 mod choose;
 mod compose;
@@ -21,7 +20,7 @@ use crate::support::{env_number, needs, unix_now};
 use choose::{History, draw_history};
 use judge::{BrokenRule, HistoryJudge};
 
-/// Shrinking ends after so many seconds, so that the test reports before the runner's limit ends it.
+/// The time limit for shrinking, in seconds, so that the test reports before the runner kills it.
 const SHRINKING: u64 = 180;
 
 #[test]

@@ -20,7 +20,7 @@ pub type HostSettings = BTreeMap<&'static str, Options>;
 
 #[derive(PartialEq, Eq)]
 pub enum OptionKind {
-    /// Every request names it.
+    /// Every request includes this option.
     Required,
     Plain,
     Guard,

@@ -1,4 +1,4 @@
-//! Datagrams that a guard must stop, sent all through a step. They show a guard that lapses for a moment.
+//! Datagrams that a guard must stop, sent throughout a step to expose a guard that lapses for a moment.
 
 use std::net::{SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -93,7 +93,8 @@ impl GuardProbes {
         }))
     }
 
-    /// Runs `work`, and also returns the probes that have arrived meanwhile. `label` tells them from an earlier step's.
+    /// Runs `work`, and also returns the probes that arrived meanwhile. `label` distinguishes them
+    /// from an earlier step's.
     pub fn send_during<T>(
         self,
         label: &str,

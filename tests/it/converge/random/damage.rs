@@ -1,8 +1,9 @@
-//! All that may happen to the scene, as lines for a shell on its host. Each succeeds on a host that is whole.
+//! All kinds of damage to the scene, as shell commands for its host. Each succeeds on an undamaged
+//! host.
 
 use super::scene::ConvergeFixture;
 
-/// These are done to each link inside a container.
+/// Damage that is applied to each link inside a container.
 const TO_A_LINK: &[&str] =
     &["link del DEV", "link set DEV down", "link set DEV mtu 1300", "-4 address flush dev DEV"];
 
@@ -19,7 +20,7 @@ const INSIDE: &[(&str, &str)] = &[
     ("front", "eth1"),
 ];
 
-/// ROUTER is the name of its namespace.
+/// ROUTER stands for the name of the router's namespace.
 const TO_THE_ROUTER: &[&str] = &[
     "ip netns del ROUTER",
     "ip netns exec ROUTER nft flush ruleset",
@@ -96,7 +97,7 @@ pub fn list_commands(scene: &ConvergeFixture<'_>) -> Vec<String> {
     all.push(format!("ip link del {shim}"));
     all.push(format!("ip link set {shim} down"));
     all.push(format!("rm {}", scene.devices.display()));
-    // Once the agent has taken its place, nobody has this lock.
+    // Once the agent has taken over from the renewer, nobody holds this lock.
     all.push(format!(
         "for file in {}/locks/hold-*; do [ ! -e $file ] || flock -ns $file true || kill -9 $(cat $file); done",
         scene.host.state_dir().display()

@@ -1,11 +1,7 @@
-//! Damage at random to all that netpipe has made on a host with containers. The host must become whole each time:
-//! by a snapshot of the kernel and by traffic, which netpipe has no part in, and by `check`. While no agent
-//! repairs it, `status` must name the damage.
+//! Random damage to all of netpipe's objects on a host. Each time, a kernel snapshot, traffic and
+//! `check` must show a full repair. While no agent runs, `status` must name the damage.
 //!
-//! A round damages up to four objects. The agent backs off after ten repairs of one object, so the test restarts it
-//! within seven damages.
-//!
-//! NETPIPE_TEST_SEED repeats the damages of a run, and NETPIPE_TEST_ROUNDS makes it longer.
+//! NETPIPE_TEST_SEED repeats a run, and NETPIPE_TEST_ROUNDS makes it longer.
 
 mod damage;
 mod scene;
@@ -19,7 +15,8 @@ use scene::ConvergeFixture;
 
 const ROUNDS: u64 = 30;
 
-/// One agent gets at most so many damages, so that none of its repairs is a tenth of the same thing.
+/// The agent is restarted after at most this many damages, because it backs off at the tenth repair
+/// of one object.
 const MOST_FOR_ONE_AGENT: usize = 7;
 
 #[test]
@@ -37,7 +34,7 @@ fn the_host_becomes_whole_again() {
     });
 }
 
-/// A damage that has ceased to be one would otherwise fail only a rare seed.
+/// A damage that no longer has any effect would otherwise fail only a rare seed.
 #[test]
 fn status_names_each_damage() {
     play_rounds(0, |all| Vec::from_iter(all.chunks(1).map(<[_]>::to_vec)));
@@ -65,7 +62,7 @@ fn play_rounds(
         eprintln!("{round}{}: {what}", if is_away { ", no agent" } else { "" });
         let damage = || {
             scene.host.sh(&chosen[0]);
-            // An earlier one may have taken away what these are to damage.
+            // An earlier damage may have removed what these act on.
             for line in &chosen[1..] {
                 scene.host.try_sh(line);
             }

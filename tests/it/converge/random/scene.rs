@@ -47,7 +47,7 @@ const ATTACHMENTS: &[&str] = &[
     "netns:hidden net:out --publish 8081:80",
 ];
 
-/// Who must get an answer from which address.
+/// Each container, and the addresses that it must reach.
 const PATHS: &[(&str, &str)] = &[
     ("blue", "10.0.0.1 fd00::1 10.0.0.6 10.0.0.7 10.0.0.20"),
     ("blue", "10.0.0.101 10.0.0.109 10.3.0.6 10.4.0.2"),
@@ -120,7 +120,8 @@ impl<'a> ConvergeFixture<'a> {
 
     #[track_caller]
     pub fn snapshot(&self) -> Snapshot {
-        // Its MAC depends on the attachment whose repair makes it, and two may be repaired at once.
+        // The MAC of `br-auto` depends on the attachment whose repair creates it, and two may be
+        // repaired at once.
         let kernel =
             self.host.kernel_snapshot().without_lines_containing("ifname=\"br-auto\" ifalias");
         let mut snapshot = routers::add_to_snapshot(kernel, &self.host);
@@ -157,7 +158,8 @@ impl<'a> ConvergeFixture<'a> {
     }
 }
 
-/// Makes all that is not netpipe's: the LAN, the far ends of port, tunnel and route, and a firewall that drops.
+/// Creates the foreign environment: the LAN, the far ends of port, tunnel and route, and a firewall
+/// that drops.
 fn surround(host: &Host) {
     fixtures::create_lan(host);
     for name in ["blue", "red", "green", "leased", "printer", "front", "back", "hidden"] {

@@ -43,7 +43,7 @@ fn filtering_keeps_the_hosts_vlans_and_gives_them_back() {
     assert!(!server.filters());
     assert_eq!(host.sh("bridge vlan show"), vlans_before);
 
-    // VLANs with a record stay until the user takes them back.
+    // Recorded VLANs stay until the user deletes them.
     server.follow(&server.refuses("br0.20", &["vlan add br0 eth0 10"]));
     server.allows(ATTACH);
     server.allows("detach netns:web");
