@@ -1,4 +1,4 @@
-//! Requests as fast as they are answered, by clients that each wait for theirs.
+//! Closed-loop load: each client sends its next request as soon as the last one is answered.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,19 +18,17 @@ use super::{VALUE, connections, summary};
 const PUT: &str = "etcdserverpb.KV/Put";
 const RANGE: &str = "etcdserverpb.KV/Range";
 
-/// How many keys puts and gets are spread over; those of `fill` begin with the same.
+/// How many keys puts and gets are spread over. `fill` uses the same key names.
 const KEYS: usize = 10_000;
-/// How many requests `fill` has under way.
+/// How many requests `fill` has in flight.
 const AT_ONCE: usize = 256;
 
-/// A kind of request.
 #[derive(Debug, Clone, Copy)]
 pub enum KvRequestKind {
     /// A put that is durable when it is answered.
     Put,
-    /// A get of one key.
     Get {
-        /// Serializable: from the state of the member that was asked.
+        /// A serializable read, from the state of the member that receives it.
         stale: bool,
     },
 }
@@ -56,7 +54,7 @@ async fn once(wire: &RawGrpcConnection, kind: KvRequestKind, number: usize) -> R
     }
 }
 
-/// Connections to the servers, in turn.
+/// Connections to the servers, round-robin.
 async fn wires(urls: &str, clients: usize) -> Result<Vec<RawGrpcConnection>> {
     let urls: Vec<&str> = urls.split(',').collect();
     let mut wires = Vec::new();
@@ -102,7 +100,7 @@ pub async fn run(kind: KvRequestKind, urls: &str, clients: usize, time: Duration
     Ok(summary(all, until - from))
 }
 
-/// Puts so many times, over so many keys.
+/// Sends `count` puts, spread over `keys` keys.
 pub async fn fill(urls: &str, count: usize, keys: usize) -> Result<Value> {
     let wires = wires(urls, AT_ONCE).await?;
     let next = Rc::new(Cell::new(0));
@@ -130,7 +128,7 @@ pub async fn fill(urls: &str, count: usize, keys: usize) -> Result<Value> {
     Ok(json!({ "count": count, "seconds": begin.elapsed().as_secs_f64() }))
 }
 
-/// Tries to put until it succeeds. Whoever started this program sees when.
+/// Retries a put until it succeeds. The caller of this program measures the time.
 pub async fn first(url: &str) -> Result<Value> {
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(60) {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::summary;
 
-/// Reserves so many addresses, one after the other.
+/// Reserves `count` addresses, one after the other.
 pub fn reserve(directory: &Path, count: usize) -> Result<Value> {
     let store = LocalKv::open(directory)?;
     let registry = Registry::new(&store, "bench");

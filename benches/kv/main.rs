@@ -22,9 +22,9 @@ use std::time::Duration;
 use netpipe_base::{Error, Result};
 use serde_json::{Value, json};
 
-/// How long a put's value is.
+/// The length of a put's value, in bytes.
 const VALUE: usize = 256;
-/// The most connections of all clients together.
+/// The maximum number of connections for all clients together.
 const CONNECTIONS: usize = 64;
 
 fn main() -> Result<()> {
@@ -69,12 +69,12 @@ fn time(text: &str) -> Result<Duration> {
     Ok(Duration::from_secs_f64(seconds))
 }
 
-/// How many connections so many clients share.
+/// How many connections the clients share.
 fn connections(servers: usize, clients: usize) -> usize {
     clients.clamp(1, CONNECTIONS).max(servers.min(clients))
 }
 
-/// What is told of times in microseconds, and of how many there were in a time.
+/// Summarises latencies in microseconds, and the throughput over `spent`.
 fn summary(mut micros: Vec<u32>, spent: Duration) -> Value {
     micros.sort_unstable();
     let at = |part: f64| {

@@ -1,4 +1,4 @@
-//! Many watchers of one prefix: how long after a put was asked for each of them hears of it.
+//! Many watchers of one prefix: the latency from sending a put until each of them receives it.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,13 +18,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{VALUE, connections, summary};
 
-/// Watches on one stream, as a client library shares one.
+/// The number of watches that share one stream, as in a client library.
 const A_STREAM: usize = 50;
 /// Time between two puts: both servers keep up with that.
 const PAUSE: Duration = Duration::from_millis(40);
 const PREFIX: &str = "watched/";
 
-/// Times of events, and how many were heard of.
+/// The latencies of events in microseconds, and the number of watches that are ready.
 #[derive(Default)]
 struct Heard {
     micros: Vec<u32>,
@@ -69,7 +69,7 @@ pub async fn run(urls: &str, watchers: usize, time: Duration) -> Result<Value> {
     Ok(summary(micros, spent))
 }
 
-/// Connections to the servers, in turn.
+/// Connections to the servers, round-robin.
 fn channels(urls: &str, clients: usize) -> Result<Vec<Channel>> {
     let urls: Vec<&str> = urls.split(',').collect();
     let connect = |url: &&str| {
@@ -81,7 +81,6 @@ fn channels(urls: &str, clients: usize) -> Result<Vec<Channel>> {
     urls.iter().cycle().take(count).map(connect).collect()
 }
 
-/// The answer to no answer.
 fn failed(status: &tonic::Status) -> Error {
     Error::failed(format!("the server said: {}", status.message()))
 }
@@ -97,7 +96,7 @@ async fn wait_for(done: impl Fn() -> bool, or: &str) -> Result<()> {
     Ok(())
 }
 
-/// Watches on one stream, until it ends.
+/// Runs `count` watches on one stream, until it ends.
 async fn stream(
     channel: Channel,
     count: usize,

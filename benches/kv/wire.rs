@@ -1,5 +1,5 @@
-//! gRPC with as little in between as there can be: what the client takes of the machine, the server
-//! that is measured lacks. A request leaves in one piece, as from etcd's own client.
+//! A minimal gRPC client, because its CPU time is taken from the server that is measured. A request
+//! leaves in one write, as from etcd's own client.
 
 use h2::client::{Builder, SendRequest};
 use netpipe_base::{Error, Result};
@@ -8,10 +8,10 @@ use prost::bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::net::TcpStream;
 use tonic::codegen::http::{HeaderMap, Request, Uri, header};
 
-/// What comes before a message: whether it is compressed, and how long it is.
+/// The length of a message's prefix: a compression flag, and the message's length.
 const PREFIX: usize = 5;
 
-/// A connection. Clones are of one.
+/// A connection, which its clones share.
 #[derive(Clone)]
 pub struct RawGrpcConnection {
     requests: SendRequest<Bytes>,
@@ -19,7 +19,6 @@ pub struct RawGrpcConnection {
 }
 
 impl RawGrpcConnection {
-    /// Connects to a server, by its URL.
     pub async fn open(url: &str) -> Result<Self> {
         let address = url.trim_start_matches("http://");
         let stream = TcpStream::connect(address).await.map_err(lost)?;
@@ -30,7 +29,6 @@ impl RawGrpcConnection {
         Ok(Self { requests, url: url.to_owned() })
     }
 
-    /// Asks, and waits for the answer.
     pub async fn call<M: Message + Default>(&self, path: &str, asked: &impl Message) -> Result<M> {
         let uri = format!("{}/{path}", self.url).parse::<Uri>();
         let request = Request::post(uri.map_err(lost)?)

@@ -1,19 +1,16 @@
-//! What clients asked for and what they were told: the history that is checked.
+//! The history that is checked: the clients' requests, and the responses that they received.
 
 use serde::Serialize;
 
 /// Nanoseconds since the run began, on one clock.
 pub type RunNanos = u64;
 
-/// A revision of the store.
 pub type Revision = i64;
 
-/// One key as an answer or an event shows it.
+/// One key as a response or an event shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ObservedKeyValue {
-    /// The key.
     pub key: String,
-    /// The value.
     pub value: String,
     /// The revision that created it.
     pub create: Revision,
@@ -25,17 +22,17 @@ pub struct ObservedKeyValue {
     pub lease: i64,
 }
 
-/// What an operation asks first.
+/// A condition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum TxnCondition {
-    /// The key has this value, or is not there.
+    /// The key has this value, or with `None` does not exist.
     Value(String, Option<String>),
     /// The key was created at this revision.
     Created(String, Revision),
 }
 
 impl TxnCondition {
-    /// Whether it holds for the key as it is.
+    /// Whether the condition holds for the key's current state.
     pub fn holds(&self, found: Option<&ObservedKeyValue>) -> bool {
         match self {
             Self::Value(_, value) => found.map(|pair| &pair.value) == value.as_ref(),
@@ -43,72 +40,63 @@ impl TxnCondition {
         }
     }
 
-    /// The key it asks about.
     pub fn key(&self) -> &str {
         let (Self::Value(key, _) | Self::Created(key, _)) = self;
         key
     }
 }
 
-/// One step of an operation. Those that read come before those that write.
+/// One step of an operation. Reads come before writes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub enum TxnStep {
-    /// Reads one key.
     Get(String),
-    /// Reads all keys that begin so.
+    /// Reads all keys with this prefix.
     Prefix(String),
     /// Writes a key: its value, which no other operation writes, and its lease.
     Put(String, String, i64),
-    /// Deletes one key.
     Delete(String),
 }
 
-/// What came of a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum TxnStepResult {
-    /// The keys that were found.
     Got(Vec<ObservedKeyValue>),
-    /// Written.
     Put,
-    /// Deleted, and what was there.
+    /// The deleted keys, with their previous values.
     Deleted(Vec<ObservedKeyValue>),
 }
 
-/// What the server said.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ObservedResponse {
     /// The revision in its header.
     pub revision: Revision,
     /// Whether the conditions held.
     pub succeeded: bool,
-    /// What came of each step of the branch that ran.
+    /// The result of each step of the branch that ran.
     pub outcomes: Vec<TxnStepResult>,
 }
 
 /// One operation: a transaction, or a call that equals one.
 #[derive(Debug, Clone, Serialize)]
 pub struct Op {
-    /// Who asked; does one operation at a time.
+    /// The client, which runs one operation at a time.
     pub client: usize,
-    /// When it was asked for.
+    /// When the request was sent.
     pub call: RunNanos,
-    /// When it was answered; none if the outcome is not known: then it may have happened at any
-    /// time after the call, or never.
+    /// When the response arrived. With `None`, the operation may have happened at any time after
+    /// the call, or never.
     pub back: Option<RunNanos>,
-    /// A serializable read, which may be answered from the past.
+    /// A serializable read, which may return old data.
     pub stale: bool,
-    /// The conditions.
     pub when: Vec<TxnCondition>,
-    /// What is done if they hold.
+    /// The steps if the conditions hold.
     pub then: Vec<TxnStep>,
-    /// What is done if they do not: reads alone.
+    /// The steps otherwise, which only read.
     pub other: Vec<TxnStep>,
-    /// The answer, if there was one.
     pub answer: Option<ObservedResponse>,
 }
 
 impl Op {
-    /// An operation without conditions that is about to be asked for.
+    /// An operation without conditions that has not been sent yet.
     pub fn new(client: usize, then: Vec<TxnStep>) -> Self {
         Self {
             client,
@@ -122,7 +110,7 @@ impl Op {
         }
     }
 
-    /// The steps that ran, with what came of them; none if that is not known.
+    /// The steps that ran, with their results, or `None` if the outcome is unknown.
     pub fn executed_steps(&self) -> Option<impl Iterator<Item = (&TxnStep, &TxnStepResult)>> {
         let answer = self.answer.as_ref()?;
         let steps = if answer.succeeded { &self.then } else { &self.other };
@@ -140,69 +128,62 @@ impl Op {
     }
 }
 
-/// A change that a watch told of.
+/// A change that a watch reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Event {
-    /// The revision of the change.
     pub revision: Revision,
-    /// The key.
     pub key: String,
-    /// What it became; none if it was deleted.
+    /// The key's new state, or `None` if it was deleted.
     pub now: Option<ObservedKeyValue>,
 }
 
-/// One answer on a watch.
+/// One response on a watch.
 #[derive(Debug, Clone, Serialize)]
 pub struct ObservedWatchResponse {
-    /// When it came.
+    /// When the response arrived.
     pub at: RunNanos,
     /// The revision in its header.
     pub revision: Revision,
-    /// The changes; none if it only tells how far the watch is.
+    /// Empty for a progress report.
     pub events: Vec<Event>,
-    /// What each key was before, if that was asked for.
+    /// Each key's previous state, if that was requested.
     pub before: Option<Vec<Option<ObservedKeyValue>>>,
 }
 
-/// Everything that one watcher was told, over all its connections.
+/// Everything that one watcher received, over all its connections.
 #[derive(Debug, Clone, Serialize)]
 pub struct WatchHistory {
     /// Its name in reports.
     pub name: String,
-    /// What it watches.
     pub prefix: String,
     /// The revision it began at.
     pub from: Revision,
-    /// What it was told.
     pub batches: Vec<ObservedWatchResponse>,
-    /// Revisions that it could not get, for they were compacted: first and last.
+    /// The first and last revision of each range that was missed because of a compaction.
     pub gaps: Vec<(Revision, Revision)>,
 }
 
-/// A lock that a client was given.
+/// A lock that a client acquired.
 #[derive(Debug, Clone, Serialize)]
 pub struct LockHold {
-    /// Who got it.
     pub client: usize,
-    /// The lock.
     pub name: String,
-    /// The key that stands for the client in the queue.
+    /// The client's key in the lock's queue.
     pub key: String,
-    /// The revision in the header of the answer.
+    /// The revision in the response's header.
     pub revision: Revision,
-    /// When the client was told.
+    /// When the client received the response.
     pub from: RunNanos,
-    /// Until when nobody else may get it: until the client gave it back, or until its lease may
-    /// have ended.
+    /// When the client released the lock, or when its lease may have expired.
     pub until: RunNanos,
 }
 
 /// A lease with one key.
 #[derive(Debug, Clone, Serialize)]
 pub struct LeaseHistory {
-    /// The key that ends with it.
+    /// The key that is deleted with the lease.
     pub key: String,
-    /// When the last renewal that was answered, or the grant, was asked for.
+    /// When the last acknowledged renewal, or the grant, was sent.
     pub renewed: RunNanos,
     /// The TTL that was granted, in seconds.
     pub ttl: i64,
@@ -213,31 +194,24 @@ pub struct LeaseHistory {
 /// A reservation of an address by one client.
 #[derive(Debug, Clone, Serialize)]
 pub struct ReservationAttempt {
-    /// The address.
     pub address: String,
-    /// The note that tells this reservation from all others.
+    /// The note that distinguishes this reservation from all others.
     pub note: String,
-    /// Whether the client was told that it did not get the address.
+    /// Whether the reservation was refused.
     pub refused: bool,
-    /// When the client was told that it has the address.
+    /// When the reservation was confirmed.
     pub from: Option<RunNanos>,
-    /// When the client asked to give it back.
+    /// When the client asked to release the address.
     pub until: Option<RunNanos>,
-    /// Whether that was answered.
+    /// Whether the release was confirmed.
     pub freed: bool,
 }
 
-/// All of a run.
 #[derive(Debug, Default, Serialize)]
 pub struct History {
-    /// Operations on keys.
     pub ops: Vec<Op>,
-    /// Watches.
     pub watched: Vec<WatchHistory>,
-    /// Locks.
     pub holds: Vec<LockHold>,
-    /// Leases.
     pub leases: Vec<LeaseHistory>,
-    /// Addresses.
     pub claims: Vec<ReservationAttempt>,
 }

@@ -1,4 +1,4 @@
-//! A run: a cluster, its clients, what goes wrong, and the verdict.
+//! One run: a cluster, its clients, the faults, and the verdict.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::cluster::proxy::Proxy;
 use crate::cluster::{AdminClient, Cluster};
 use crate::history::{Op, Revision, TxnStep, TxnStepResult};
 
-/// How long leases may take to end, and watchers to be told of the end.
+/// How long leases may take to expire, and watchers to receive the last revision.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// How many faults of one checker are told.
+/// How many violations of one checker are printed.
 const MOST: usize = 4;
 
-/// What the script asks for.
+/// The options from `scripts/chaos`.
 struct Wanted {
     seconds: u64,
     seed: u64,
@@ -31,7 +31,7 @@ struct Wanted {
     server: ServerUnderTest,
     dir: PathBuf,
     only: Vec<String>,
-    /// The program of a proxy that all clients go through, if they do.
+    /// The program of a proxy that all clients go through, if any.
     proxy: Option<String>,
 }
 
@@ -54,7 +54,7 @@ impl Wanted {
             server: ServerUnderTest {
                 words: server.split_whitespace().map(Into::into).collect(),
                 clock: word("CLOCK").map(Into::into),
-                // etcd makes files of 64 MiB for its log, two at first.
+                // etcd creates log files of 64 MiB, two at first.
                 disk: 320,
             },
             dir: word("DIR").expect("NETPIPE_CHAOS_DIR").into(),
@@ -82,7 +82,7 @@ fn run() {
     );
 }
 
-/// Does it all; gives what is wrong.
+/// Performs the run, and returns the violations.
 async fn chaos(wanted: &Wanted) -> Vec<String> {
     let mut cluster =
         Cluster::start(wanted.members, &wanted.server, &wanted.dir, wanted.seed).await;
@@ -139,7 +139,7 @@ fn start_clients(stage: &Arc<SharedRunState>) -> JoinSet<()> {
     clients
 }
 
-/// Two watchers for each member, and one that comes late and wants all from the beginning.
+/// Two watchers for each member, and one that starts late and requests everything from the beginning.
 fn start_watchers(
     stage: &Arc<SharedRunState>,
     known: &watch::Receiver<Option<Revision>>,
@@ -181,8 +181,8 @@ fn start_watchers(
     watchers
 }
 
-/// Lets leases end, writes the last key, reads all keys from each member, and waits until the
-/// watchers were told of everything; gives what is wrong with the end.
+/// Lets leases expire, writes the last key, reads all keys from each member, and waits until the
+/// watchers have received everything. Returns the violations.
 async fn finish(
     stage: &Arc<SharedRunState>,
     cluster: &Cluster,
@@ -194,7 +194,8 @@ async fn finish(
     let mut connection = Connection::new(stage, 0);
     let begin = Instant::now();
     while begin.elapsed() < LONGEST {
-        // The keys that go with a lease: no watcher waits for what changes after the last write.
+        // Wait for the leased keys to expire first, because no watcher waits for changes after the
+        // last write.
         let looks = ["lease/", "lock/"].map(|prefix| TxnStep::Prefix(prefix.into()));
         let answer = connection.run_and_record(stage, Op::new(40, looks.into())).await;
         let is_gone =
@@ -239,7 +240,7 @@ async fn finish(
     faults
 }
 
-/// Whether all members have the same keys.
+/// Compares the members' hashes, and describes any difference.
 async fn hashes(cluster: &Cluster, revision: Revision) -> Option<String> {
     let mut all = Vec::new();
     for member in &cluster.members {
@@ -254,7 +255,7 @@ async fn hashes(cluster: &Cluster, revision: Revision) -> Option<String> {
     (!agree || !answered).then(|| format!("the members' hashes at {revision}: {all:?}"))
 }
 
-/// Checks the history, says what was checked, and writes it down if something is wrong.
+/// Checks the history, prints what was checked, and saves the history if there is a violation.
 fn judge(stage: &SharedRunState, dir: &Path, seconds: u64) -> Vec<String> {
     let history = stage.history();
     let answered = history.ops.iter().filter(|op| op.answer.is_some()).count();

@@ -1,4 +1,4 @@
-//! Members whose states have come to differ.
+//! Detection of members whose states have diverged.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use netpipe_store::{Op, PutRequest, Txn};
 
 use crate::support::{Cluster, until};
 
-/// Has the state in a directory of a member that is not running say what no other does.
+/// Changes a stopped member's state, so that it differs from all others.
 async fn tamper(data: &Path) {
     let machine = StateMachine::open(data, &QuotaAndAuthConfig::default()).unwrap();
-    // In the place of what the others have there.
+    // Use the log index at which the others have applied something else.
     let mut next = machine.applied_position().applied.unwrap();
     next.index += 1;
     let put = Op::Put(PutRequest { key: "nobody else's".into(), ..PutRequest::default() });
@@ -38,7 +38,7 @@ async fn the_leader_finds_it_and_nothing_more_is_written() {
     let odd = (cluster.leader().await + 1) % 3;
     let (id, here) = (cluster.members[odd].id().await, (odd + 1) % 3);
     cluster.members[here].put("a", "v").await.unwrap();
-    // If it were behind, the difference would be found before the next write.
+    // If the member were behind, the difference would be found before the next write.
     assert!(cluster.members[odd].get("a").await.unwrap().is_some());
     let mut maintenance = cluster.members[odd].maintenance_client();
     let all_written = maintenance.defragment(pb::DefragmentRequest::default());

@@ -19,7 +19,7 @@ fn shrink(member: &mut Member) {
     member.prefix = around.into_iter().map(Into::into).collect();
 }
 
-/// Fills the disk of a member to the last byte; returns the file that does.
+/// Fills a member's disk completely, and returns the filler file.
 fn fill(member: &Member) -> PathBuf {
     let data = member.data.strip_prefix("/").unwrap();
     let root = PathBuf::from(format!("/proc/{}/root", member.pid()));
@@ -55,7 +55,7 @@ async fn a_full_disk_refuses_writes_and_answers_reads() {
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     assert!(member.read_log().contains("the disk is full"), "{}", member.read_log());
     assert_eq!(member.get("k0").await.unwrap(), Some(value.clone()));
-    // What makes room is taken.
+    // Requests that free space are accepted.
     let request = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     member.kv_client().delete_range(request).await.unwrap();
     assert_eq!(member.get("k0").await.unwrap(), None);
@@ -103,7 +103,7 @@ async fn a_member_with_a_full_disk_holds_nobody_up() {
     leader.put("k0", "first").await.unwrap();
     assert_eq!(full.get("k0").await.unwrap().as_deref(), Some("first"));
     let filler = fill(full);
-    // More than its log has room for.
+    // Write more than the member's log has room for.
     let value = "v".repeat(256 << 10);
     for number in 1..=24 {
         leader.put(&format!("k{number}"), &value).await.unwrap();

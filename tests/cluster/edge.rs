@@ -1,5 +1,5 @@
-//! The edge of a member: more clients than it can have, silent ones, and ones that send nonsense
-//! or do not listen.
+//! A member's client port under abuse: too many clients, silent ones, and ones that send garbage or
+//! never read.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -24,7 +24,7 @@ use crate::checkout;
 use crate::server::free_loopback_addresses;
 use crate::support::{Cluster, WAIT_TIMEOUT, until};
 
-/// So many connections that say nothing; fewer if no more get in.
+/// Opens up to `count` connections that send nothing. Stops at the first that fails.
 fn silent(url: &str, count: usize) -> Vec<TcpStream> {
     let address = url.split_once("://").unwrap().1.parse().unwrap();
     // While the backlog is full, the kernel tries again after 1, 3, 7 and 15 seconds.
@@ -56,7 +56,7 @@ async fn watch(channel: &Channel, needs_leader: bool) -> Streaming<pb::WatchResp
     stream
 }
 
-/// A request after which the client says nothing, and does not end.
+/// A request stream that sends `first`, and then stays open in silence.
 fn endless<T: Send + 'static>(
     first: T,
 ) -> impl tokio_stream::Stream<Item = T> + Send + Unpin + 'static {
@@ -64,7 +64,7 @@ fn endless<T: Send + 'static>(
     tokio_stream::StreamExt::chain(tokio_stream::once(first), rest)
 }
 
-/// As a client asks who wants to know that there is no leader.
+/// Builds a request that, with `needs_leader`, fails if there is no leader.
 fn led<T>(message: T, needs_leader: bool) -> Request<T> {
     let mut request = Request::new(message);
     if needs_leader {
@@ -83,7 +83,7 @@ async fn clients_never_take_the_last_descriptors() {
     let url = cluster.members[0].client.clone();
     let mut kv = KvClient::new(connected(&url).await);
     let idle = silent(&url, 400);
-    // The log goes on in new files.
+    // The member can still create new log files.
     for number in 0..8 {
         kv.put(put(&format!("k{number}"), 1 << 20)).await.unwrap();
     }
@@ -93,7 +93,7 @@ async fn clients_never_take_the_last_descriptors() {
 
 #[tokio::test]
 async fn handshakes_that_never_end_hold_up_nobody() {
-    // The test itself has as many connections.
+    // The test itself needs as many file descriptors.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
     let mut cluster = Cluster::new(1);
@@ -115,7 +115,7 @@ async fn handshakes_that_never_end_hold_up_nobody() {
     let ca = Certificate::from_pem(std::fs::read(certs.join("ca.crt")).unwrap());
     let endpoint = Endpoint::from_shared(url).unwrap();
     let endpoint = endpoint.tls_config(ClientTlsConfig::new().ca_certificate(ca)).unwrap();
-    // A silent one is given up after ten seconds.
+    // The member drops a silent connection after ten seconds, so this must be faster.
     let served = timeout(Duration::from_secs(8), async {
         let mut kv = KvClient::new(endpoint.connect().await.unwrap());
         kv.put(put("k", 1)).await.unwrap();
@@ -144,7 +144,7 @@ async fn streams_that_need_a_leader_end_without_one() {
     };
     ended(timeout(WAIT_TIMEOUT, needs.message()).await.unwrap().unwrap_err());
     ended(timeout(WAIT_TIMEOUT, leases.message()).await.unwrap().unwrap_err());
-    // Whoever did not ask for it waits for the next one.
+    // A watch that did not require a leader waits for the next one.
     for member in &cluster.members[1..] {
         member.send_signal(Signal::SIGCONT);
     }
@@ -182,7 +182,7 @@ async fn metrics_and_health_have_a_port_of_their_own() {
     };
     assert!(ask("/health").contains(r#"{"health":"true""#));
     assert!(ask("/metrics").contains("etcd_server_has_leader 1"));
-    // etcd's has these neither.
+    // etcd does not serve these paths on this port either.
     for path in ["/version", "/v3/kv/range"] {
         assert!(ask(path).starts_with("HTTP/1.1 404"), "{path}");
     }
@@ -194,7 +194,7 @@ async fn nonsense_is_refused_and_others_go_on() {
     let url = &cluster.members[0].client;
     let mut kv = KvClient::new(connected(url).await);
     for (body, code) in [
-        // A field of a kind that there is not; a message that ends in a field; one of 2 GB.
+        // An invalid wire type; a message that ends within a field; and one of 2 GB.
         ("\0\0\0\0\u{2}\u{f}\u{f}", Code::Internal),
         ("\0\0\0\0\u{2}\n\u{7f}", Code::Internal),
         ("\0\u{7f}\u{7f}\u{7f}\u{7f}", Code::ResourceExhausted),
@@ -221,7 +221,7 @@ async fn nonsense_is_refused_and_others_go_on() {
 async fn fields_that_are_not_known_are_left_out() {
     let cluster = Cluster::start_new(1).await;
     let url = &cluster.members[0].client;
-    // The key `k`, and a fifteenth field.
+    // The key `k`, and an unknown field 15.
     let body = "\0\0\0\0\u{5}\n\u{1}kx\u{1}".to_owned();
     let request = http::Request::post(format!("{url}/etcdserverpb.KV/Put"))
         .header(header::CONTENT_TYPE, "application/grpc")
@@ -256,13 +256,13 @@ async fn who_does_not_read_his_watch_holds_up_nobody() {
     let mut deaf = watch(&connected(url).await, false).await;
     let mut other = watch(&connected(url).await, false).await;
     let mut kv = KvClient::new(connected(url).await);
-    // More than goes into the buffers on the way.
+    // Write more than the buffers on the way can hold.
     for number in 0..CHANGES {
         kv.put(put(&format!("k{number}"), 1 << 20)).await.unwrap();
         let next = timeout(WAIT_TIMEOUT, other.message()).await.unwrap();
         assert_eq!(next.unwrap().unwrap().events.len(), 1);
     }
-    // Nothing is lost to him.
+    // The slow client loses no event.
     let mut events = 0;
     while events < CHANGES {
         let next = timeout(WAIT_TIMEOUT, deaf.message()).await.unwrap();

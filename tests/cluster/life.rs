@@ -1,4 +1,4 @@
-//! The life of a cluster: its begin, the loss of a leader, the end of a member and its return.
+//! A cluster's life cycle: bootstrap, the loss of a leader, and a member's shutdown and restart.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -20,7 +20,7 @@ async fn one_three_and_five_members_begin_a_cluster() {
         for (number, member) in cluster.members.iter().enumerate() {
             member.put(&format!("k{number}"), "v").await.unwrap();
             for other in &cluster.members {
-                // Acknowledged by one, so every one has it.
+                // A write that one member has acknowledged is visible on all.
                 let found = other.get(&format!("k{number}")).await.unwrap();
                 assert_eq!(found.as_deref(), Some("v"));
             }
@@ -86,7 +86,7 @@ async fn a_leader_that_is_told_to_end_hands_over() {
     leases.lease_grant(lease).await.unwrap();
     // An election would hold a call up for ten seconds at the least.
     let soon = Duration::from_secs(9);
-    // The signal meets writes, reads and questions for a lease at every step of their way.
+    // The signal interrupts writes, reads and lease requests at every stage.
     let members = &cluster.members;
     let clients = (0..8).map(|client| async move {
         let member = &members[(leader + 1 + client % 2) % 3];
@@ -179,7 +179,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
     assert!(!other.members[0].wait_for_exit().success());
     let log = other.members[0].read_log();
     assert!(log.contains("cluster ID mismatch"), "{log}");
-    // Bytes that are no frames, a frame that never ends, and one that is far too long.
+    // Bytes that are not frames, a frame that never ends, and one that is far too long.
     let address = peer.strip_prefix("http://").unwrap();
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -190,7 +190,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
         TcpStream::connect(address).unwrap().write_all(bytes).unwrap();
     }
     cluster.members[0].put("k", "v").await.unwrap();
-    // The data of one member does not make another.
+    // One member's data directory cannot be used by another.
     cluster.members[0].stop();
     let thief = cluster.add_unstarted_member("thief");
     cluster.members[thief].data = cluster.members[0].data.clone();
@@ -215,7 +215,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
     member.wait_ready().await;
     assert_eq!(member.get("local").await.unwrap().as_deref(), Some("1"));
     member.put("shared", "2").await.unwrap();
-    // Commands of this host ask the member now, without a flag; a second store is not made.
+    // This host's commands now use the member without a flag, and create no second store.
     assert!(LocalKv::open(state.path()).map_or(true, |kv| kv.get(b"local").is_err()));
     let asked = std::process::Command::new(checkout::netpipe_binary())
         .args(["kv", "get", "--print-value-only", "shared", "--state-dir"])
@@ -223,7 +223,7 @@ async fn a_store_of_one_host_becomes_a_member_and_a_store_again() {
         .output()
         .unwrap();
     assert_eq!(String::from_utf8_lossy(&asked.stdout).trim(), "2", "{asked:?}");
-    // A server that is named is the one that is asked.
+    // An explicitly named server takes precedence.
     let elsewhere = std::process::Command::new(checkout::netpipe_binary())
         .args(["kv", "get", "shared", "--kv", "http://127.0.0.1:9", "--state-dir"])
         .arg(state.path())
@@ -269,7 +269,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     member.stop();
     assert_eq!(heard(), "STOPPING=1");
 
-    // What a newer netpipe wrote is left alone.
+    // Data from a newer netpipe is left alone.
     let identity = member.data.join("member.json");
     let text = std::fs::read_to_string(&identity).unwrap();
     let newer = text.replace("\"format\": 1", "\"format\": 2");
@@ -289,7 +289,7 @@ async fn a_log_on_a_disk_of_its_own_is_found_or_missed() {
     cluster.wait_ready().await;
     cluster.members[0].put("key", "value").await.unwrap();
     cluster.members[0].kill();
-    // Whether it is named again or not.
+    // The member restarts whether or not that option is repeated.
     cluster.start_member(0, &[]);
     cluster.wait_ready().await;
     let found = cluster.members[0].get("key").await.unwrap();

@@ -1,4 +1,4 @@
-//! Members that come, learn, vote, and go.
+//! Membership changes: members join as learners, become voters, and leave.
 
 use netpipe_store::proto::etcdserverpb as pb;
 use tonic::Code;
@@ -49,7 +49,8 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
     for number in 0..100 {
         cluster.members[leader].put(&format!("k{number}"), "v").await.unwrap();
     }
-    // As the same one it would break what it promised.
+    // A member that lost its data must not rejoin with its old identity, which would break its
+    // promises.
     cluster.start_member(lost, &[]);
     assert!(!cluster.members[lost].wait_for_exit().success());
     let log = cluster.members[lost].read_log();
@@ -69,13 +70,13 @@ async fn a_member_that_lost_its_data_comes_back_as_another_by_a_snapshot() {
     cluster.wait_ready().await;
     assert_eq!(cluster.members[lost].id().await, new);
     assert_eq!(cluster.members[lost].count_keys().await.unwrap(), 100);
-    // It votes: the cluster goes on without another one.
+    // The member votes again, so the cluster survives the loss of another.
     until("it votes", || async {
         let status = cluster.members[lost].status().await.ok()?;
         (!status.is_learner).then_some(())
     })
     .await;
-    // Until the change of voters is committed, it needs both earlier ones.
+    // Until the change of voters is committed, the cluster needs both earlier voters.
     cluster.members[leader].put("before", "v").await.unwrap();
     let other = (leader + 2) % 3;
     cluster.members[other].kill();
@@ -94,10 +95,10 @@ async fn a_member_that_was_removed_ends() {
     let log = cluster.members[gone].read_log();
     assert!(log.contains("the member has been permanently removed from the cluster"), "{log}");
     until("the others go on", || async { cluster.members[leader].put("k", "v").await.ok() }).await;
-    // A start finds it out anew.
+    // A removed member that is restarted learns of its removal again, and exits.
     cluster.start_member(gone, &[]);
     assert!(cluster.members[gone].wait_for_exit().success());
-    // The leader can go too. It answers for its own removal, and may end before that arrives.
+    // The leader can be removed too. It may exit before its own response arrives.
     let id = cluster.members[leader].id().await;
     until("the leader is removed", || async {
         let last = &cluster.members[(leader + 2) % 3];

@@ -1,5 +1,5 @@
-//! The faults that etcd once had and its own robustness tests keep a record of
-//! (`tests/robustness/README.md`), each with its number there.
+//! Regression tests for the bugs that etcd's robustness tests list (`tests/robustness/README.md`),
+//! each with its etcd issue number.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn txn(
     Ok(member.kv_client().txn(request).await?.into_inner())
 }
 
-/// Claims that all members come to have the same.
+/// Asserts that all members converge to the same hash.
 async fn alike(cluster: &Cluster) {
     let newest = revision(&cluster.members[cluster.leader().await]).await;
     let mut hashes = Vec::new();
@@ -57,8 +57,8 @@ async fn alike(cluster: &Cluster) {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
-/// Writes that go on from several clients, with `tries` until one fails so often; gives the keys that
-/// were acknowledged.
+/// Starts concurrent writers, each of which stops after `tries` failures. They return the
+/// acknowledged keys.
 fn load(
     member: &Member,
     clients: usize,
@@ -87,7 +87,7 @@ fn load(
     (0..clients).map(write).collect()
 }
 
-/// Waits until a member has so many revisions more.
+/// Waits until a member's revision has grown by `more`.
 async fn written(member: &Member, more: i64) {
     let begin = revision(member).await;
     until("nothing is written", || async {
@@ -96,7 +96,7 @@ async fn written(member: &Member, more: i64) {
     .await;
 }
 
-/// 13766: a state that was written without the index up to which it was applied.
+/// 13766: the state was written without its applied index.
 #[tokio::test]
 async fn a_crash_under_load_leaves_members_alike() {
     let mut cluster = Cluster::start_new(3).await;
@@ -113,7 +113,7 @@ async fn a_crash_under_load_leaves_members_alike() {
     alike(&cluster).await;
 }
 
-/// 14370: an answer before the write was on disk, when there is nobody else to have it.
+/// 14370: a single member acknowledged a write before it was on disk.
 #[tokio::test]
 async fn one_member_keeps_what_it_acknowledged() {
     let mut cluster = Cluster::start_new(1).await;
@@ -121,7 +121,8 @@ async fn one_member_keeps_what_it_acknowledged() {
         let writers = load(&cluster.members[0], 8, 1);
         written(&cluster.members[0], 100).await;
         cluster.members[0].kill();
-        // Before the start: a writer that reached the next process would never end.
+        // Join the writers before the restart, because one that reached the new process would never
+        // end.
         let written = futures_util::future::join_all(writers).await;
         cluster.start_member(0, &[]);
         cluster.wait_ready().await;
@@ -134,7 +135,7 @@ async fn one_member_keeps_what_it_acknowledged() {
     }
 }
 
-/// A request of the administrator, who is known to a member by this.
+/// Logs in at `member` as root, and builds a request with the token.
 async fn as_root<T>(member: &Member, message: T) -> Request<T> {
     let login = pb::AuthenticateRequest { name: "root".into(), password: "pw".into() };
     let known = AuthClient::new(member.channel()).authenticate(login).await;
@@ -144,7 +145,7 @@ async fn as_root<T>(member: &Member, message: T) -> Request<T> {
     request
 }
 
-/// 14571: members that do not agree on who may do what after authentication was turned on.
+/// 14571: members disagreed about permissions after authentication was enabled.
 #[tokio::test]
 async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
     let mut cluster = Cluster::start_new(3).await;
@@ -171,7 +172,7 @@ async fn a_member_that_was_away_when_authentication_came_demands_it_too() {
     assert_eq!(known.into_inner().count, 1);
 }
 
-/// 14685: a crash while the state is written anew.
+/// 14685: a crash during defragmentation.
 #[tokio::test]
 async fn a_crash_during_defragmentation_loses_nothing() {
     let mut cluster = Cluster::start_new(1).await;
@@ -195,7 +196,7 @@ async fn a_crash_during_defragmentation_loses_nothing() {
     }
 }
 
-/// The state is longer than one commit of its copy.
+/// The state is too large to be copied in one commit.
 #[tokio::test]
 async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
     let cluster = Cluster::start_new(1).await;
@@ -212,7 +213,7 @@ async fn defragmentation_keeps_all_keys_and_gives_the_room_back() {
     assert!(status.db_size_in_use >= 10_000_000 && status.db_size < 13_000_000, "{status:?}");
 }
 
-/// 15220: a watch that is told how far it is before it has the events up to there.
+/// 15220: a progress notification arrived before the events that it covered.
 #[tokio::test]
 async fn progress_is_told_behind_the_events() {
     let mut cluster = Cluster::start_new(1).await;
@@ -238,7 +239,7 @@ async fn progress_is_told_behind_the_events() {
     drop(writers);
 }
 
-/// 15247: a leader that was away, and ends leases that were renewed at the next one.
+/// 15247: a returning leader revoked leases that were renewed at its successor.
 #[tokio::test]
 async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
     let cluster = Cluster::start_with_fast_elections().await;
@@ -274,7 +275,7 @@ async fn a_leader_that_comes_back_ends_no_lease_that_lives() {
     assert_eq!(ended.message(), "it still lives");
 }
 
-/// 15271: a member that is behind, and gets a snapshot, sends a watch what was before its start.
+/// 15271: a lagging member that got a snapshot sent a watch events from before its start.
 #[tokio::test]
 async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
     let mut cluster = Cluster::new(3);
@@ -295,7 +296,7 @@ async fn no_watch_goes_back_in_time_at_a_member_that_is_behind() {
     assert_eq!(watches.next_events(1).await, [(start, "new".into(), false)]);
 }
 
-/// 17247: the events of a transaction come twice.
+/// 17247: a transaction's events arrived twice.
 #[tokio::test]
 async fn a_transaction_tells_each_event_once() {
     let cluster = Cluster::start_new(1).await;
@@ -306,7 +307,7 @@ async fn a_transaction_tells_each_event_once() {
     assert_eq!(watches.next_events(3).await, told);
 }
 
-/// 17529: events that are lost when a client reads too slowly.
+/// 17529: events were lost when a client read too slowly.
 #[tokio::test]
 async fn a_slow_watch_gets_all_events() {
     let cluster = Cluster::start_new(1).await;
@@ -319,7 +320,7 @@ async fn a_slow_watch_gets_all_events() {
     assert!(revisions.eq(2..502));
 }
 
-/// 17780: a compaction that takes the last tombstone along, and with it the revision.
+/// 17780: a compaction removed the last tombstone, and with it the revision.
 #[tokio::test]
 async fn a_crash_after_a_compaction_keeps_the_revision() {
     let mut cluster = Cluster::start_new(1).await;
@@ -334,7 +335,7 @@ async fn a_crash_after_a_compaction_keeps_the_revision() {
     assert_eq!(revision(&cluster.members[0]).await, last + 1);
 }
 
-/// 18089, 19179: a deletion at the very revision of a compaction, that a watch from there misses.
+/// 18089, 19179: a watch from the compacted revision missed a deletion at that revision.
 #[tokio::test]
 async fn a_watch_from_the_compacted_revision_sees_what_was_deleted_there() {
     let cluster = Cluster::start_new(1).await;
@@ -349,7 +350,7 @@ async fn a_watch_from_the_compacted_revision_sees_what_was_deleted_there() {
     assert_eq!(watches.next_events(2).await, told);
 }
 
-/// 18667: a transaction that reads a compacted revision, and leaves half of itself behind.
+/// 18667: a transaction that read a compacted revision was half applied.
 #[tokio::test]
 async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
     let cluster = Cluster::start_new(3).await;
@@ -366,7 +367,7 @@ async fn a_transaction_that_reads_what_is_compacted_changes_nothing() {
     alike(&cluster).await;
 }
 
-/// 20221: a watch that is to begin later, and hears of what is before.
+/// 20221: a watch from a future revision received earlier events.
 #[tokio::test]
 async fn a_watch_of_the_future_hears_nothing_before_it() {
     let cluster = Cluster::start_new(3).await;
@@ -379,7 +380,8 @@ async fn a_watch_of_the_future_hears_nothing_before_it() {
     assert_eq!(watches.next_events(2).await, told);
 }
 
-/// A member that is sent the state needs what follows it in the log, which others write on.
+/// A member that receives a snapshot needs the log entries after it, while writers keep extending
+/// the log.
 #[tokio::test]
 async fn a_member_that_is_sent_the_state_catches_up_with_writers() {
     let mut cluster = Cluster::new(3);

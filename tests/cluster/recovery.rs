@@ -1,4 +1,4 @@
-//! A cluster made anew, of one member or of a snapshot.
+//! Recreating a cluster from one member, or from a snapshot.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -15,7 +15,7 @@ async fn a_cluster_is_forced_out_of_one_member() {
     for number in 0..20 {
         cluster.members[0].put(&format!("k{number}"), "v").await.unwrap();
     }
-    // The other two are a majority without it.
+    // The other two members are a majority without member 1, so wait until it has all keys.
     assert_eq!(cluster.members[1].count_keys().await.unwrap(), 20);
     for member in &mut cluster.members {
         member.kill();
@@ -25,7 +25,7 @@ async fn a_cluster_is_forced_out_of_one_member() {
     assert_eq!(cluster.members[1].count_keys().await.unwrap(), 20);
     assert_eq!(cluster.members[1].list_members().await.unwrap().len(), 1);
     cluster.members[1].put("after", "v").await.unwrap();
-    // It grows again, and who joins gets what was before.
+    // The cluster grows again, and the new member gets the earlier data.
     let new = cluster.add_unstarted_member("new");
     let peer = cluster.members[new].peer.clone();
     cluster.members[1].add_member(&peer, false).await.unwrap();
@@ -76,7 +76,7 @@ async fn a_snapshot_makes_a_cluster() {
     assert!(!made.members[0].data.exists(), "it leaves nothing");
 
     let restore = |made: &Cluster, number| restore_from(&file, made, number);
-    // What is left of one that was killed is in nobody's way.
+    // The leftovers of a killed restore do not block the next one.
     std::fs::create_dir(&made.members[0].data).unwrap();
     for name in ["partial-made", "state"] {
         std::fs::write(made.members[0].data.join(name), "half").unwrap();

@@ -1,5 +1,5 @@
-//! What members of released builds stored opens whole: each folder of `tests/released` has the data
-//! directory of one and a snapshot of it, and what the build of that commit said of both.
+//! Data that members of released builds stored is read completely. Each folder of `tests/released`
+//! has a member's data directory, its snapshot, and the output of that commit's build for both.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,7 +20,7 @@ fn sh(line: &str) {
     assert!(done.success(), "{line}");
 }
 
-/// Claims that a cluster's only member has the keys and users of then.
+/// Asserts that a cluster's only member has the keys and users that `commit` reported.
 fn assert_whole(cluster: &Cluster, commit: &str) {
     let ask = |words: &[&str]| {
         let url = &cluster.members[0].client;

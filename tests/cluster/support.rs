@@ -1,4 +1,4 @@
-//! Members as processes, and what a client asks of them.
+//! Members as processes, with helpers for client requests.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::server::{Netpipe, TestKvServer, free_loopback_addresses};
 
-/// How long anything may take, on a machine that has much else to do.
+/// The timeout for any wait, on a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Members that know of each other, each with an address of its own: nothing else listens there,
@@ -25,7 +25,6 @@ pub struct Cluster {
     directory: TempDir,
     pub members: Vec<Member>,
     token: String,
-    /// Flags of every member.
     pub flags: Vec<String>,
 }
 
@@ -47,14 +46,14 @@ impl DerefMut for Member {
 }
 
 impl Cluster {
-    /// So many members that are not started yet.
+    /// A cluster of `count` members that are not started yet.
     pub fn new(count: usize) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut cluster = Self {
             directory,
             members: Vec::new(),
             token: format!("test-{}", std::process::id()),
-            // A write fails if the lead changes under it, so a busy machine must cause no election.
+            // A write fails if the leader changes meanwhile, so a busy machine must cause no election.
             flags: ["--heartbeat-interval=50", "--election-timeout=3000"].map(Into::into).into(),
         };
         for number in 0..count {
@@ -63,7 +62,7 @@ impl Cluster {
         cluster
     }
 
-    /// So many members that serve.
+    /// Starts `count` members, and waits until they serve.
     pub async fn start_new(count: usize) -> Self {
         let mut cluster = Self::new(count);
         cluster.start_all();
@@ -71,7 +70,7 @@ impl Cluster {
         cluster
     }
 
-    /// Three members that serve, and soon notice a silence: for tests that wait for that.
+    /// Starts three members with a short election timeout, for tests that wait for an election.
     pub async fn start_with_fast_elections() -> Self {
         let mut cluster = Self::new(3);
         cluster.flags = vec!["--election-timeout=1000".into()];
@@ -80,7 +79,7 @@ impl Cluster {
         cluster
     }
 
-    /// One more member, which is not started; returns which one.
+    /// Adds a member without starting it, and returns its index.
     pub fn add_unstarted_member(&mut self, name: &str) -> usize {
         let url = || format!("http://{}", free_loopback_addresses(1)[0]);
         let server = TestKvServer::new(Netpipe, &url()).with_name_and_peer(name, &url());
@@ -114,14 +113,14 @@ impl Cluster {
         });
     }
 
-    /// Waits until all that were started serve.
+    /// Waits until all started members serve.
     pub async fn wait_ready(&mut self) {
         for member in self.members.iter_mut().filter(|m| m.is_started()) {
             member.wait_ready().await;
         }
     }
 
-    /// The member that leads, of those that run.
+    /// The index of the leader among the running members.
     pub async fn leader(&self) -> usize {
         let end = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -151,20 +150,20 @@ impl Member {
         self.spawn_with(|command| more(command.env("NETPIPE_LOG", "netpipe=info")));
     }
 
-    /// Starts it as the server of a host with that state directory, as a cluster of one.
+    /// Starts the member as a cluster of one, serving a host's state directory.
     pub fn start_on_host(&mut self, state: &Path) {
         let data = std::mem::take(&mut self.data);
         self.spawn_with(|command| command.arg("--state-dir").arg(state));
         self.data = data;
     }
 
-    /// Asks it to end, and waits.
+    /// Sends SIGTERM, and asserts a clean exit.
     pub fn stop(&mut self) {
         self.send_signal(nix::sys::signal::Signal::SIGTERM);
         assert!(self.wait_for_exit().success(), "{}", self.read_log());
     }
 
-    /// Waits until it serves, while the test's other tasks go on.
+    /// Waits until the member serves, without blocking the test's other tasks.
     pub async fn wait_ready(&mut self) {
         let end = Instant::now() + WAIT_TIMEOUT;
         while !self.is_serving() {
@@ -208,7 +207,7 @@ impl Member {
         self.kv_client().put(request).await.map(drop)
     }
 
-    /// The value of a key, after all that was acknowledged.
+    /// A linearizable read of one key.
     pub async fn get(&self, key: &str) -> Result<Option<String>, Status> {
         let request = pb::RangeRequest { key: key.into(), ..Default::default() };
         let response = self.kv_client().range(request).await?.into_inner();
@@ -216,7 +215,6 @@ impl Member {
         Ok(value.map(|kv| String::from_utf8(kv.value).unwrap()))
     }
 
-    /// How many keys there are.
     pub async fn count_keys(&self) -> Result<i64, Status> {
         let request = pb::RangeRequest {
             key: vec![0],
@@ -250,7 +248,7 @@ impl Member {
     }
 }
 
-/// Asks until it is answered as wanted.
+/// Repeats `ask` until it returns `Some`.
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, ask: impl Fn() -> F) -> T {
     let end = Instant::now() + WAIT_TIMEOUT;
     loop {

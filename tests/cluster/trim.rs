@@ -1,11 +1,11 @@
-//! A log is cut off before it fills the disk.
+//! A member trims its log before it fills the disk.
 
 use crate::support::{Cluster, until};
 
 /// The bytes of the files of a member's log.
 fn size(cluster: &Cluster) -> u64 {
     let files = std::fs::read_dir(cluster.members[0].data.join("log")).unwrap();
-    // One may go while they are looked at.
+    // A file may be deleted meanwhile.
     let sizes = files.map(|file| file.unwrap().metadata().map_or(0, |data| data.len()));
     sizes.sum()
 }

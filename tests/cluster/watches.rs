@@ -1,4 +1,4 @@
-//! Watches of a member, as a client has them.
+//! A member's watches, as a client sees them.
 
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::mvccpb::{Event, event::EventType};
@@ -11,7 +11,6 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
 use crate::support::{Cluster, Member, WAIT_TIMEOUT};
 
-/// A stream of watches.
 pub struct TestWatchStream {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
@@ -51,7 +50,7 @@ impl TestWatchStream {
         next.await.expect("it says nothing").unwrap().unwrap()
     }
 
-    /// The next so many events, as (revision, key, whether it was deleted).
+    /// The next `count` events, as (revision, key, whether it was deleted).
     pub async fn next_events(&mut self, count: usize) -> Vec<(i64, String, bool)> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -61,7 +60,6 @@ impl TestWatchStream {
     }
 }
 
-/// What an event says: its revision, the key, and whether that was deleted.
 pub fn summarize_event(event: Event) -> (i64, String, bool) {
     let deleted = event.r#type() == EventType::Delete;
     let kv = event.kv.unwrap();

@@ -1,27 +1,25 @@
-//! What etcd answers, kept in files, as it says the same in every run: each question on a line, with
-//! the lines of its answer below. With NETPIPE_TEST_RENEW=1, or if a file is missing, etcd is asked and
-//! the file is written.
+//! Recorded responses of etcd, which are the same in every run. A file has each request on a line,
+//! and its response below. With NETPIPE_TEST_RENEW=1, or if the file is missing, it is recorded
+//! from a real etcd.
 
 use std::path::PathBuf;
 
 use crate::checkout;
 
-/// A question and its answer.
+/// A request and its response.
 pub type Exchange = (String, String);
 
 const BEFORE: &str = "    ";
 const RENEW: &str = "if the test asks something new, run it once with NETPIPE_TEST_RENEW=1";
 
-/// One conversation with etcd.
 pub struct EtcdTranscript {
     path: PathBuf,
-    /// Those that the file has, from the next on.
+    /// The file's remaining exchanges, or `None` while recording.
     known: Option<std::vec::IntoIter<Exchange>>,
     new: Vec<Exchange>,
 }
 
 impl EtcdTranscript {
-    /// The conversation of that name.
     pub fn load(name: &str) -> Self {
         let directory = checkout::repo_root().join("tests/kv/answers");
         let path = directory.join(format!("{name}.txt"));
@@ -30,12 +28,11 @@ impl EtcdTranscript {
         Self { path, known: text.map(|text| read(&text).into_iter()), new: Vec::new() }
     }
 
-    /// Whether etcd itself has to be asked.
     pub fn needs_recording(&self) -> bool {
         self.known.is_none()
     }
 
-    /// The answer to the next question, if the file has it.
+    /// The recorded response to the next request, or `None` while recording.
     pub fn next_response(&mut self, question: &str) -> Option<String> {
         let (asked, answer) = self.known.as_mut()?.next().unwrap_or_default();
         let question = on_a_line(question);
@@ -44,12 +41,11 @@ impl EtcdTranscript {
         Some(answer)
     }
 
-    /// Keeps what etcd answered.
     pub fn record(&mut self, question: &str, answer: &str) {
         self.new.push((on_a_line(question), answer.to_owned()));
     }
 
-    /// Ends the conversation, and writes the file if etcd was asked.
+    /// Ends the transcript, and writes the file if it was being recorded.
     pub fn finish(mut self) {
         let Some(rest) = &mut self.known else {
             return self.write();
@@ -90,7 +86,7 @@ fn read(text: &str) -> Vec<Exchange> {
     all.map(|(question, answer)| (question.to_owned(), answer.join("\n"))).collect()
 }
 
-/// Claims that netpipe answers more than `least` questions as etcd does, whose answers have that name.
+/// Asserts that netpipe responds as in the etcd transcript `name`, to more than `least` requests.
 pub fn assert_same_as_etcd(
     name: &str,
     least: usize,

@@ -1,4 +1,5 @@
-//! The key-value store as the program has it: its command line, its member, and any etcd.
+//! The key-value store through the program: its command line, its server, and its client on a real
+//! etcd.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]
 

@@ -1,4 +1,4 @@
-//! Users, roles, TLS and certificates: a member of netpipe's beside real etcd.
+//! Users, roles, TLS and certificates of netpipe's server, compared with a real etcd.
 
 mod auth;
 mod certs;
@@ -24,7 +24,7 @@ fn pair_with_tls(program: ServerProgram, flags: &[String]) -> (Vec<TestKvServer>
     for member in &mut members {
         member.spawn_with(|command| command.args(flags));
     }
-    // They serve once they have agreed, so that peers have met.
+    // Members serve only after an election, which proves that the peers have connected.
     for member in &mut members {
         member.await_log_line("ready to serve client requests");
     }

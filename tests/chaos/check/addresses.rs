@@ -1,12 +1,12 @@
-//! Whether an address has one owner.
+//! Checks that each address has one owner at a time.
 
 use std::collections::HashMap;
 
 use super::log::EventLog;
 use crate::history::{ObservedKeyValue, ReservationAttempt};
 
-/// Checks that no address went from one owner to another without having been free, that all who
-/// were told that they have one had it, and that no two had it at once; gives what is wrong.
+/// Checks that no address changed its owner without being free, that each successful reservation is
+/// in the log, and that no two overlap. Returns the violations.
 pub fn check(claims: &[ReservationAttempt], prefix: &str, log: &EventLog) -> Vec<String> {
     let mut faults = Vec::new();
     let mut before: HashMap<&str, &str> = HashMap::new();
@@ -96,7 +96,7 @@ mod tests {
             update_event("ip/1", "{\"note\":\"b\"}", 3, 2, 2),
         ]);
         assert_eq!(check(&[], "ip/", &log).len(), 1);
-        // And whoever had it has lost it.
+        // The previous owner's loss is a second violation.
         assert_eq!(check(&[claim("a", 1, None)], "ip/", &log).len(), 2);
     }
 

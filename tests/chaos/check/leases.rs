@@ -1,4 +1,4 @@
-//! Whether leases last as long as they were granted for, and end.
+//! Checks that leases last for their TTL, and then expire.
 
 use std::collections::HashMap;
 
@@ -7,8 +7,8 @@ use crate::history::{LeaseHistory, RunNanos, WatchHistory};
 
 const SECOND: RunNanos = 1_000_000_000;
 
-/// Checks that no key went before its lease could have ended, and that none is left at the end
-/// of the log, when all had the time to end; gives what is wrong.
+/// Checks that no key was deleted before its lease could have expired, and that none remains at the
+/// end of the log, when all have had time to expire. Returns the violations.
 pub fn check(leases: &[LeaseHistory], watched: &[WatchHistory], log: &EventLog) -> Vec<String> {
     let mut told: HashMap<&str, RunNanos> = HashMap::new();
     for batch in watched.iter().flat_map(|watched| &watched.batches) {
@@ -23,7 +23,7 @@ pub fn check(leases: &[LeaseHistory], watched: &[WatchHistory], log: &EventLog) 
         let least = lease.renewed + ttl;
         let least = lease.revoked.map_or(least, |revoked| revoked.min(least));
         match told.get(lease.key.as_str()) {
-            // What a watcher is told of has happened before.
+            // A watcher's event proves that the deletion happened before then.
             Some(at) if *at < least => faults.push(format!(
                 "ended {:.3} s early: {lease:?}, gone at {at}",
                 (least - at) as f64 / SECOND as f64

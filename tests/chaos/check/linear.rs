@@ -1,41 +1,40 @@
-//! Whether a history of one object is linearizable: whether each operation can be given a moment
-//! between its call and its answer so that, one after another, they make sense.
+//! Checks that one object's history is linearizable: each operation can be given a moment between
+//! its call and its response, so that their sequence is valid.
 //!
-//! The search is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with
-//! Lowe's memory of what was tried ("Testing for Linearizability", 2017), as in Porcupine. The
-//! crate todc-utils has one too, which cannot leave out an operation whose outcome is not known,
-//! looks for each answer from the front, and does not say where a history fails.
+//! The search is Wing and Gong's ("Testing and Verifying Concurrent Objects", 1993) with Lowe's
+//! memoisation ("Testing for Linearizability", 2017), as in Porcupine. The crate todc-utils has one
+//! too, but it cannot skip an operation of unknown outcome, searches for each response from the
+//! front, and does not say where a history fails.
 
 use std::collections::HashSet;
 use std::hash::Hash;
 
 use crate::history::RunNanos;
 
-/// The most steps of one search.
+/// The step limit of one search.
 const MOST_STEPS: u64 = 30_000_000;
 
 /// An operation and the time within which it happened.
 #[derive(Debug, Clone)]
 pub struct TimedOp<O> {
-    /// When it was asked for.
+    /// When the request was sent.
     pub call: RunNanos,
-    /// When it was answered; none: it may have happened at any time after the call, or never.
+    /// When the response arrived. With `None`, the operation may have happened at any time after
+    /// the call, or never.
     pub back: Option<RunNanos>,
-    /// What it was.
     pub op: O,
 }
 
-/// Why no order was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinearizabilityError {
-    /// There is none: the longest that could be ordered, and the operation that had to come next.
+    /// No valid order exists.
     Stuck {
         /// How many operations could be ordered.
         ordered: usize,
-        /// The first in time that could not, by its place in the history.
+        /// The index of the earliest operation that could not be ordered.
         at: usize,
     },
-    /// The search took too long. Nothing is known.
+    /// The search reached its step limit without a result.
     TooHard,
 }
 
@@ -50,7 +49,7 @@ struct Line {
 impl Line {
     fn new<O>(spans: &[TimedOp<O>]) -> Self {
         let calls = spans.iter().enumerate().map(|(i, s)| (s.call, 0, 2 * i + 1));
-        // At one moment calls come first: what may have been at the same time was.
+        // At equal times, calls sort first, so that the operations count as concurrent.
         let answers = spans.iter().enumerate();
         let answers = answers.filter_map(|(i, s)| Some((s.back?, 1, 2 * i + 2)));
         let mut nodes: Vec<_> = calls.chain(answers).collect();
@@ -95,8 +94,8 @@ impl Line {
     }
 }
 
-/// Looks for an order. `apply` gives the object's state after an operation, or none if the
-/// operation cannot have been answered so in that state.
+/// Searches for a valid order. `apply` returns the state after an operation, or `None` if its
+/// response is impossible in that state.
 pub fn check<S: Clone + Eq + Hash, O>(
     spans: &[TimedOp<O>],
     first: S,
@@ -129,7 +128,7 @@ pub fn check<S: Clone + Eq + Hash, O>(
             node = line.next[node];
             continue;
         }
-        // Operation i was answered here and has no place: the last one that was placed moves.
+        // Operation i returned here without being placed, so backtrack.
         if way.len() >= ordered && node != 0 {
             (ordered, at) = (way.len(), i);
         }
@@ -149,7 +148,7 @@ pub fn check<S: Clone + Eq + Hash, O>(
 mod tests {
     use super::{LinearizabilityError, TimedOp, check};
 
-    /// Reads or writes a number, or puts one in the place of another.
+    /// A read, write or compare-and-swap of a number.
     #[derive(Debug, Clone, Copy)]
     enum Op {
         Read(u8),
@@ -175,7 +174,7 @@ mod tests {
         check(spans, 0, apply)
     }
 
-    /// Tries every subset of what is unknown, and every order.
+    /// Tries every subset of the unanswered operations, in every order.
     fn by_force(spans: &[TimedOp<Op>], done: u32, state: u8) -> bool {
         let open = |i: usize| done & (1 << i) == 0;
         let all: Vec<usize> = (0..spans.len()).filter(|i| open(*i)).collect();

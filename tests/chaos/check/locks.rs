@@ -1,10 +1,10 @@
-//! Whether a lock has one holder.
+//! Checks that each lock has one holder at a time.
 
 use super::log::EventLog;
 use crate::history::{LockHold, ObservedKeyValue, Op, Revision, TxnCondition};
 
-/// Checks what clients were told of locks against the queue in the log, the times of holders
-/// against each other, and each write that a lock guards; gives what is wrong.
+/// Checks the granted locks against the queue in the log, the holders' times against each other,
+/// and each write that a lock guards. Returns the violations.
 pub fn check(holds: &[LockHold], ops: &[Op], log: &EventLog) -> Vec<String> {
     let mut faults: Vec<String> = holds
         .iter()
@@ -35,8 +35,8 @@ fn holder<'a>(name: &str, revision: Revision, log: &'a EventLog) -> Option<&'a O
     queue.min_by_key(|pair| pair.create)
 }
 
-/// A write under the condition that the client's place in a queue is still there: it must have
-/// been the first.
+/// Checks that a write that was conditional on the client's queue key succeeded only while it held
+/// the lock.
 fn guarded(op: &Op, log: &EventLog) -> Option<String> {
     let answer = op.answer.as_ref().filter(|answer| answer.succeeded)?;
     let place = op.when.iter().find_map(|when| match when {

@@ -1,20 +1,19 @@
-//! The history of the store itself, put together from what the watchers were told.
+//! The store's own history, reconstructed from the watchers' events.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::history::{Event, ObservedKeyValue, Revision, WatchHistory};
 
-/// Every change of every key.
 #[derive(Debug, Default)]
 pub struct EventLog {
-    /// In the order in which they were made.
+    /// Each revision's events, in order.
     by_revision: BTreeMap<Revision, Vec<Event>>,
     by_key: HashMap<String, Vec<Event>>,
 }
 
 impl EventLog {
-    /// Puts the log together from watchers of all keys, and tells where they disagree, where a
-    /// revision is missing, and where a change does not follow from the one before.
+    /// Builds the log from watchers of all keys. Also reports where they disagree, where a revision
+    /// is missing, and where a change does not follow from the one before.
     pub fn new(watched: &[WatchHistory]) -> (Self, Vec<String>) {
         let mut faults = Vec::new();
         let mut log = Self::default();
@@ -46,17 +45,15 @@ impl EventLog {
         (log, faults)
     }
 
-    /// The last revision.
     pub fn last_revision(&self) -> Revision {
         self.by_revision.keys().next_back().copied().unwrap_or(1)
     }
 
-    /// The changes of one revision.
     pub fn events_at(&self, revision: Revision) -> impl Iterator<Item = &Event> {
         self.by_revision.get(&revision).into_iter().flatten()
     }
 
-    /// All changes of keys that begin so, in order.
+    /// All changes of keys with this prefix, in order.
     pub fn events_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Event> {
         let all = self.by_revision.values().flatten();
         all.filter(move |event| event.key.starts_with(prefix))
@@ -69,7 +66,7 @@ impl EventLog {
         events[..count].last()?.now.as_ref()
     }
 
-    /// The keys that begin so, as of a revision, sorted.
+    /// The keys with this prefix as of a revision, sorted.
     pub fn get_prefix_at(&self, prefix: &str, revision: Revision) -> Vec<&ObservedKeyValue> {
         let keys = self.by_key.keys().filter(|key| key.starts_with(prefix));
         let mut pairs: Vec<_> = keys.filter_map(|key| self.get_at(key, revision)).collect();
@@ -99,7 +96,7 @@ pub fn log_from_events(events: &[Event]) -> EventLog {
     log
 }
 
-/// A watcher that was told these changes, one at a time, for tests.
+/// A watcher that received these events one at a time, for tests.
 #[cfg(test)]
 pub fn sample_watch_history(name: &str, prefix: &str, events: &[Event]) -> WatchHistory {
     let batch = |event: &Event| crate::history::ObservedWatchResponse {

@@ -1,4 +1,4 @@
-//! The checkers: each looks at a whole history and tells what is wrong with it.
+//! The checkers: each examines a whole history, and reports its violations.
 
 pub mod addresses;
 pub mod leases;
@@ -14,10 +14,10 @@ pub mod watches;
 use crate::history::History;
 use log::EventLog;
 
-/// Where the addresses of the run are.
+/// The key prefix of the run's addresses.
 pub const ADDRESS_KEY_PREFIX: &str = "/netpipe/v1/addresses/chaos/";
 
-/// Everything that is wrong with a run, by checker, and how much was looked at.
+/// Returns each checker's violations, and a summary of how much was checked.
 pub fn run_all_checkers(history: &History) -> (Vec<(&'static str, Vec<String>)>, String) {
     let (log, disagree) = EventLog::new(&history.watched);
     let mut looked = 0;

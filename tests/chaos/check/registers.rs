@@ -1,4 +1,4 @@
-//! Whether each key by itself is linearizable, whatever revisions the server tells.
+//! Checks that each key by itself is linearizable, ignoring the revisions that the server reports.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -10,9 +10,9 @@ type Value = Option<String>;
 /// What an operation did with one key.
 #[derive(Debug, Clone, Default)]
 struct Touch {
-    /// What it found there, if it looked.
+    /// The value that it read, if it read.
     saw: Option<Value>,
-    /// What it left there, if it wrote.
+    /// The value that it wrote, if it wrote.
     sets: Option<Value>,
 }
 
@@ -21,8 +21,7 @@ fn apply(state: &Value, touch: &Touch) -> Option<Value> {
     fits.then(|| touch.sets.clone().unwrap_or_else(|| state.clone()))
 }
 
-/// What an operation did with each key. Of one whose outcome is not known: what it did if it
-/// happened.
+/// What an operation did with each key. For an unknown outcome, what it would have done.
 fn touches(op: &Op, keys: &BTreeSet<&str>) -> BTreeMap<String, Touch> {
     let mut all: BTreeMap<String, Touch> = BTreeMap::new();
     let may_have_succeeded = op.answer.as_ref().is_none_or(|answer| answer.succeeded);
@@ -38,7 +37,7 @@ fn touches(op: &Op, keys: &BTreeSet<&str>) -> BTreeMap<String, Touch> {
             all.entry(key).or_default().saw = Some(saw);
         }
     }
-    // What fails only reads.
+    // The failure branch only reads.
     for step in op.then.iter().filter(|_| may_have_succeeded) {
         let (key, sets) = match step {
             TxnStep::Put(key, value, _) => (key, Some(value.clone())),
@@ -80,8 +79,8 @@ fn keys_of(ops: &[Op]) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Checks the history of each key that begins with `prefix`; gives what is wrong. How many
-/// operations it looked at is counted in `looked`.
+/// Checks the history of each key with `prefix`, and returns the violations. Adds the number of
+/// checked operations to `looked`.
 pub fn check(ops: &[Op], prefix: &str, looked: &mut usize) -> Vec<String> {
     let keys: BTreeSet<_> =
         keys_of(ops).into_iter().filter(|key| key.starts_with(prefix)).collect();
@@ -102,8 +101,8 @@ pub fn check(ops: &[Op], prefix: &str, looked: &mut usize) -> Vec<String> {
     faults.collect()
 }
 
-/// Checks one key. A write whose outcome is not known and whose value nobody saw need not have
-/// happened: no answer depends on it.
+/// Checks one key. A write of unknown outcome whose value nobody read is ignored, since no response
+/// depends on it.
 fn one(key: &str, history: Vec<(TimedOp<Touch>, &Op)>) -> Option<String> {
     let known = history.iter().filter(|(span, _)| span.back.is_some());
     let seen: HashSet<Value> = known.filter_map(|(span, _)| span.op.saw.clone()).collect();

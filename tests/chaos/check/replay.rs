@@ -1,13 +1,12 @@
-//! Whether the answers agree with the log of changes: each answer names the revision at which it
-//! was true, so that every one can be looked up.
+//! Checks the responses against the log of changes, at the revision that each response names.
 
 use std::collections::{HashMap, HashSet};
 
 use super::log::EventLog;
 use crate::history::{Event, ObservedKeyValue, Op, Revision, TxnCondition, TxnStep, TxnStepResult};
 
-/// Checks all operations against the log; gives what is wrong. `complete` are the prefixes
-/// in which these operations alone write.
+/// Checks all operations against the log, and returns the violations. Only these operations write
+/// below the prefixes in `complete`.
 pub fn check(ops: &[Op], log: &EventLog, complete: &[&str]) -> Vec<String> {
     let mut faults: Vec<String> = ops.iter().filter_map(|op| one(op, log)).collect();
     faults.extend(time(ops));
@@ -15,7 +14,7 @@ pub fn check(ops: &[Op], log: &EventLog, complete: &[&str]) -> Vec<String> {
     faults
 }
 
-/// The part of a pair that an answer tells too.
+/// Whether a response has exactly the expected keys.
 fn same(found: &[ObservedKeyValue], wanted: &[&ObservedKeyValue]) -> bool {
     found.len() == wanted.len() && found.iter().zip(wanted).all(|(found, want)| found == *want)
 }
@@ -72,7 +71,7 @@ fn one(op: &Op, log: &EventLog) -> Option<String> {
     })
 }
 
-/// Checks that what came later in time saw no earlier revision.
+/// Checks that a later operation never saw an earlier revision.
 fn time(ops: &[Op]) -> Vec<String> {
     let mut faults = Vec::new();
     let known = || ops.iter().filter_map(|op| Some((op, op.answer.as_ref()?)));

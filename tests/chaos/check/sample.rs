@@ -30,12 +30,10 @@ pub fn update_event(key: &str, value: &str, revision: i64, create: i64, version:
     event
 }
 
-/// A delete event.
 pub fn delete_event(key: &str, revision: i64) -> Event {
     Event { revision, key: key.into(), now: None }
 }
 
-/// Gives an operation its time.
 pub fn with_times(call: RunNanos, back: RunNanos, op: Op) -> Op {
     Op { call, back: Some(back), ..op }
 }

@@ -1,11 +1,11 @@
-//! Whether each watcher was told every change once, in order, and whole.
+//! Checks that each watcher received every change once, in order, and whole.
 
 use std::collections::HashSet;
 
 use super::log::EventLog;
 use crate::history::{Event, ObservedKeyValue, Revision, WatchHistory};
 
-/// Checks one watcher against the log; gives what is wrong.
+/// Checks one watcher against the log, and returns the violations.
 pub fn check(watched: &WatchHistory, log: &EventLog) -> Vec<String> {
     let mut faults = order(watched);
     if faults.is_empty() {
@@ -18,7 +18,7 @@ pub fn check(watched: &WatchHistory, log: &EventLog) -> Vec<String> {
     faults
 }
 
-/// Checks the order, and that nothing comes twice or after it was said to be over.
+/// Checks the order, and that no event repeats or follows a progress report that covers it.
 fn order(watched: &WatchHistory) -> Vec<String> {
     let mut faults = Vec::new();
     let mut over: Revision = watched.from - 1;
@@ -38,8 +38,8 @@ fn order(watched: &WatchHistory) -> Vec<String> {
             }
             last = event.revision;
         }
-        // All of a revision is in one answer; and without changes, the answer says that all up
-        // to its revision was told.
+        // A revision's events are all in one response. An empty response reports progress up to its
+        // revision.
         over = last;
         if batch.events.is_empty() {
             over = over.max(batch.revision);
@@ -48,7 +48,7 @@ fn order(watched: &WatchHistory) -> Vec<String> {
     faults
 }
 
-/// Checks that what it was told is what the log has for it.
+/// Checks that the watcher received exactly the log's events.
 fn missing(watched: &WatchHistory, log: &EventLog) -> Option<String> {
     let in_gap = |revision| {
         let mut gaps = watched.gaps.iter();
@@ -66,7 +66,7 @@ fn missing(watched: &WatchHistory, log: &EventLog) -> Option<String> {
     }
 }
 
-/// Checks what it was told about the state before.
+/// Checks the previous values in the watcher's events.
 fn before(watched: &WatchHistory, log: &EventLog) -> Option<String> {
     for batch in &watched.batches {
         let Some(before) = &batch.before else {

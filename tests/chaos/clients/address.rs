@@ -1,4 +1,4 @@
-//! A client that sets addresses aside through netpipe's registry, as `netpipe ip reserve` and
+//! A client that reserves addresses through netpipe's registry, as `netpipe ip reserve` and
 //! `netpipe ip release` do.
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,13 +12,13 @@ use netpipe_store::etcd::{EtcdKv, KvClientConfig};
 use super::SharedRunState;
 use crate::history::ReservationAttempt;
 
-/// How many addresses the clients fight about.
+/// How many addresses the clients compete for.
 const ADDRESSES: u8 = 6;
 
-/// What each change writes along, so that one whose answer is lost can be looked up.
+/// A key that each change also writes, so that one whose response is lost can be looked up.
 const MARK: &str = "/netpipe/v1/mark/chaos";
 
-/// Runs until the end; waits, so on a thread of its own.
+/// Runs until the run ends. It blocks, so it needs its own thread.
 pub fn run(stage: &Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let network: NetworkName = "chaos".parse().unwrap();

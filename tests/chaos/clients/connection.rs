@@ -18,7 +18,6 @@ use crate::history::{
 /// How long a request may take.
 const LONGEST: Duration = Duration::from_secs(3);
 
-/// A client's connection.
 #[derive(Debug)]
 pub struct Connection {
     urls: Vec<String>,
@@ -26,7 +25,7 @@ pub struct Connection {
     channel: Channel,
 }
 
-/// A channel to a server that need not be there yet.
+/// A channel to a server that need not be running yet.
 pub fn lazy_channel(url: &str) -> Channel {
     let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
     endpoint
@@ -37,24 +36,22 @@ pub fn lazy_channel(url: &str) -> Channel {
 }
 
 impl Connection {
-    /// To the member of that number, at first.
+    /// Connects to `member` first.
     pub fn new(stage: &SharedRunState, member: usize) -> Self {
         let member = member % stage.urls.len();
         Self { urls: stage.urls.clone(), member, channel: lazy_channel(&stage.urls[member]) }
     }
 
-    /// The channel.
     pub fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
-    /// Goes on to the next member.
     pub fn switch_to_next_member(&mut self) {
         self.member = (self.member + 1) % self.urls.len();
         self.channel = lazy_channel(&self.urls[self.member]);
     }
 
-    /// Does one operation, notes it, and gives the answer if there was one.
+    /// Runs one operation, records it in the history, and returns the response, if any.
     pub async fn run_and_record(
         &mut self,
         stage: &SharedRunState,
@@ -78,7 +75,7 @@ impl Connection {
     }
 }
 
-/// Asks for an operation: by the call that is made for it, where there is one.
+/// Sends an operation, by its dedicated call if there is one.
 async fn ask(channel: Channel, op: &Op) -> Result<ObservedResponse, tonic::Status> {
     let mut client = KvClient::new(channel);
     let alone = |header: Option<pb::ResponseHeader>, outcome| ObservedResponse {
@@ -136,7 +133,6 @@ fn found(kvs: &[mvccpb::KeyValue]) -> TxnStepResult {
     TxnStepResult::Got(kvs.iter().map(key_value_from_proto).collect())
 }
 
-/// A pair as the history has it.
 pub fn key_value_from_proto(kv: &mvccpb::KeyValue) -> ObservedKeyValue {
     ObservedKeyValue {
         key: String::from_utf8_lossy(&kv.key).into_owned(),

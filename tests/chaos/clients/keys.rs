@@ -6,10 +6,9 @@ use super::connection::Connection;
 use super::{SharedRunState, sleep_random};
 use crate::history::{ObservedResponse, Op, TxnCondition, TxnStep, TxnStepResult};
 
-/// How many keys the clients fight about.
+/// How many keys the clients compete for.
 const KEYS: usize = 8;
 
-/// Runs until the end.
 pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let mut connection = Connection::new(&stage, client);
@@ -56,7 +55,7 @@ fn choose(
     }
 }
 
-/// Notes what the keys are, for the next swap.
+/// Remembers the keys' values for the next swap.
 fn learn(op: &Op, answer: &ObservedResponse, known: &mut [Option<String>]) {
     let steps = if answer.succeeded { &op.then } else { &op.other };
     let mut note = |key: &str, value: Option<String>| {

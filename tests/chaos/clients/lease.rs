@@ -1,4 +1,4 @@
-//! A client that grants leases, keeps them alive for a while, and lets them end or revokes them.
+//! A client that grants leases, keeps them alive for a while, and lets them expire or revokes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::history::{LeaseHistory, Op, TxnStep};
 /// How long a request may take.
 const LONGEST: Duration = Duration::from_secs(3);
 
-/// Asks for a lease; gives its id and TTL.
+/// Returns the new lease's ID and TTL.
 pub async fn grant(channel: Channel, ttl: i64) -> Option<(i64, i64)> {
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
     let mut client = LeaseClient::new(channel);
@@ -23,7 +23,7 @@ pub async fn grant(channel: Channel, ttl: i64) -> Option<(i64, i64)> {
     Some((granted.id, granted.ttl))
 }
 
-/// Renews a lease once; gives the TTL, which is 0 if the lease has ended.
+/// Renews a lease once. Returns the TTL, which is 0 if the lease has expired.
 pub async fn renew(channel: Channel, id: i64) -> Option<i64> {
     let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
     let work = async {
@@ -35,7 +35,7 @@ pub async fn renew(channel: Channel, id: i64) -> Option<i64> {
     Some(answer.ok()?.ok()??.ttl)
 }
 
-/// Ends a lease; whether that was answered.
+/// Returns whether the revocation got a response.
 pub async fn revoke(channel: Channel, id: i64) -> bool {
     let request = pb::LeaseRevokeRequest { id };
     let mut client = LeaseClient::new(channel);
@@ -43,7 +43,6 @@ pub async fn revoke(channel: Channel, id: i64) -> bool {
     done.is_ok_and(|answer| answer.is_ok())
 }
 
-/// Runs until the end.
 pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let mut connection = Connection::new(&stage, client);

@@ -1,5 +1,4 @@
-//! A client that takes a lock, writes what the lock guards, and gives it back or lets its lease
-//! end.
+//! A client that takes a lock, writes what the lock guards, and releases it or lets its lease expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,6 @@ use crate::history::{LockHold, Op, RunNanos, TxnCondition, TxnStep, TxnStepResul
 const LONGEST: Duration = Duration::from_secs(6);
 const SECOND: RunNanos = 1_000_000_000;
 
-/// Runs until the end.
 pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     let mut rng = stage.rng(client);
     let mut connection = Connection::new(&stage, client);
@@ -30,7 +28,6 @@ pub async fn run(stage: Arc<SharedRunState>, client: usize) {
     }
 }
 
-/// Takes the lock once.
 async fn once(
     stage: &SharedRunState,
     client: usize,
@@ -44,7 +41,7 @@ async fn once(
     let mut locks = LockClient::new(connection.channel());
     let mut locking = Box::pin(tokio::time::timeout(LONGEST, locks.lock(request)));
     let locked = loop {
-        // Kept alive while it waits in the queue.
+        // Keep the lease alive while waiting in the queue.
         let asked = stage.now();
         tokio::select! {
             locked = &mut locking => break locked.ok()?.ok()?.into_inner(),
@@ -72,7 +69,7 @@ async fn once(
         until: until.max(from),
     });
     match rng.u8(0..4) {
-        // Gone without a word: the lease ends it.
+        // Abandon the lock, so that its lease expires.
         0 => (),
         1 => drop(revoke(connection.channel(), lease).await),
         _ => {
@@ -84,7 +81,7 @@ async fn once(
     Some(())
 }
 
-/// The revision that the client's place in the queue is from.
+/// The creation revision of the client's queue key.
 async fn created(
     stage: &SharedRunState,
     client: usize,
@@ -99,7 +96,7 @@ async fn created(
     }
 }
 
-/// Writes what the lock guards, as long as the client's place is there.
+/// Writes what the lock guards, on condition that the client's queue key still exists.
 async fn guarded(
     stage: &SharedRunState,
     client: usize,

@@ -1,4 +1,4 @@
-//! The clients of a run: what each does until it is told that the run is over.
+//! The clients of a run, and the state that they share.
 
 pub mod address;
 pub mod connection;
@@ -13,21 +13,18 @@ use std::time::{Duration, Instant};
 
 use crate::history::{History, RunNanos};
 
-/// What all clients share.
 #[derive(Debug)]
 pub struct SharedRunState {
     begin: Instant,
     over: AtomicBool,
     last_value: AtomicU64,
     history: Mutex<History>,
-    /// Where the members listen for clients.
+    /// The members' client URLs.
     pub urls: Vec<String>,
-    /// What the random choices follow from.
     pub seed: u64,
 }
 
 impl SharedRunState {
-    /// A run that begins now.
     pub fn new(urls: Vec<String>, seed: u64) -> Arc<Self> {
         Arc::new(Self {
             begin: Instant::now(),
@@ -39,7 +36,6 @@ impl SharedRunState {
         })
     }
 
-    /// The time of the run.
     pub fn now(&self) -> RunNanos {
         RunNanos::try_from(self.begin.elapsed().as_nanos()).unwrap()
     }
@@ -49,17 +45,14 @@ impl SharedRunState {
         self.last_value.fetch_add(1, Ordering::Relaxed).to_string()
     }
 
-    /// What happened so far.
     pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap()
     }
 
-    /// Whether the clients are to end.
     pub fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Tells the clients to end.
     pub fn stop_clients(&self) {
         self.over.store(true, Ordering::Relaxed);
     }
@@ -70,7 +63,7 @@ impl SharedRunState {
     }
 }
 
-/// Some time, as long as people and programs take between two requests.
+/// Sleeps for up to `longest` milliseconds.
 pub async fn sleep_random(rng: &mut fastrand::Rng, longest: u64) {
     tokio::time::sleep(Duration::from_millis(rng.u64(0..=longest))).await;
 }

@@ -1,4 +1,4 @@
-//! A client that watches, and takes up again where it was when the connection breaks.
+//! A client that watches, and resumes at its last revision when the connection breaks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,27 +16,24 @@ use super::SharedRunState;
 use super::connection::key_value_from_proto;
 use crate::history::{Event, ObservedWatchResponse, Revision, WatchHistory};
 
-/// What a watcher wants.
 #[derive(Debug, Clone)]
 pub struct WatcherConfig {
     /// Its name in reports.
     pub name: String,
-    /// The member it begins at; it goes on to the next one if that is lost.
+    /// The first member to connect to.
     pub member: usize,
-    /// Whether it stays with that member.
+    /// Whether the watcher stays with that member, instead of moving to the next after a failure.
     pub stays: bool,
-    /// What it watches.
     pub prefix: String,
-    /// Whether it asks what was before.
+    /// Whether to request previous values.
     pub before: bool,
-    /// Whether it asks how far the watch is, now and then.
+    /// Whether to request progress reports now and then.
     pub progress: bool,
-    /// The revision to begin at.
     pub from: Revision,
 }
 
-/// Watches until it was told of the revision that `last` names, once it does. What it is told is
-/// in the history at once.
+/// Watches until it has received the revision in `last`, once that is set. Responses go into the
+/// history at once.
 pub async fn run(
     stage: Arc<SharedRunState>,
     wish: WatcherConfig,
@@ -65,7 +62,7 @@ pub async fn run(
     }
 }
 
-/// Follows one connection until it breaks, or until all was told.
+/// Follows one connection until it breaks, or until the last revision has arrived.
 async fn follow(
     stage: &SharedRunState,
     wish: &WatcherConfig,

@@ -1,4 +1,4 @@
-//! What is asked of a cluster as its administrator.
+//! Administrative requests to a cluster.
 
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use tonic::transport::{Channel, Endpoint};
 /// How long a request may take.
 const LONGEST: Duration = Duration::from_secs(3);
 
-/// One member's word.
 #[derive(Debug)]
 pub struct AdminClient {
     channel: Channel,
@@ -30,7 +29,6 @@ async fn within<T>(
 }
 
 impl AdminClient {
-    /// Of the member with that URL.
     pub fn new(url: &str) -> Self {
         let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
         let endpoint = endpoint.connect_timeout(Duration::from_millis(700));
@@ -45,58 +43,51 @@ impl AdminClient {
         MaintenanceClient::new(self.channel.clone())
     }
 
-    /// Whether it can read the newest state.
+    /// Whether the member serves a linearizable read.
     pub async fn can_read(&self) -> bool {
         let request = pb::RangeRequest { key: b"r/".to_vec(), ..Default::default() };
         let mut client = KvClient::new(self.channel.clone());
         within(client.range(request)).await.is_ok()
     }
 
-    /// Its own id, and that of the leader it knows.
+    /// The member's own ID, and its leader's.
     pub async fn own_and_leader_ids(&self) -> Option<(u64, u64)> {
         let status = within(self.maintenance().status(pb::StatusRequest {})).await;
         let status = status.ok()?;
         Some((status.header?.member_id, status.leader))
     }
 
-    /// The members it knows.
     pub async fn members(&self) -> Answer<Vec<pb::Member>> {
         let request = pb::MemberListRequest { linearizable: true };
         Ok(within(self.cluster().member_list(request)).await?.members)
     }
 
-    /// Takes a member out.
     pub async fn remove_member(&self, id: u64) -> Answer<()> {
         let request = pb::MemberRemoveRequest { id };
         within(self.cluster().member_remove(request)).await.map(drop)
     }
 
-    /// Adds one that learns first.
     pub async fn add_learner(&self, peer_url: &str) -> Answer<()> {
         let request =
             pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
         within(self.cluster().member_add(request)).await.map(drop)
     }
 
-    /// Gives a learner its vote.
     pub async fn promote(&self, id: u64) -> Answer<()> {
         let request = pb::MemberPromoteRequest { id };
         within(self.cluster().member_promote(request)).await.map(drop)
     }
 
-    /// Has it give the lead to another.
     pub async fn move_leader(&self, target_id: u64) -> Answer<()> {
         let request = pb::MoveLeaderRequest { target_id };
         within(self.maintenance().move_leader(request)).await.map(drop)
     }
 
-    /// Has it tidy its files.
     pub async fn defragment(&self) -> Answer<()> {
         let request = pb::DefragmentRequest {};
         within(self.maintenance().defragment(request)).await.map(drop)
     }
 
-    /// Has the cluster forget what was before a revision.
     pub async fn compact(&self, revision: i64) -> Answer<()> {
         let request = pb::CompactionRequest { revision, physical: false };
         let mut client = KvClient::new(self.channel.clone());
@@ -113,14 +104,13 @@ impl AdminClient {
         within(self.maintenance().alarm(request)).await.map(drop)
     }
 
-    /// The hash of its keys up to a revision, and the revision that it is compacted to.
+    /// The hash of the member's keys up to a revision, and its compacted revision.
     pub async fn hash(&self, revision: i64) -> Answer<(u32, i64)> {
         let request = pb::HashKvRequest { revision };
         let hash = within(self.maintenance().hash_kv(request)).await?;
         Ok((hash.hash, hash.compact_revision))
     }
 
-    /// The current revision.
     pub async fn revision(&self) -> Option<i64> {
         let status = within(self.maintenance().status(pb::StatusRequest {})).await;
         Some(status.ok()?.header?.revision)

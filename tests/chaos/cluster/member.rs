@@ -15,29 +15,26 @@ use nix::sys::signal::Signal;
 
 use super::network::member_address;
 
-/// The server that is tried.
 #[derive(Debug, Clone)]
 pub struct ServerUnderTest {
     /// The program and its first arguments.
     pub words: Vec<String>,
-    /// A library that gives a dynamic program another wall clock, if there is one.
+    /// A library to preload that shifts a dynamically linked program's wall clock.
     pub clock: Option<PathBuf>,
-    /// How much a member's disk holds, in MiB.
+    /// The size of a member's disk, in MiB.
     pub disk: u32,
 }
 
-/// A member.
 #[derive(Debug)]
 pub struct Member {
-    /// Its place in the cluster, and in its address.
+    /// The member's index, which also determines its address.
     pub number: usize,
-    /// Its name; another after it was replaced.
+    /// Changes when the member is replaced.
     pub name: String,
     /// Seconds added to CLOCK_MONOTONIC and CLOCK_BOOTTIME of its next process, by a time
     /// namespace (time_namespaces(7)).
     pub steady_clock: u32,
-    /// What it has to be told of the cluster when it starts: `--initial-cluster`, and whether the
-    /// cluster exists.
+    /// `--initial-cluster` for the next start, and whether the cluster already exists.
     pub cluster: (String, bool),
     server: ServerUnderTest,
     dir: PathBuf,
@@ -45,7 +42,6 @@ pub struct Member {
 }
 
 impl Member {
-    /// A member that has not been started.
     pub fn new(number: usize, server: &ServerUnderTest, dir: &Path) -> Self {
         let dir = dir.join(format!("member{}", number + 1));
         fs::create_dir_all(dir.join("disk")).unwrap();
@@ -70,27 +66,23 @@ impl Member {
         member
     }
 
-    /// What clients connect to.
     pub fn client_url(&self) -> String {
         self.process.client.clone()
     }
 
-    /// What the other members connect to.
     pub fn peer_url(&self) -> String {
         self.process.peer.clone()
     }
 
-    /// Its part of `--initial-cluster`.
     pub fn initial_cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
-    /// Where it writes what it has to say.
     pub fn log_path(&self) -> PathBuf {
         self.process.log_file.clone()
     }
 
-    /// Starts it in its namespace.
+    /// Starts the member in its namespace.
     pub fn start(&mut self, place: &Netns) {
         let state = if self.cluster.1 { "existing" } else { "new" };
         let steady = self.steady_clock;
@@ -112,23 +104,21 @@ impl Member {
         place.run_inside(spawn).unwrap();
     }
 
-    /// Whether it runs; a status that it ended with by itself is told.
+    /// The exit status, if the member has exited by itself.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.process.exit_status()
     }
 
-    /// Whether it was started and has not ended.
     pub fn is_running(&mut self) -> bool {
         self.process.is_started() && self.exit_status().is_none()
     }
 
-    /// Ends it at once (SIGKILL).
+    /// Sends SIGKILL.
     pub fn kill(&mut self) {
         self.process.kill();
     }
 
-    /// Asks it to end (SIGTERM) and waits until it has; kills it if it does not, and then
-    /// there is no status.
+    /// Sends SIGTERM, and waits for the exit. If the member has to be killed, returns `None`.
     pub async fn stop(&mut self) -> Option<ExitStatus> {
         self.signal(Signal::SIGTERM);
         for _ in 0..400 {
@@ -142,7 +132,7 @@ impl Member {
         None
     }
 
-    /// Stops it in its tracks, or lets it go on.
+    /// Sends SIGSTOP or SIGCONT.
     pub fn set_paused(&mut self, stopped: bool) {
         self.signal(if stopped { Signal::SIGSTOP } else { Signal::SIGCONT });
     }
@@ -153,7 +143,7 @@ impl Member {
         }
     }
 
-    /// Fills its disk to the last byte, or makes room again.
+    /// Fills the member's disk completely, or frees the space again.
     pub fn set_disk_full(&self, full: bool) {
         let path = self.dir.join("disk/filler");
         if !full {
@@ -171,9 +161,9 @@ impl Member {
         }
     }
 
-    /// Sets how wrong its wall clock (CLOCK_REALTIME) is, in seconds, at once; see `clock.c`.
+    /// Sets the offset of the member's CLOCK_REALTIME in seconds, with immediate effect; see `clock.c`.
     pub fn set_wall_clock(&self, seconds: i64) {
-        // In place: the server has the file mapped.
+        // Write in place, because the server has the file mapped.
         let file = File::options()
             .create(true)
             .truncate(false)
@@ -183,12 +173,11 @@ impl Member {
         file.write_all_at(&seconds.to_ne_bytes(), 0).unwrap();
     }
 
-    /// Whether its wall clock can be set.
     pub fn can_set_wall_clock(&self) -> bool {
         self.server.clock.is_some()
     }
 
-    /// Keeps its data, as they are, where they outlive its disk.
+    /// Kills the member, and copies its data to where they outlive its disk.
     pub fn kill_and_save_data(&mut self) {
         self.kill();
         let (from, to) = (self.dir.join("disk/data"), self.dir.join("data"));
@@ -196,7 +185,6 @@ impl Member {
         assert!(copied.is_ok_and(|status| status.success()), "cp failed");
     }
 
-    /// Forgets all it knows.
     pub fn delete_data(&self) {
         let data = self.dir.join("disk/data");
         if data.exists() {
@@ -204,7 +192,6 @@ impl Member {
         }
     }
 
-    /// Forgets all it knows, and gets another name.
     pub fn delete_data_and_rename(&mut self) {
         self.delete_data();
         let generation = match self.name.split_once('-') {
@@ -222,7 +209,6 @@ impl Drop for Member {
     }
 }
 
-/// How a process ended, in words.
 pub fn format_exit_status(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("status {code}"),

@@ -1,4 +1,4 @@
-//! The cluster under test: its network, its members, and what is done to it.
+//! The cluster under test: its network, its members, and the faults injected into it.
 
 mod admin;
 pub mod member;
@@ -15,17 +15,14 @@ pub use admin::AdminClient;
 use member::{Member, ServerUnderTest, format_exit_status};
 use network::Network;
 
-/// A cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    /// How it is joined.
     pub network: Network,
-    /// Its members.
     pub members: Vec<Member>,
 }
 
 impl Cluster {
-    /// Starts one with that many members, and waits until it takes writes.
+    /// Starts a cluster of `count` members, and waits until it accepts writes.
     pub async fn start(count: usize, server: &ServerUnderTest, dir: &Path, seed: u64) -> Self {
         let network = Network::new(count, seed);
         let members = (0..count).map(|number| Member::new(number, server, dir));
@@ -39,17 +36,15 @@ impl Cluster {
         cluster
     }
 
-    /// Where the members listen for clients.
     pub fn client_urls(&self) -> Vec<String> {
         self.members.iter().map(Member::client_url).collect()
     }
 
-    /// Starts a member.
     pub fn start_member(&mut self, number: usize) {
         self.members[number].start(&self.network.places[number]);
     }
 
-    /// Waits until every member answers a read of the newest state.
+    /// Waits until every member serves a linearizable read.
     pub async fn wait_for_all(&mut self, longest: Duration) -> Result<(), String> {
         let begin = Instant::now();
         for member in &mut self.members {
@@ -69,7 +64,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The member that leads, if one says so that can be reached.
+    /// The index of a reachable member that reports itself as leader.
     pub async fn leader(&self) -> Option<usize> {
         for member in &self.members {
             if let Some((own, leader)) =

@@ -1,4 +1,4 @@
-//! What goes wrong, one thing after the other or two at once, as the seed says.
+//! Injects faults chosen by the seed, one at a time or two at once.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,45 +8,41 @@ use super::member::format_exit_status;
 use super::network::Network;
 use super::wire::LinkImpairment;
 
-/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
-    /// SIGKILL to some, and a new start.
+    /// SIGKILL to some members, and a restart.
     Kill,
-    /// SIGKILL to all at once.
+    /// SIGKILL to all members at once.
     KillAll,
-    /// SIGTERM, and a new start.
+    /// SIGTERM, and a restart.
     Stop,
     /// SIGSTOP for a while.
     Pause,
-    /// One is cut off.
+    /// A member is cut off.
     Isolate,
-    /// One hears nothing.
+    /// A member receives nothing.
     Deaf,
-    /// One is not heard.
+    /// Nothing that a member sends arrives.
     Mute,
-    /// One link between two is cut.
+    /// The link between two members is cut.
     Bridge,
-    /// Frames are late and come in another order.
+    /// Frames are delayed and reordered.
     Delay,
-    /// Frames are lost, and some come twice.
+    /// Frames are lost or duplicated.
     Drop,
-    /// No room on a disk.
     FullDisk,
-    /// Clocks that are wrong.
+    /// A member's clocks are shifted.
     Clock,
-    /// One is removed, and a new one added in its place.
+    /// A member is removed, and a new one added in its place.
     Replace,
-    /// The history is compacted, and files are tidied.
+    /// The history is compacted, and files are defragmented.
     Compact,
-    /// The lead is given to another.
     MoveLeader,
-    /// All lose their disks and begin anew: what was answered is lost, and the run has to tell
-    /// so.
+    /// All members lose their disks and start anew. Acknowledged writes are lost, which the
+    /// checkers must detect.
     Forget,
 }
 
-/// All kinds, by name.
 pub const FAULT_KINDS: [(&str, FaultKind); 16] = [
     ("kill", FaultKind::Kill),
     ("kill-all", FaultKind::KillAll),
@@ -66,22 +62,22 @@ pub const FAULT_KINDS: [(&str, FaultKind); 16] = [
     ("forget", FaultKind::Forget),
 ];
 
-/// Makes trouble.
+/// The fault injector.
 #[derive(Debug)]
 pub struct Nemesis {
     rng: fastrand::Rng,
     kinds: Vec<(&'static str, FaultKind)>,
     deck: Vec<(&'static str, FaultKind)>,
     begin: Instant,
-    /// How often each kind of fault was made.
+    /// How often each kind of fault was injected.
     pub made: BTreeMap<&'static str, u32>,
-    /// What the servers did that no fault explains.
+    /// Server failures that no injected fault explains.
     pub faults: Vec<String>,
 }
 
 impl Nemesis {
-    /// One that makes these kinds of faults, named as in [`FAULT_KINDS`]; without a name all that a
-    /// cluster has to bear.
+    /// Injects the kinds in `only`, named as in [`FAULT_KINDS`]. If that is empty, all kinds that a
+    /// cluster must survive.
     pub fn new(seed: u64, only: &[&str]) -> Self {
         let kinds = FAULT_KINDS.into_iter();
         let kinds = kinds.filter(|(name, kind)| {
@@ -97,7 +93,7 @@ impl Nemesis {
         }
     }
 
-    /// Makes faults for a time, and mends all.
+    /// Injects faults for `time`, and heals them all.
     pub async fn run(&mut self, cluster: &mut Cluster, time: Duration) {
         self.begin = Instant::now();
         while self.begin.elapsed() < time && !self.kinds.is_empty() {
@@ -127,7 +123,7 @@ impl Nemesis {
         eprintln!("{:7.2} s  {what}", self.begin.elapsed().as_secs_f64());
     }
 
-    /// A member; often the leader.
+    /// Picks a member, often the leader.
     async fn victim(&mut self, cluster: &Cluster) -> usize {
         let any = self.rng.usize(0..cluster.members.len());
         if self.rng.bool() {
@@ -211,7 +207,7 @@ impl Nemesis {
         network.update_faults(|faults| faults.quality = vec![quality; count + 1]);
     }
 
-    /// Gives a member other clocks: the steady one for the next process, the wall clock at once.
+    /// Shifts a member's clocks: the monotonic one for its next process, the wall clock at once.
     fn clock(&mut self, cluster: &mut Cluster, victim: usize) {
         let member = &mut cluster.members[victim];
         member.set_wall_clock(self.rng.i64(-7200..7200));
@@ -221,7 +217,7 @@ impl Nemesis {
         }
     }
 
-    /// Ends what was begun, and starts what has ended.
+    /// Ends all faults, and restarts the members that have exited.
     async fn mend(&mut self, cluster: &mut Cluster, kind: FaultKind) {
         cluster.network.clear_faults();
         for number in 0..cluster.members.len() {
@@ -229,7 +225,7 @@ impl Nemesis {
             member.set_paused(false);
             member.set_disk_full(false);
             if let Some(status) = member.exit_status() {
-                // A server without room may give up, and one that was removed has to.
+                // A server may exit on a full disk, and must exit when it is removed.
                 if !matches!(kind, FaultKind::FullDisk | FaultKind::Replace) {
                     self.fault(cluster, number, &format_exit_status(status));
                 }
@@ -240,7 +236,7 @@ impl Nemesis {
             }
         }
         if kind == FaultKind::FullDisk {
-            // What a server was told by its full disk it may tell only later.
+            // A server may raise the alarm for its full disk late.
             let url = cluster.members[self.rng.usize(0..cluster.members.len())].client_url();
             let _ = super::AdminClient::new(&url).disarm_nospace_alarm().await;
         }
@@ -282,7 +278,7 @@ impl Nemesis {
         let peer_url = cluster.members[victim].peer_url();
         let asked = cluster.members[(victim + 1) % cluster.members.len()].client_url();
         let admin = super::AdminClient::new(&asked);
-        // A member that has just come does not count as healthy for five seconds.
+        // A new member does not count as healthy for five seconds.
         let mut tries = 0..40;
         let removed = loop {
             let members = admin.members().await.unwrap_or_default();
@@ -332,8 +328,8 @@ impl Nemesis {
     }
 }
 
-/// Cuts hosts off from the other members: what they would hear, what they say. The two of a pair
-/// still hear each other.
+/// Cuts `victims` off from the other members, inbound (`hear`) or outbound (`say`). Two victims
+/// still reach each other.
 fn cut(network: &Network, count: usize, victims: &[usize], hear: bool, say: bool) {
     network.update_faults(|faults| {
         let others = (0..count).filter(|i| !victims.contains(i));

@@ -10,18 +10,16 @@ use netpipe_sys::netns::{self, Netns};
 use super::tap;
 use super::wire::{CLIENT_HOST_OCTET, FaultyLink, NetworkFaults};
 
-/// The network of a run, in the network namespace that it was made in.
+/// The network of a run, in the network namespace that created it.
 #[derive(Debug)]
 pub struct Network {
-    /// Each member's namespace.
     pub places: Vec<Netns>,
-    /// What is wrong with it at the moment.
+    /// The current faults.
     pub faults: Arc<Mutex<NetworkFaults>>,
-    // Where a member's own end is kept, the interface is.
+    // The links' interfaces exist as long as these values do.
     _wires: Vec<FaultyLink>,
 }
 
-/// The address of a member.
 pub fn member_address(member: usize) -> String {
     format!("10.77.0.{}", member + 1)
 }
@@ -39,7 +37,7 @@ fn ip(place: Option<&Netns>, words: &str) {
 }
 
 impl Network {
-    /// Makes it. The clients are in the namespace of the caller, on the bridge.
+    /// The clients are in the caller's namespace, on the bridge.
     pub fn new(members: usize, seed: u64) -> Self {
         let faults = Arc::new(Mutex::new(NetworkFaults::default()));
         ip(None, "link set lo up");
@@ -67,12 +65,10 @@ impl Network {
         network
     }
 
-    /// Changes what is wrong with it.
     pub fn update_faults(&self, change: impl FnOnce(&mut NetworkFaults)) {
         change(&mut self.faults.lock().unwrap());
     }
 
-    /// Mends it.
     pub fn clear_faults(&self) {
         self.update_faults(|faults| *faults = NetworkFaults::default());
     }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use netpipe_test_support::ChildGuard;
 
-/// A proxy in the clients' namespace, which ends with the value.
+/// A proxy in the clients' namespace, killed on drop.
 #[derive(Debug)]
 pub struct Proxy {
     process: ChildGuard,
@@ -15,7 +15,7 @@ pub struct Proxy {
 const ADDRESS: &str = "127.0.0.1:23790";
 
 impl Proxy {
-    /// Starts one that knows these members; `words` are the program and its first arguments.
+    /// Starts a proxy for these members. `words` are the program and its first arguments.
     pub async fn start(words: &str, urls: &[String], dir: &Path) -> Self {
         let log = File::create(dir.join("proxy.log")).unwrap();
         let mut words = words.split_whitespace();
@@ -36,7 +36,6 @@ impl Proxy {
         proxy
     }
 
-    /// What clients connect to.
     pub fn url() -> String {
         format!("http://{ADDRESS}")
     }

@@ -7,8 +7,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
-/// Makes one in the network namespace of the calling thread; it goes with the file. Reading
-/// never waits.
+/// Creates a non-blocking TAP device in the calling thread's namespace. It is deleted when the file
+/// is closed.
 pub fn create(name: &str) -> io::Result<File> {
     let file = OpenOptions::new()
         .read(true)

@@ -1,6 +1,5 @@
-//! The wire between a member and the bridge: it can lose frames, delay them (and so change their
-//! order), send them twice, and let none pass from one host to another. It is in this process,
-//! because few kernels have netem.
+//! The link between a member and the bridge. It can drop, delay, reorder and duplicate frames, and
+//! partition hosts. It runs in this process, because few kernels have netem.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -14,25 +13,24 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// What a wire does to frames.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LinkImpairment {
-    /// How many of a hundred frames are lost, each way.
+    /// The percentage of frames that are lost, each way.
     pub loss: u8,
-    /// How many of a hundred come twice.
+    /// The percentage of frames that are duplicated.
     pub twice: u8,
-    /// How late a frame is, each way.
+    /// The delay of a frame, each way.
     pub delay: Duration,
-    /// How much later it may be.
+    /// The maximum additional delay.
     pub jitter: Duration,
 }
 
 /// The faults of the whole network. Host 0 is that of the clients, host i that of member i - 1.
 #[derive(Debug, Default)]
 pub struct NetworkFaults {
-    /// From whom nothing reaches whom.
+    /// Pairs of sender and receiver between which nothing passes.
     pub cut: Vec<(usize, usize)>,
-    /// How each host's wire is.
+    /// The impairment of each host's link.
     pub quality: Vec<LinkImpairment>,
 }
 
@@ -53,7 +51,7 @@ fn ends(frame: &[u8]) -> Option<(usize, usize)> {
     is_v4.then_some((host(frame.get(26..30)?), host(frame.get(30..34)?)))
 }
 
-/// A wire; ends with the value.
+/// A link that stops forwarding on drop.
 #[derive(Debug)]
 pub struct FaultyLink {
     over: Arc<AtomicBool>,
@@ -116,7 +114,7 @@ impl Way {
             let longest = Duration::from_millis(50);
             let next = self.late.peek().map(|Reverse((due, ..))| *due);
             let left = next.map_or(longest, |due| due.saturating_duration_since(Instant::now()));
-            // Up to the millisecond after, so that it never wakes up too early.
+            // Round up to whole milliseconds, so that the thread never wakes too early.
             let left = u16::try_from(left.min(longest).as_micros().div_ceil(1000)).unwrap_or(50);
             let mut ready = [PollFd::new(self.from.as_fd(), PollFlags::POLLIN)];
             if poll(&mut ready, PollTimeout::from(left)).is_err() {
@@ -129,7 +127,7 @@ impl Way {
         }
     }
 
-    /// Decides about a frame.
+    /// Drops or queues a frame, according to the faults.
     fn take(&mut self, frame: &[u8]) {
         let Ok(faults) = self.faults.lock() else {
             return;
@@ -149,14 +147,14 @@ impl Way {
         }
     }
 
-    /// Sends what is due.
+    /// Sends the frames that are due.
     fn deliver(&mut self) {
         while let Some(Reverse((due, ..))) = self.late.peek() {
             if *due > Instant::now() {
                 break;
             }
             if let Some(Reverse((_, _, frame))) = self.late.pop() {
-                // What the other side has no room for is lost, as on any wire.
+                // A frame that the other side has no room for is lost, as on any wire.
                 let _ = (&*self.to).write(&frame);
             }
         }

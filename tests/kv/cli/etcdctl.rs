@@ -1,5 +1,5 @@
-//! The same commands, etcdctl's on one etcd and netpipe's on another: they print the same, and
-//! leave the same behind. So do etcdctl's own on netpipe's server.
+//! `netpipe kv` and etcdctl, each on its own etcd, print the same and leave the same data. So does
+//! etcdctl on netpipe's server.
 
 use super::pair::{for_each_server_pair, mask_durations};
 use super::{RELEASES, kv, run, serve};
@@ -93,7 +93,7 @@ fn transactions() {
             "\nput k 1\nput k 2\n\n\n",
             "\nput k 1 --lease 77\n\n\n",
         ] {
-            // What etcdctl does with operators that it does not know is a crash.
+            // etcdctl crashes on operators that it does not know.
             pair.assert_both_fail("txn", wrong);
         }
         pair.assert_same_with_stdin("txn -i", "\n\nget k\n\n");
@@ -130,7 +130,7 @@ fn upkeep() {
         pair.assert_same(&["put a 1", "put a 2", "put b 3", "del b", "compact 2"]);
         pair.assert_same_in_all_formats(&["member list", "endpoint health"]);
         pair.assert_same(&["member list -w table", "alarm list", "alarm list -w json"]);
-        // Its hash has the revisions' times in no form: equal servers have equal ones.
+        // The hash does not depend on times, so equal servers have equal hashes.
         if pair.is_same_server_kind() {
             pair.assert_same_in_all_formats(&["endpoint hashkv", "endpoint hashkv --rev 4"]);
         }
@@ -174,7 +174,7 @@ fn snapshots() {
         for form in ["simple", "json", "fields", "table"] {
             let args = ["snapshot", "status", name, "-w", form];
             let theirs = super::stdout(etcd.etcdctl().args(args));
-            // 3.5 says that there is another program for it.
+            // etcdctl 3.5 first prints that another program replaces this command.
             let theirs = theirs.split("instead.\n\n").last().unwrap();
             let ours = super::stdout(super::netpipe().args(args));
             let [theirs, ours] = [theirs, &ours].map(|text| {
@@ -188,7 +188,7 @@ fn snapshots() {
         let mut restore = etcd.etcdctl();
         restore.args(["snapshot", "restore", name, "--data-dir"]).arg(restored);
         super::stdout(&mut restore);
-        // One bit is told from none.
+        // A single flipped bit is detected.
         let mut bytes = std::fs::read(&file).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;

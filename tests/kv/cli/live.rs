@@ -1,4 +1,4 @@
-//! Verbs that go on: watches, locks, elections, leases kept alive.
+//! Long-running `netpipe kv` commands: watches, locks, elections and lease keep-alives.
 
 use std::io::Read;
 
@@ -6,7 +6,7 @@ use super::{RELEASES, Running, kv, run, serve, stdout, tag};
 use crate::checkout;
 use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram, TestKvServer};
 
-/// What a watch of each program prints.
+/// Asserts that both programs' watches print the same.
 fn watched(etcd: &TestKvServer, args: &[&str], lines: usize) {
     let mut theirs = Running::start(etcd.etcdctl().args(args));
     let mut ours = Running::start(kv(etcd.endpoint()).args(args));
@@ -55,7 +55,7 @@ fn a_watch_ends_when_nobody_reads_it() {
     bash.env("ETCDCTL_ENDPOINTS", etcd.endpoint());
     let mut watch = Running::start(&mut bash);
     assert_eq!(watch.lines(3), ["PUT", "a", "1"]);
-    // One of the next changes finds nobody who reads: 128 and SIGPIPE's number.
+    // A later change hits the closed pipe, so the status is 128 plus SIGPIPE.
     let status = (0..500).find_map(|number| {
         stdout(kv(etcd.endpoint()).args(["put", "a", &number.to_string()]));
         watch.process.0.try_wait().unwrap()
@@ -98,7 +98,7 @@ fn a_watch_goes_on_at_another_member_and_misses_nothing() {
     assert_eq!(watch.lines(3), ["PUT", "k", "2"]);
     put(&second, "3");
     assert_eq!(watch.lines(3), ["PUT", "k", "3"]);
-    // Reads and writes go to who is there, too.
+    // Reads and writes fail over too.
     assert_eq!(stdout(kv(&endpoints).args(["get", "k"])), "k\n3\n");
     let health = run(kv(&endpoints).args(["endpoint", "health"]), "");
     assert_eq!(health.status.code(), Some(1));
@@ -117,7 +117,7 @@ fn a_lock_has_one_holder_whichever_program_that_is() {
         assert!(key.starts_with("l/") && value.is_empty(), "{key}");
         let mut waiting = Running::start(etcd.etcdctl().args(["lock", "l"]));
         until_there_are(&etcd, "l/", 2);
-        // Who waits and is stopped leaves nothing.
+        // A waiter that is stopped leaves no key behind.
         let third = Running::start(ours().args(["lock", "l"]));
         until_there_are(&etcd, "l/", 3);
         third.signal("INT");
@@ -126,8 +126,8 @@ fn a_lock_has_one_holder_whichever_program_that_is() {
         held.signal("TERM");
         assert_eq!(held.end(), (0, String::new()));
         assert!(waiting.lines(2)[0].starts_with("l/"));
-        // While etcdctl holds it, a command waits; then it runs, knows the lock, and its status
-        // is that of all.
+        // A command waits while etcdctl holds the lock. It then gets the lock's variables, and its
+        // status is passed on.
         let script = "echo \"$ETCD_LOCK_KEY\" | sed 's,/.*,,'; exit $((ETCD_LOCK_REV > 1 ? 7 : 0))";
         let command = Running::start(ours().args(["lock", "l", "sh", "-c", script]));
         until_there_are(&etcd, "l/", 2);
@@ -152,7 +152,7 @@ fn the_status_is_the_commands_whatever_becomes_of_the_server() {
     assert!(said.contains("cannot release the lock"), "{said}");
 }
 
-/// Waits until so many keys start with this.
+/// Waits until `count` keys have this prefix.
 fn until_there_are(etcd: &TestKvServer, prefix: &str, count: usize) {
     let args = ["get", prefix, "--prefix", "--count-only"];
     for _ in 0..500 {
@@ -226,14 +226,14 @@ fn a_server_that_is_silent_is_left_after_a_time() {
     let endpoint = silent.local_addr().unwrap().to_string();
     let said = super::fails(kv(&endpoint).args(["get", "a", "--command-timeout", "200ms"]), 1);
     assert!(said.contains("--command-timeout"), "{said}");
-    // It got what a client sends first.
+    // The silent server has received the client's HTTP/2 preface.
     let (mut peer, _) = silent.accept().unwrap();
     let mut preface = [0; 24];
     peer.read_exact(&mut preface).unwrap();
     assert!(preface.starts_with(b"PRI * HTTP/2.0"));
 }
 
-/// What etcdctl prints of verbs that go on.
+/// What etcdctl prints for long-running commands.
 fn lived(etcd: &TestKvServer, tool: ServerProgram) -> Vec<String> {
     let ctl = || etcd.etcdctl_of_release(tool);
     for line in ["put a 1", "put a 2", "del a"] {

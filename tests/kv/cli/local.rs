@@ -1,4 +1,4 @@
-//! The same verbs on a host's own store, without a server.
+//! `netpipe kv` on a host's embedded store, without a server.
 
 use std::process::Command;
 
@@ -18,7 +18,7 @@ fn outcome(command: &mut Command, stdin: &str) -> (bool, String) {
 fn a_hosts_own_store_answers_as_a_server_does() {
     let etcd = serve(Etcd35);
     let host = TempDir::new().unwrap();
-    // The store is there once something is in it, by `netpipe ip reserve` say.
+    // The first write, here by `netpipe ip reserve`, creates the store.
     let mut made = Command::new(checkout::netpipe_binary());
     made.args(["ip", "reserve", "n", "10.0.0.1", "--state-dir"]).arg(host.path());
     assert!(run(&mut made, "").status.success());
@@ -70,7 +70,7 @@ fn a_hosts_own_store_answers_as_a_server_does() {
 fn what_needs_a_server_says_so_and_reading_makes_no_store() {
     let host = TempDir::new().unwrap();
     let state = host.path().join("state");
-    // Without a store, it is the server of this host that is meant; --help reaches nobody.
+    // Without an embedded store, commands go to this host's server. --help contacts nothing.
     super::stdout(on(&state).args(["get", "--help"]));
     assert!(!state.exists());
     std::fs::create_dir(&state).unwrap();

@@ -1,4 +1,4 @@
-//! A lock's command has ended, with all its children, before the next holder's starts.
+//! A lock's command and all its children end before the next holder's command starts.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -78,7 +78,7 @@ fn a_command_ends_before_its_lock_passes_on() {
     assert_eq!(cut_off.assert_ends_in_time(), (1, stopping()));
     assert_eq!(killed.assert_ends_in_time(), (137, stopping()));
     assert_eq!(frozen.assert_ends_in_time(), (1, stopping()));
-    // Its daemon has ignored SIGTERM for most of a TTL by now, and still has the lock.
+    // The daemon of `terminated` has ignored SIGTERM for most of a TTL by now, and still has the lock.
     assert!(terminated.lock.process.0.try_wait().unwrap().is_none());
     assert!(terminated.successor.process.0.try_wait().unwrap().is_none());
     stdout(Command::new("kill").args(["-KILL", &terminated.daemon]));

@@ -1,4 +1,4 @@
-//! A cluster's members: announced, promoted, changed, led and removed by netpipe.
+//! `netpipe kv` adds, promotes, updates and removes a cluster's members, and moves its leader.
 
 use std::io::{Write as _, read_to_string};
 use std::net::TcpStream;
@@ -49,7 +49,7 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
     let url = url_of(peer_b);
     let added = until_done(endpoint, &["member", "add", "b", "--peer-urls", &url, "--learner"]);
     let id = added.split_whitespace().nth(1).unwrap().to_owned();
-    // What it prints is what the new member is started with.
+    // The new member starts with the settings that `member add` prints.
     let said: Vec<_> = added
         .lines()
         .filter_map(|line| line.strip_prefix("ETCD_").and_then(|rest| rest.split_once('=')))

@@ -1,4 +1,4 @@
-//! `netpipe kv` beside etcdctl, on real etcd, and on a host's own store.
+//! `netpipe kv` compared with etcdctl, on a real etcd and on a host's embedded store.
 
 mod etcdctl;
 mod live;
@@ -50,7 +50,7 @@ fn tag(program: ServerProgram) -> &'static str {
     }
 }
 
-/// The program, without the variables that the machine may have set.
+/// `netpipe kv`, without the environment variables that the machine may have set.
 fn netpipe() -> Command {
     let mut command = Command::new(checkout::netpipe_binary());
     for (name, _) in std::env::vars_os() {
@@ -63,14 +63,14 @@ fn netpipe() -> Command {
     command
 }
 
-/// The program on a server.
+/// `netpipe kv` for a server.
 fn kv(endpoint: &str) -> Command {
     let mut command = netpipe();
     command.env("ETCDCTL_ENDPOINTS", endpoint);
     command
 }
 
-/// The program on a host's own store.
+/// `netpipe kv` for a host's embedded store.
 fn on(state_dir: &Path) -> Command {
     let mut command = netpipe();
     command.env("NETPIPE_STATE_DIR", state_dir);
@@ -85,26 +85,26 @@ fn run(command: &mut Command, stdin: &str) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // Nobody may read it.
+    // The command may exit without reading its input.
     let _ = child.stdin.take().unwrap().write_all(stdin.as_bytes());
     child.wait_with_output().unwrap()
 }
 
-/// Runs a command that has to succeed; what it printed.
+/// Runs a command, asserts success, and returns stdout.
 fn stdout(command: &mut Command) -> String {
     let output = run(command, "");
     assert!(output.status.success(), "{command:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Runs a command that has to fail with this status; what it said.
+/// Runs a command, asserts this exit status, and returns stderr.
 fn fails(command: &mut Command, status: i32) -> String {
     let output = run(command, "");
     assert_eq!(output.status.code(), Some(status), "{command:?}: {output:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 
-/// A program that runs while the test goes on, killed with the value.
+/// A background process, killed on drop.
 struct Running {
     process: ChildGuard,
     lines: BufReader<ChildStdout>,
@@ -118,7 +118,7 @@ impl Running {
         Self { process, lines }
     }
 
-    /// Waits for so many lines.
+    /// Reads `count` lines of output.
     fn lines(&mut self, count: usize) -> Vec<String> {
         let mut line = || {
             let mut line = String::new();
@@ -140,7 +140,8 @@ impl Running {
         assert!(sent.unwrap().success());
     }
 
-    /// Waits for its end; its status, 128 and the number for a signal, and the rest it printed.
+    /// Waits for the process. Returns its status (128 plus the number for a signal), and its
+    /// remaining output.
     fn end(mut self) -> (i32, String) {
         let mut rest = String::new();
         std::io::Read::read_to_string(&mut self.lines, &mut rest).unwrap();

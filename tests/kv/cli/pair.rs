@@ -1,22 +1,22 @@
-//! Two servers that see the same: etcdctl asks the one, netpipe or another etcdctl the other. What the
-//! first prints is kept in files.
+//! Runs each command on two equal servers: etcdctl on one, and netpipe or another etcdctl on the
+//! other. The first one's output is recorded in files.
 
 use super::{RELEASES, kv, run, serve, tag, words};
 use crate::answers::EtcdTranscript;
 use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram, TestKvServer};
 
-/// The first line of what failed.
+/// The first line of a failed command's outcome.
 const FAILED: &str = "failed";
 
-/// Two servers that have seen the same.
+/// Two servers that have received the same commands.
 pub struct ServerPair {
-    /// Of the one that netpipe asks.
+    /// The program of the server `ours`.
     pub version: ServerProgram,
-    /// What etcdctl prints of the other one, which runs only if that is not known.
+    /// etcdctl's recorded output for the server `theirs`, which runs only while recording.
     answers: EtcdTranscript,
     theirs: Option<TestKvServer>,
     ours: TestKvServer,
-    /// The etcdctl that asks netpipe's server in the place of netpipe.
+    /// The etcdctl that is used instead of `netpipe kv` on netpipe's server.
     tool: Option<ServerProgram>,
     /// The last lease that each granted.
     leases: [String; 2],
@@ -49,7 +49,7 @@ fn comparable(pair: &ServerPair, side: usize, text: &[u8]) -> String {
     let lines = text.lines().map(mask_durations).collect::<Vec<_>>();
     let text = lines.join("\n");
     if text.contains("ADDED") {
-        // Members are told in the order of their ids, and this one's is made of the time.
+        // Members are listed in the order of their IDs, and this one's ID depends on the time.
         let words = text.split([' ', '\n', ',', '"']);
         let mut words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
         words.sort_unstable();
@@ -59,7 +59,7 @@ fn comparable(pair: &ServerPair, side: usize, text: &[u8]) -> String {
     }
 }
 
-/// A line without what it says of times and of a hash of times.
+/// Hides a line's durations, and the hash that depends on times.
 pub fn mask_durations(line: &str) -> String {
     let cut = |line: &str, mark: &str, end: &[char]| match line.split_once(mark) {
         Some((before, after)) => {
@@ -72,12 +72,12 @@ pub fn mask_durations(line: &str) -> String {
     for mark in ["took = ", "\"Took\" : ", "]. took ", "\"took\":\""] {
         line = cut(&line, mark, &['"']);
     }
-    // Newer ones say how long it took.
+    // Newer versions print how long the request took.
     line = line.replace(". took …", "");
     for mark in ["remaining(", "\"ttl\":", "\"TTL\" : "] {
         line = cut(&line, mark, &[')', ',']);
     }
-    // The same, but for the padding of a table's cells.
+    // Ignore the padding of a table's cells.
     if line.starts_with('│') {
         line.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "│")
     } else {
@@ -92,7 +92,8 @@ impl ServerPair {
         theirs: ServerProgram,
         tool: Option<ServerProgram>,
     ) -> Self {
-        // The newest etcdctl prints the same, whatever asks netpipe's server.
+        // The newest etcdctl shares the transcript with `netpipe kv`, so only older ones need their
+        // own.
         let older = tool.filter(|tool| *tool != Etcd35);
         let older = older.map_or_default(|tool| format!("-etcdctl-{}", tag(tool)));
         let answers = EtcdTranscript::load(&format!("etcdctl/{test}-{}{older}", tag(version)));
@@ -108,12 +109,11 @@ impl ServerPair {
         }
     }
 
-    /// Whether both servers are of one kind.
     pub fn is_same_server_kind(&self) -> bool {
         RELEASES.contains(&self.version)
     }
 
-    /// Runs a line on one of them: the outcome with what can be compared of stdout, and stderr.
+    /// Runs a line on one server. Returns the outcome with the comparable part of stdout, and stderr.
     fn ask(&mut self, side: usize, line: &str, stdin: &str) -> (String, String) {
         let words_of_line = line.replace("LEASE", &self.leases[side]);
         let mut asks = match (side, self.tool, &self.theirs) {
@@ -136,7 +136,7 @@ impl ServerPair {
         (format!("{outcome}\n{shown}"), said)
     }
 
-    /// What etcdctl prints, by the file or by itself.
+    /// etcdctl's output, from the transcript or from a real run.
     fn wanted(&mut self, line: &str, stdin: &str) -> String {
         let question = match stdin {
             "" => line.to_owned(),
@@ -150,7 +150,7 @@ impl ServerPair {
         wanted
     }
 
-    /// Runs a line on both, and claims that the outcome and all of stdout are the same.
+    /// Runs a line on both servers, and asserts the same outcome and stdout.
     pub fn assert_same_with_stdin(&mut self, line: &str, stdin: &str) {
         let wanted = self.wanted(line, stdin);
         let (shown, said) = self.ask(1, line, stdin);
@@ -163,7 +163,7 @@ impl ServerPair {
         }
     }
 
-    /// Claims that a line fails on both, whatever they print.
+    /// Asserts that a line fails on both servers, whatever it prints.
     pub fn assert_both_fail(&mut self, line: &str, stdin: &str) {
         let outputs = [self.wanted(line, stdin), self.ask(1, line, stdin).0];
         let failed = outputs.map(|output| output.starts_with(FAILED));
@@ -176,7 +176,7 @@ impl ServerPair {
         }
     }
 
-    /// Runs lines in the forms that all verbs have.
+    /// Compares lines in the output formats that all commands have.
     pub fn assert_same_in_all_formats(&mut self, lines: &[&str]) {
         for line in lines {
             for form in ["simple", "json", "fields"] {
@@ -185,7 +185,7 @@ impl ServerPair {
         }
     }
 
-    /// Runs a line on one server with both, as what it prints says how the server has fared.
+    /// Runs both clients on one server, for output that depends on the server's history.
     pub fn assert_same_on_one_server(&self, args: &[&str]) {
         let etcd = &self.ours;
         let theirs = super::stdout(etcd.etcdctl().args(args));
@@ -193,7 +193,7 @@ impl ServerPair {
         assert_eq!(ours, theirs, "{:?}: {args:?}", self.version);
     }
 
-    /// Claims that both servers hold the same.
+    /// Asserts that both servers hold the same data.
     fn end(mut self) {
         self.assert_same(&["get '' --from-key -w json", "role list", "user list"]);
         self.answers.finish();
@@ -201,8 +201,8 @@ impl ServerPair {
     }
 }
 
-/// On each version, with two servers, all at the same time; and with netpipe's own server beside
-/// the newest etcd, where etcdctl asks both too.
+/// Runs `test` concurrently on a pair of servers of each version, and on netpipe's server paired
+/// with the newest etcd, there also with etcdctl as both clients.
 pub fn for_each_server_pair(name: &str, test: impl Fn(&mut ServerPair) + Sync) {
     let pairs = RELEASES.map(|version| (version, version, None));
     let pairs = {

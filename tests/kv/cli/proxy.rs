@@ -1,4 +1,4 @@
-//! `netpipe kv proxy` before three members, of which the one that it was told of dies.
+//! `netpipe kv proxy` in front of three members, of which the one that it was configured with dies.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -16,7 +16,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// One that is told of the first member alone.
+    /// Starts a proxy that is configured with the first member only.
     fn start(cluster: &Cluster) -> Self {
         let proxy =
             Self::with(netpipe().arg("proxy"), &cluster.url(0), free_loopback_addresses(1)[0]);
@@ -81,7 +81,7 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
                 cluster.members[0].kill();
             }
             let key = format!("a/{change}");
-            // etcd refuses what is asked just when its leader dies.
+            // etcd refuses requests that arrive just as its leader dies.
             while !run(kv_with_long_timeout(&proxy.url).args(["put", &key, "v"]), "")
                 .status
                 .success()
@@ -95,7 +95,7 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
             }
             all
         };
-        // What a member tells that lives.
+        // Compare with a direct watch on a surviving member.
         let mut direct = kv_with_long_timeout(&cluster.url(1));
         direct.args(["watch", "a/", "--prefix", "--rev", "1"]);
         let all = told(&mut Running::start(&mut direct));

@@ -3,7 +3,7 @@
 use super::{ALONE, run, serve_at};
 use crate::server::{Etcd34, NetpipeAsEtcd, ServerProgram, free_port};
 
-/// What becomes of a command: whether it succeeds, and how what it prints begins.
+/// A command, whether it succeeds, and the start of its output.
 type Outcome = (String, bool, String);
 
 /// Asks a server of a version by its URL, with etcdctl 3.4.

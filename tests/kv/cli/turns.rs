@@ -1,5 +1,4 @@
-//! Verbs by which programs on many hosts take turns: queues, barriers, services; on three members, of
-//! which one dies meanwhile.
+//! Coordination commands (queues, barriers and services) on three members, of which one dies meanwhile.
 
 use std::process::Command;
 use std::thread;
@@ -9,14 +8,14 @@ use crate::checkout;
 use crate::etcd::cluster::Cluster;
 use crate::server::ServerProgram;
 
-/// The program on a cluster that may just be looking for another leader, on a busy machine.
+/// `netpipe kv` with a timeout that outlasts an election on a busy machine.
 pub(super) fn kv_with_long_timeout(urls: &str) -> Command {
     let mut command = super::kv(urls);
     command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
     command
 }
 
-/// Three members of each kind, at the same time.
+/// Runs `test` concurrently on a three-member cluster of each kind.
 pub(super) fn for_each_cluster_kind(test: impl Fn(Cluster) + Sync) {
     thread::scope(|scope| {
         for release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
@@ -26,7 +25,7 @@ pub(super) fn for_each_cluster_kind(test: impl Fn(Cluster) + Sync) {
     });
 }
 
-/// Writes a key: etcd refuses what is asked just when its leader dies.
+/// Writes a key with retries, because etcd refuses requests that arrive just as its leader dies.
 fn put(urls: &str, key: &str, value: &str) {
     while !run(kv_with_long_timeout(urls).args(["put", key, value]), "").status.success() {}
 }
@@ -140,7 +139,7 @@ fn a_barrier_holds_until_it_is_opened_or_all_have_come() {
         for one in two {
             assert_eq!(one.end(), (0, "met\n".into()));
         }
-        // Those who come next are another group.
+        // Later arrivals form a new group.
         let next = barrier(&["meet", "m", "2"]);
         assert_eq!(barrier(&["meet", "m", "2"]).end().0, 0);
         assert_eq!(next.end().0, 0);
@@ -173,9 +172,9 @@ fn services_are_found_while_they_run() {
         let mut second = register("10.0.0.2:80", &["--", "sh", "-c", "echo serves; exec cat"]);
         assert_eq!(watch.lines(1), ["+ 10.0.0.2:80"]);
         assert_eq!(second.lines(1), ["serves"]);
-        // Somebody announces the same by mistake, and ends at once: the address stays.
+        // A duplicate registration that ends at once does not remove the address.
         assert_eq!(register("10.0.0.2:80", &["--", "true"]).end().0, 0);
-        // As etcd's resolver of gRPC's names reads it.
+        // The value has the format that etcd's gRPC name resolver reads.
         let key = "services/shop/10.0.0.1:80";
         let value = stdout(kv_with_long_timeout(&urls).args([
             "get",
@@ -186,7 +185,7 @@ fn services_are_found_while_they_run() {
         let value: serde_json::Value = serde_json::from_str(&value).unwrap();
         assert_eq!(value["Addr"], "10.0.0.1:80");
         cluster.members[2].kill();
-        // Whoever uses an address has the next one get another.
+        // While one client uses an address, the next client gets another.
         let used = ["resolve", "shop", "--", "sh", "-c", "echo $SERVICE_ADDRESS; exec cat"];
         let mut users = [(); 2].map(|()| {
             let mut user = Running::start(&mut service(&urls, &used));
@@ -198,7 +197,7 @@ fn services_are_found_while_they_run() {
         assert_eq!(first.end().0, 0);
         assert_eq!(watch.lines(1), ["- 10.0.0.1:80"]);
         assert_eq!(stdout(&mut service(&urls, &["resolve", "shop"])), "10.0.0.2:80\n");
-        // Its host is gone: nobody says so.
+        // Simulate a lost host, which does not deregister.
         second.signal("KILL");
         assert_eq!(watch.lines(1), ["- 10.0.0.2:80"]);
         assert_eq!(run(&mut service(&urls, &["resolve", "shop"]), "").status.code(), Some(4));

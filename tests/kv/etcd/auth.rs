@@ -1,4 +1,4 @@
-//! Users, and tokens that end.
+//! The etcd client with authentication, and with tokens that expire.
 
 use netpipe_store::Kv;
 use netpipe_store::etcd::{EtcdConnection, EtcdKv, KvClientConfig, UserCredentials};
@@ -41,11 +41,11 @@ fn a_user_is_known_by_the_password() {
         let urls = cluster.urls();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let root = Some(("root", "secret"));
-        // Before there are users, one that is given does no harm.
+        // Credentials are harmless while authentication is off.
         let kv = EtcdKv::open(&access(&urls, root)).unwrap();
         kv.put(b"a", b"1").unwrap();
         runtime.block_on(async { enable(&access(&urls, None).connect().await.unwrap()).await });
-        // What was open before gets its token now.
+        // A client that was opened earlier now fetches a token.
         kv.put(b"a", b"2").unwrap();
         let followed = ObservedCache::start(shared_store_location(access(&urls, root), ""));
         followed.expect_events(&["Listed"]);
@@ -54,7 +54,7 @@ fn a_user_is_known_by_the_password() {
         ObservedCache::start(shared_store_location(access(&urls, None), ""))
             .expect_events(&["Lost"]);
 
-        // Off and on again: no token of before is good any more.
+        // Turning authentication off and on invalidates all tokens.
         runtime.block_on(async {
             let connection = access(&urls, root).connect().await.unwrap();
             let mut auth = connection.auth();

@@ -1,4 +1,4 @@
-//! The cache on real etcd and on netpipe's members.
+//! The store's cache, on a real etcd and on netpipe's members.
 
 use netpipe_store::etcd::KvClientConfig;
 use netpipe_store::{Kv, StoreLocation};
@@ -83,7 +83,7 @@ fn a_cache_goes_on_at_another_member_and_knows_when_there_is_no_leader() {
     }
 }
 
-/// The second server stands for the first one after a restore, with as many changes since.
+/// The second server simulates the first one after a restore, with the same number of changes since.
 #[test]
 fn a_cache_lists_again_when_the_store_has_another_history() {
     for later in [0, 3] {

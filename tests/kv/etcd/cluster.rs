@@ -6,7 +6,7 @@ use netpipe_store::{Kv, RangeRequest};
 use crate::poll::until;
 use crate::server::{Etcd35, ServerProgram, TestKvServer, free_loopback_addresses};
 
-/// The members, which end with the value.
+/// A cluster whose members are killed on drop.
 pub struct Cluster {
     pub members: Vec<TestKvServer>,
 }
@@ -17,7 +17,8 @@ impl Cluster {
         Self::start_with_options(program, count, "http", |_| Vec::new())
     }
 
-    /// The same with more options for each member, by its number. A cluster with `https` is not waited for.
+    /// Like `start`, with more options for each member, by its index. Does not wait for an `https`
+    /// cluster.
     pub fn start_with_options(
         program: ServerProgram,
         count: usize,
@@ -55,7 +56,6 @@ impl Cluster {
         urls.join(",")
     }
 
-    /// One member's URL.
     pub fn url(&self, member: usize) -> String {
         self.members[member].client.clone()
     }

@@ -1,4 +1,4 @@
-//! Members that die or hang while they are used.
+//! The etcd client fails over when members die or hang.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ fn number(kv: &EtcdKv) -> (u64, i64) {
     })
 }
 
-/// Adds one by compare-and-swap; nobody else does.
+/// Increments a counter by compare-and-swap. There is no other writer.
 fn increment(kv: &EtcdKv) {
     let (found, revision) = number(kv);
     let next = Op::put("counter", (found + 1).to_string());
@@ -32,7 +32,7 @@ fn open(cluster: &Cluster, patience: Duration) -> EtcdKv {
     EtcdKv::open(&access).unwrap().with_marker_key("mark")
 }
 
-/// The place of the member that leads.
+/// The index of the leader.
 fn leader(cluster: &Cluster) -> usize {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let leads = |member: &usize| {
@@ -48,7 +48,7 @@ fn leader(cluster: &Cluster) -> usize {
     (0..cluster.members.len()).find(leads).expect("a leader")
 }
 
-/// The connection is to the leader, which is killed: another has to be elected meanwhile.
+/// The client is connected to the leader, so an election is needed during the failover.
 #[test]
 fn a_killed_member_is_not_missed() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
@@ -70,7 +70,7 @@ fn a_killed_member_is_not_missed() {
 fn a_hung_member_is_left() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {
         let cluster = Cluster::start(release, 3);
-        // If it led, another must be elected while the next ones are asked.
+        // If this member was the leader, an election takes place while the client tries the next ones.
         let kv = open(&cluster, Duration::from_secs(3));
         increment(&kv);
         cluster.members[0].send_signal(Signal::SIGSTOP);
@@ -83,7 +83,6 @@ fn a_hung_member_is_left() {
     }
 }
 
-/// A store that is away for a moment is waited for; for good, it is an error in bounded time.
 #[test]
 fn a_store_that_is_gone_is_told() {
     let mut cluster = Cluster::start(Etcd34, 1);

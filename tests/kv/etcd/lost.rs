@@ -1,4 +1,4 @@
-//! Changes whose answer is lost on the way, and those that are lost themselves.
+//! Writes whose request or response is lost.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -15,11 +15,11 @@ use super::open;
 use super::proxy::{FaultProxy, ProxyMode};
 use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, ServerProgram};
 
-/// A member, a way to it that loses things, and one that does not.
+/// A member, a lossy proxy to it, and a direct client.
 struct Scene {
     cluster: Cluster,
     proxy: FaultProxy,
-    /// Sees what is there.
+    /// Reads the real state.
     direct: EtcdKv,
 }
 
@@ -33,7 +33,7 @@ impl Scene {
         }
     }
 
-    /// A writer by the proxy, connected.
+    /// A connected client that writes through the proxy.
     fn writer(&self) -> EtcdKv {
         let kv = open(&format!("http://{}", self.proxy.address));
         let kv = kv.with_key_prefix("p/").with_marker_key("mark");
@@ -45,7 +45,7 @@ impl Scene {
         self.direct.range(&RangeRequest::for_key("any")).unwrap().revision
     }
 
-    /// Makes a change whose answer is lost.
+    /// Runs a transaction whose response is lost.
     fn lose_answer(&self, txn: Txn) -> KvResult<TxnResponse> {
         let kv = self.writer();
         let before = self.revision();
@@ -59,13 +59,13 @@ impl Scene {
         made.join().unwrap()
     }
 
-    /// Makes a change that is lost; `meanwhile` happens before that is noticed.
+    /// Runs a transaction whose request is lost. `meanwhile` runs before the client notices.
     fn lose_request(&self, txn: Txn, meanwhile: impl FnOnce()) -> KvResult<TxnResponse> {
         let kv = self.writer();
         self.proxy.set_mode(ProxyMode::Deaf);
         let made = start(kv, txn);
         meanwhile();
-        // Whether it was sent by now or not, it is lost with the connection.
+        // Whether or not the request was sent by now, it is lost with the connection.
         self.proxy.close_connections();
         made.join().unwrap()
     }
@@ -113,7 +113,7 @@ fn a_write_without_an_answer_is_looked_up() {
         let scene = Scene::new(release);
         let done = scene.lose_answer(Txn::unconditional([Op::put("a", "1")])).unwrap();
         assert!(done.succeeded && scene.version("a") == 1);
-        // The answer is as it was lost: what was there before, and what was deleted.
+        // The reconstructed response equals the lost one, including previous and deleted values.
         scene.direct.put(b"b", b"").unwrap();
         let put = PutRequest {
             key: b"a".to_vec(),
@@ -159,7 +159,6 @@ fn a_swap_that_was_lost_is_made() {
     assert!(done.succeeded && scene.version("a") == 1);
 }
 
-/// Another writes the very same while a swap is lost: that is not taken for one's own.
 #[test]
 fn anothers_equal_write_is_not_ones_own() {
     let scene = Scene::new(Etcd35);
@@ -178,7 +177,7 @@ fn a_blind_write_that_was_lost_is_made() {
     assert_eq!(scene.version("a"), 2);
 }
 
-/// A request that comes after its repeat was done and undone is not done as well.
+/// The delayed request arrives after its retry was applied and then undone.
 #[test]
 fn a_swap_that_comes_late_is_not_made_again() {
     for release in [Etcd34, Etcd35, NetpipeAsEtcd] {
@@ -200,7 +199,7 @@ fn a_swap_that_comes_late_is_not_made_again() {
     }
 }
 
-/// Between calls, nobody listens to the connection: one that ended in a pause is not sent on.
+/// Nothing reads the connection between calls, so the client must check it before it sends.
 #[test]
 fn a_connection_that_ended_in_a_pause_loses_nothing() {
     let scene = Scene::new(Etcd35);
@@ -211,7 +210,6 @@ fn a_connection_that_ended_in_a_pause_loses_nothing() {
     assert_eq!(scene.version("a"), 1);
 }
 
-/// Leases that were granted or revoked without an answer.
 #[test]
 fn a_lease_without_an_answer_is_found() {
     for &release in ServerProgram::NEWEST_ETCD_AND_NETPIPE {

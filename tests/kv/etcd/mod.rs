@@ -1,4 +1,5 @@
-//! The store on real etcd (`scripts/test` says where its binaries are), and on netpipe's own members.
+//! netpipe's etcd client on a real etcd (`scripts/test` provides the binaries), and on netpipe's
+//! own members.
 
 mod auth;
 mod cache;
@@ -19,18 +20,17 @@ use rebased::RevisionOffsetKv;
 
 use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd};
 
-/// Opens the store at these addresses.
 fn open(urls: &str) -> EtcdKv {
     EtcdKv::open(&KvClientConfig::parse_endpoints(urls).unwrap()).unwrap()
 }
 
-/// A name that nothing of this process had before.
+/// A name that is unique within this process.
 fn unique() -> String {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     format!("{}", COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Runs the conformance suite on a cluster, each case in a part of it that is as a new store.
+/// Runs the conformance suite on a cluster, each case in a part of it that behaves like a new store.
 fn conforms(cluster: &Cluster) {
     conforms_with(&KvClientConfig::parse_endpoints(&cluster.urls()).unwrap());
 }
@@ -78,7 +78,6 @@ fn the_store_conforms_on_members_of_its_own() {
     conforms(&Cluster::start(NetpipeAsEtcd, 3));
 }
 
-/// A call waits for its answer, within a runtime too, where one may not wait.
 #[test]
 fn it_is_called_within_a_runtime() {
     let cluster = Cluster::start(Etcd35, 1);
@@ -92,7 +91,6 @@ fn it_is_called_within_a_runtime() {
     });
 }
 
-/// Hosts that share a cluster, but not its keys.
 #[test]
 fn prefixes_keep_keys_apart() {
     let cluster = Cluster::start(Etcd35, 1);

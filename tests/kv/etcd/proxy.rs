@@ -1,19 +1,17 @@
-//! A way to a member that loses what is sent.
+//! A TCP proxy to a member that can lose or delay traffic.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// What a proxy does with the bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ProxyMode {
-    /// Pass both ways.
     Pass,
-    /// Lose the answers.
+    /// Drops responses.
     Mute,
-    /// Lose the requests.
+    /// Drops requests.
     Deaf,
-    /// Keep the requests back.
+    /// Holds requests back.
     Late,
 }
 
@@ -25,7 +23,7 @@ pub struct FaultProxy {
 
 struct State {
     mode: ProxyMode,
-    /// The client's and the member's end of each.
+    /// The client's and the member's end of each connection.
     connections: Vec<[TcpStream; 2]>,
     late: Vec<(TcpStream, Vec<u8>)>,
 }
@@ -53,12 +51,11 @@ impl FaultProxy {
         Self { address, state }
     }
 
-    /// What is done with the bytes from now on.
     pub fn set_mode(&self, mode: ProxyMode) {
         self.state.lock().unwrap().mode = mode;
     }
 
-    /// Ends the connections; new ones pass.
+    /// Closes all connections. New ones work.
     pub fn close_connections(&self) {
         let mut state = self.state.lock().unwrap();
         state.mode = ProxyMode::Pass;
@@ -67,7 +64,7 @@ impl FaultProxy {
         }
     }
 
-    /// Ends the connections for their clients alone; new ones pass.
+    /// Closes only the clients' side of all connections. New ones work.
     pub fn close_client_sides(&self) {
         let mut state = self.state.lock().unwrap();
         state.mode = ProxyMode::Pass;
@@ -76,7 +73,7 @@ impl FaultProxy {
         }
     }
 
-    /// Waits until a request with these bytes is kept back.
+    /// Waits until a request with these bytes is held back.
     pub fn wait_for_delayed_request(&self, bytes: &[u8]) {
         let has = |(_, late): &(TcpStream, Vec<u8>)| late.windows(bytes.len()).any(|w| w == bytes);
         while !self.state.lock().unwrap().late.iter().any(has) {
@@ -84,7 +81,6 @@ impl FaultProxy {
         }
     }
 
-    /// Brings the member what was kept back.
     pub fn deliver_delayed_requests(&self) {
         for (mut member, bytes) in self.state.lock().unwrap().late.drain(..) {
             member.write_all(&bytes).unwrap();
@@ -92,8 +88,7 @@ impl FaultProxy {
     }
 }
 
-/// Carries bytes one way, but for those that come while the mode is `lost`, and requests that are
-/// to be late.
+/// Copies bytes one way, except while the mode is `lost`, and except requests that are held back.
 fn pump(mut from: TcpStream, mut to: TcpStream, lost: ProxyMode, state: Arc<Mutex<State>>) {
     std::thread::spawn(move || {
         let mut buffer = [0; 64 << 10];

@@ -1,5 +1,5 @@
-//! A store whose history begins when the value is made: so one etcd serves many tests, each of
-//! which expects a new store.
+//! A view of a store whose revisions start anew, so that one etcd serves many tests that expect a
+//! new store.
 
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::{
@@ -9,7 +9,7 @@ use netpipe_store::{
 
 pub struct RevisionOffsetKv {
     kv: EtcdKv,
-    /// What is added to a revision that a test names.
+    /// The offset that is added to a test's revisions.
     base: Revision,
 }
 
@@ -19,7 +19,7 @@ impl RevisionOffsetKv {
         Self { kv, base: now - 1 }
     }
 
-    /// A revision as etcd has it; 0 and less have a meaning of their own.
+    /// Converts to etcd's revision. Zero and negative ones have special meanings, and stay.
     fn up(&self, revision: &mut Revision) {
         if *revision > 0 {
             *revision += self.base;

@@ -1,4 +1,4 @@
-//! Certificates, of both sides.
+//! The etcd client with server and client certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,6 @@ use super::cluster::Cluster;
 use super::conforms_with;
 use crate::server::Etcd35;
 
-/// An authority, and what it signed.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -26,7 +25,7 @@ impl Authority {
         path
     }
 
-    /// A certificate for any address of the loopback network that a test may have, by a name.
+    /// Signs a certificate for `NAME.test`, because a test may have any loopback address.
     fn sign(&self, directory: &Path, name: &str) -> (PathBuf, PathBuf) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![format!("{name}.test")]).unwrap();

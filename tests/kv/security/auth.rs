@@ -1,4 +1,4 @@
-//! One list of calls, made to real etcd and to netpipe: the answers are the same.
+//! One sequence of auth calls gets the same responses from a real etcd and from netpipe.
 
 use std::fmt::Debug;
 
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use crate::answers::{Exchange, assert_same_as_etcd};
 use crate::server::{Etcd35, Netpipe, TestKvServer};
 
-/// What a server answered, call by call.
+/// A server's clients, and its responses so far.
 struct Talk {
     auth: AuthClient<Channel>,
     kv: KvClient<Channel>,
@@ -30,7 +30,7 @@ struct Talk {
     heard: Vec<Exchange>,
 }
 
-/// Makes a call and keeps what is answered, but for the header.
+/// Makes a call, and records the response without its header.
 macro_rules! ask {
     ($talk:ident, $client:ident.$call:ident, $request:expr) => {{
         let asked = $request;
@@ -118,7 +118,7 @@ fn put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: b"value".to_vec(), ..Default::default() }
 }
 
-/// Users and roles while authentication is off, and what keeps it from being turned on.
+/// Manages users and roles while authentication is off, and tries to enable it too early.
 async fn setting_up(t: &mut Talk) {
     let _ = ask!(t, auth.auth_status, pb::AuthStatusRequest {});
     let _ = ask!(t, auth.authenticate, login("root", "rootpwd"));
@@ -175,7 +175,7 @@ async fn setting_up(t: &mut Talk) {
     let _ = ask!(t, auth.auth_enable, pb::AuthEnableRequest {});
 }
 
-/// Everything that looks at users and roles.
+/// Calls every method that reads users and roles.
 async fn looks(t: &mut Talk) {
     for name in ["root", "alice", "nobody"] {
         let _ = ask!(t, auth.user_get, pb::AuthUserGetRequest { name: name.into() });
@@ -192,8 +192,7 @@ async fn looks(t: &mut Talk) {
 async fn touches(t: &mut Talk) {
     for key in ["\0", "a", "a\0", "b", "c", "d", "k", "k\0", "p", "x", "z"] {
         for end in ["", "\0", "a", "b", "c", "c\0", "d", "k\0", "l", "y"] {
-            // What etcd says of a range that ends before it begins depends on the shape of a
-            // tree in its memory.
+            // etcd's response to an inverted range depends on the shape of an in-memory tree.
             if end <= "\0" || key <= end {
                 let _ = ask!(t, kv.range, range(key, end));
             }
@@ -202,7 +201,7 @@ async fn touches(t: &mut Talk) {
     }
 }
 
-/// Leases, with keys that not everybody may touch, and watches of them.
+/// Uses leases whose keys not every user may access, and watches those keys.
 async fn lends(t: &mut Talk) {
     for (id, key) in [(500, "b"), (501, "z"), (600, "")] {
         let grant = pb::LeaseGrantRequest { ttl: 1000, id };
@@ -250,7 +249,7 @@ async fn lends(t: &mut Talk) {
     }
 }
 
-/// What must not be done while authentication is on, by whoever asks.
+/// Calls that are forbidden for every user while authentication is on.
 async fn refused(t: &mut Talk) {
     let root = || "root".to_owned();
     let _ = ask!(t, auth.user_delete, pb::AuthUserDeleteRequest { name: root() });
@@ -269,7 +268,7 @@ async fn refused(t: &mut Talk) {
     }
 }
 
-/// What is for administrators alone, by somebody else.
+/// Makes administrator-only calls as another user.
 async fn maintains(t: &mut Talk) {
     let _ = ask!(t, maintenance.defragment, pb::DefragmentRequest {});
     let _ = ask!(t, maintenance.hash, pb::HashRequest {});
@@ -303,11 +302,11 @@ async fn talk(port: u16) -> Vec<Exchange> {
         heard: Vec::new(),
     };
     let t = &mut talk;
-    // One with a key that alice may not touch.
+    // A lease with a key that alice may not access.
     let _ = ask!(t, lease.lease_grant, pb::LeaseGrantRequest { ttl: 1000, id: 600 });
     let _ = ask!(t, kv.put, pb::PutRequest { lease: 600, ..put("z") });
     setting_up(t).await;
-    // Nobody, and who only says to be somebody.
+    // No token, and forged tokens.
     for token in [None, Some("abc"), Some("abcdefghijklmnop.1"), Some("x.y")] {
         t.token = token.map(str::to_owned);
         looks(t).await;
@@ -335,7 +334,7 @@ async fn talk(port: u16) -> Vec<Exchange> {
     refused(t).await;
     touches(t).await;
     lends(t).await;
-    // The token stays hers while her rights change, and ends with her password.
+    // Alice's token survives changes of her permissions, but not of her password.
     let _ = ask!(t, auth.user_revoke_role, take("alice", "writer"));
     let root = std::mem::replace(&mut t.token, alice.clone());
     let _ = ask!(t, kv.put, put("b"));
@@ -365,7 +364,7 @@ fn etcd_and_netpipe_answer_alike() {
     answer_alike("auth", &[]);
 }
 
-/// A signed token is as old as the users and roles were when it was made.
+/// A signed token carries the auth revision at which it was issued.
 #[test]
 fn etcd_and_netpipe_answer_alike_to_signed_tokens() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! `netpipe kv certs` as its user meets it.
+//! The command `netpipe kv certs`.
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,5 +1,5 @@
-//! One certificate that is everything, as `openssl req -x509` makes it: the servers', the clients'
-//! and the CA.
+//! One self-signed certificate, as from `openssl req -x509`, serves as CA, server and client
+//! certificate.
 
 use std::path::Path;
 use std::process::Command;
@@ -36,7 +36,6 @@ fn member_flags([cert, key]: &[String; 2]) -> Vec<String> {
     sides.concat()
 }
 
-/// Runs netpipe's own client.
 fn netpipe(args: &[&str]) -> std::process::Output {
     let mut command = Command::new(checkout::netpipe_binary());
     command.arg("kv").args(args).output().unwrap()

@@ -1,5 +1,4 @@
-//! Signed tokens: one that etcd has made is good at netpipe's member with the same key, and the other
-//! way round.
+//! Signed tokens: netpipe's server accepts etcd's if it has the same key, and vice versa.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +12,7 @@ use tonic::transport::Channel;
 use crate::checkout;
 use crate::server::{Etcd35, Netpipe, TestKvServer};
 
-/// Makes a key with openssl, and its public half.
+/// Generates a key pair with openssl.
 fn make(directory: &Path, name: &str, words: &str) {
     let openssl = |words: &str| {
         let done =
@@ -45,7 +44,7 @@ async fn guard(channel: &Channel) {
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
 }
 
-/// What a member says to a password.
+/// Logs in as root, and returns the token or the error.
 async fn log_in(channel: &Channel) -> Result<String, String> {
     let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
     let answer = AuthClient::new(channel.clone()).authenticate(login).await;
@@ -53,7 +52,7 @@ async fn log_in(channel: &Channel) -> Result<String, String> {
     Ok(answer?.into_inner().token)
 }
 
-/// What a member says to a token.
+/// Reads a key with `token`, and describes the result.
 async fn read(channel: &Channel, token: &str) -> String {
     let range = pb::RangeRequest { key: "k".into(), ..pb::RangeRequest::default() };
     let mut request = Request::new(range);

@@ -1,5 +1,5 @@
-//! TLS with the certificates of `netpipe kv certs`: real etcd uses them, and real etcdctl meets
-//! a member of netpipe's.
+//! TLS with the certificates of `netpipe kv certs`: a real etcd uses them, and the real etcdctl
+//! connects to netpipe's server.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ fn member_with_tls(flags: &[String]) -> TestKvServer {
     member.with_options(flags).spawn_and_await_serving()
 }
 
-/// Runs etcdctl with the certificate of that name; returns what it said, and whether it worked.
+/// Runs etcdctl with the certificate `name`. Returns whether it succeeded, and its output.
 fn with_cert(directory: &Path, name: &str, port: u16, command: &[&str]) -> (bool, String) {
     let file = |file: String| directory.join(file).to_str().unwrap().to_owned();
     let flags = [
@@ -134,7 +134,7 @@ fn a_certificate_is_a_user() {
     assert!(good && text.contains('r'), "{text}");
     let (good, text) = root(&["put", "b", "value"]);
     assert!(good, "{text}");
-    // Without a certificate nobody gets in at all, and not in the clear.
+    // Clients without a certificate or without TLS are refused.
     let cacert = format!("--cacert={}", pki.join("ca.crt").display());
     let https = format!("--endpoints=https://127.0.0.1:{port}");
     assert!(!etcdctl(&[&https, &cacert, "put", "a/key", "x"]).status.success());
@@ -158,7 +158,7 @@ fn a_running_member_takes_new_certificates() {
     let put = |directory: &Path| with_cert(directory, "client", port, &["put", "key", "value"]);
     let (good, text) = put(pki);
     assert!(good, "{text}");
-    // Everything anew, of another CA: the clients of the former are strangers now.
+    // After all certificates are replaced with another CA's, the former clients are refused.
     let (former, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     make(new.path(), &[]);
     for name in ["ca", "server", "client"] {

@@ -1,4 +1,4 @@
-//! Who waits for a lock while users and roles change, and who has no right to a lease.
+//! Lock waiters while users and roles change, and users without permission for a lease.
 
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
-//! What pages in a browser get of a member.
+//! How a member responds to requests from web pages in a browser.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use crate::server::{Etcd35, Netpipe, TestKvServer};
 
-/// The answer to a request with these lines in its head: its status, what it says to the browser,
-/// and its body if it is in words.
+/// Sends a request with these header lines. Returns the status, the headers for the browser, and
+/// the body if it is text.
 fn ask(address: &str, first: &str, lines: &str) -> (String, Vec<String>, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     let request = format!(

@@ -1,4 +1,4 @@
-//! Calls of any method, with messages that are written as JSON.
+//! A gRPC client for any method, with messages that are written as JSON.
 
 use std::time::Duration;
 
@@ -17,10 +17,9 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// How long a stream is silent before it is taken to have said all.
+/// A stream that is silent for this long counts as finished.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// The wire.
 struct Wire(MessageDescriptor);
 
 struct ToWire;
@@ -59,7 +58,6 @@ impl Decoder for Wire {
     }
 }
 
-/// A client of a server's gRPC.
 #[derive(Clone)]
 pub struct GrpcClient {
     channel: Channel,
@@ -67,7 +65,6 @@ pub struct GrpcClient {
 }
 
 impl GrpcClient {
-    /// A client of the server at an address.
     pub async fn connect(address: &str) -> Self {
         let url = format!("http://{address}");
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
@@ -82,8 +79,8 @@ impl GrpcClient {
         found.unwrap_or_else(|| panic!("no {call}"))
     }
 
-    /// Sends messages, as many as there are, and returns what comes back until there is silence:
-    /// messages as JSON, and at last an error if there is one. `None` if the JSON is no message.
+    /// Sends `messages`, and returns the responses until the stream is silent: messages as JSON,
+    /// and last any error. `None` if the JSON is not a valid message.
     pub async fn call(&self, call: &str, messages: &[Value]) -> Option<Vec<Value>> {
         let method = self.method(call);
         let mut asked = Vec::new();
@@ -98,7 +95,7 @@ impl GrpcClient {
         let mut client = Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         client.ready().await.unwrap();
         let path = PathAndQuery::try_from(format!("/{call}")).unwrap();
-        // The client says no more only when all has come back.
+        // Keep the request stream open until all responses have arrived.
         let (end, ended) = tokio::sync::oneshot::channel::<()>();
         let silent = method.is_client_streaming();
         let first = tokio_stream::iter(asked);
@@ -132,7 +129,6 @@ impl GrpcClient {
     }
 }
 
-/// A stream of messages in both directions.
 pub struct GrpcStream {
     messages: tokio::sync::mpsc::Sender<DynamicMessage>,
     answers: tokio::sync::mpsc::Receiver<Value>,
@@ -140,7 +136,6 @@ pub struct GrpcStream {
 }
 
 impl GrpcClient {
-    /// Opens a stream.
     pub async fn open_stream(&self, call: &str) -> GrpcStream {
         let method = self.method(call);
         let (messages, sent) = tokio::sync::mpsc::channel(16);
@@ -150,7 +145,7 @@ impl GrpcClient {
         let sent = Request::new(tokio_stream::wrappers::ReceiverStream::new(sent));
         let (found, answers) = tokio::sync::mpsc::channel(64);
         let wire = Wire(method.output());
-        // etcd says nothing, not even that there is a stream, before it has something to say.
+        // etcd sends nothing, not even headers, before its first response.
         tokio::spawn(async move {
             let mut streaming = match client.streaming(sent, path, wire).await {
                 Ok(streaming) => streaming.into_inner(),
@@ -172,7 +167,6 @@ impl GrpcClient {
 }
 
 impl GrpcStream {
-    /// Sends a message.
     pub async fn send(&self, message: &Value) {
         let text = encode_byte_fields(message).to_string();
         let mut json = serde_json::Deserializer::from_str(&text);
@@ -180,7 +174,7 @@ impl GrpcStream {
         self.messages.send(message).await.unwrap();
     }
 
-    /// What comes next, if anything does in that time; an error as JSON too.
+    /// The next response or error as JSON, or `None` after the timeout.
     pub async fn recv_timeout(&mut self, within: Duration) -> Option<Value> {
         tokio::time::timeout(within, self.answers.recv()).await.ok()?
     }
@@ -196,7 +190,7 @@ fn to_json(message: &DynamicMessage) -> Value {
     message.serialize_with_options(serde_json::value::Serializer, &options).unwrap()
 }
 
-/// The message with what follows `b:` as bytes.
+/// Encodes each string that starts with `b:` as bytes.
 pub fn encode_byte_fields(message: &Value) -> Value {
     match message {
         Value::String(text) => match text.strip_prefix("b:") {
@@ -213,8 +207,7 @@ pub fn encode_byte_fields(message: &Value) -> Value {
     }
 }
 
-/// What differs between two servers that are alike: who they are, hashes, sizes, places in the
-/// log.
+/// Fields that differ between equal servers: IDs, hashes, sizes and log positions.
 const OWN: [&str; 11] = [
     "cluster_id",
     "member_id",
@@ -229,7 +222,7 @@ const OWN: [&str; 11] = [
     "storageVersion",
 ];
 
-/// A message without what is each server's own. Keys of a lease come in any order.
+/// Removes the server-specific fields, and ignores the order of a lease's keys.
 pub fn normalize_response(message: Value) -> Value {
     match message {
         Value::Array(values) => values.into_iter().map(normalize_response).collect(),

@@ -1,4 +1,4 @@
-//! Flags that change what clients are answered.
+//! Server flags that change the responses to clients.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ async fn answers(program: ServerProgram) -> Vec<String> {
     answers
 }
 
-/// What a server says when its quota is used up, and what it then still does.
+/// A server's responses once its quota is exhausted.
 async fn filled(program: ServerProgram) -> Vec<String> {
     let server = TestKvServer::start_with_options(program, ["--quota-backend-bytes=8000000"]);
     let url = server.client.clone();

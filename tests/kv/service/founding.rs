@@ -1,4 +1,4 @@
-//! Members that begin a cluster without being named to each other.
+//! Members that bootstrap a cluster by discovery, without a static list of peers.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ fn member(
     member
 }
 
-/// Waits until a command succeeds; returns what it printed.
+/// Retries a command until it succeeds, and returns its output.
 fn until_done(command: impl Fn() -> Command) -> String {
     until_within(RECONNECT_TIMEOUT, "the command fails", || {
         let output = command().output().unwrap();
@@ -93,7 +93,8 @@ fn members_find_each_other_at_another_store() {
             list
         };
         while names(&until_done(list)) < 3 {}
-        // The cluster has begun: one more is refused, and those that are in it start again without the store.
+        // Once the cluster has formed, a further member is refused, and its members restart without
+        // the discovery store.
         let mut late = member(data.path(), None, place(3), &ip, &how);
         assert_eq!(late.wait_for_exit().code(), Some(3));
         drop((known, members));
@@ -179,7 +180,7 @@ fn members_in_the_dns_need_certificates_for_the_domain() {
     let list = format!("member list --json {CLIENT_TLS} --endpoints {first}");
     while names(&until_done(|| kv(&list))) < 3 {}
 
-    // Whoever forges the DNS can name any host that has a certificate for itself.
+    // An attacker who forges DNS could name any host that has a certificate for its own name.
     let put = format!("put a 1 --discovery-srv lab.test {CLIENT_TLS}");
     let refused = String::from_utf8(kv(&put).output().unwrap().stderr).unwrap();
     assert!(refused.contains("not valid for name \"lab.test\""), "{refused}");

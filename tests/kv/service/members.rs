@@ -1,4 +1,4 @@
-//! What members say of themselves and of each other where etcd's do.
+//! What members report about themselves and each other, compared with etcd.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
@@ -36,7 +36,7 @@ fn a_stream_that_is_refused_has_the_status_of_that() {
         cluster.members[1].kill();
         cluster.members[2].kill();
         let address = cluster.members[0].address().to_string();
-        // One that led does so for another moment.
+        // A former leader still reports itself as leader for a moment.
         let end = Instant::now() + Duration::from_secs(60);
         loop {
             let answer = send_http_request(&address, "POST", "/v3/lease/keepalive", body);

@@ -1,5 +1,5 @@
-//! netpipe and etcd answer the same requests alike: raw calls by gRPC and by the JSON gateway, one
-//! table of them, and streams; and each takes the others' snapshots. `scripts/fetch etcd` says where etcd's binaries are.
+//! netpipe and etcd respond alike to raw gRPC and JSON gateway calls, including streams, and each
+//! restores the other's snapshots. `scripts/fetch etcd` provides etcd's binaries.
 
 mod browser;
 mod call;

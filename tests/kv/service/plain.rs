@@ -1,11 +1,10 @@
-//! Plain HTTP: health, metrics, the version, and paths that lead nowhere.
+//! Plain HTTP: health, metrics, the version, and unknown paths.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
-/// An answer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     pub status: u16,
@@ -13,7 +12,7 @@ pub struct HttpResponse {
     pub body: String,
 }
 
-/// Asks over a connection of its own.
+/// Sends a request on a new connection.
 pub fn send_http_request(address: &str, method: &str, path: &str, body: &str) -> HttpResponse {
     let mut stream = TcpStream::connect(address).unwrap();
     let longest = std::time::Duration::from_mins(2);
@@ -50,7 +49,7 @@ fn unchunked(mut rest: &str) -> String {
     body
 }
 
-/// A server that has settled which version its cluster has, which etcd's does a moment after it
+/// Starts a server and waits until it knows its cluster's version, which etcd does shortly after it
 /// serves.
 fn settled(program: ServerProgram) -> TestKvServer {
     let server = TestKvServer::start(program);
@@ -87,7 +86,6 @@ fn health_and_version_are_those_of_etcd() {
     }
 }
 
-/// What monitoring of etcd looks at is there, under its names.
 #[test]
 fn metrics_have_the_names_of_etcds() {
     let (ours, theirs) = (settled(Netpipe), settled(Etcd35));
@@ -98,7 +96,7 @@ fn metrics_have_the_names_of_etcds() {
         kinds.map(|(name, kind)| (name.to_owned(), kind.to_owned())).collect()
     };
     let (ours, theirs) = (kinds(&ours), kinds(&theirs));
-    // What etcd's own alerts and dashboards ask for.
+    // The metrics that etcd's own alerts and dashboards use.
     for name in [
         "etcd_disk_backend_commit_duration_seconds",
         "etcd_disk_wal_fsync_duration_seconds",
@@ -123,7 +121,7 @@ fn metrics_have_the_names_of_etcds() {
     }
 }
 
-/// What the first line of an answer that goes on says.
+/// The first line of a streaming response.
 fn first_line(address: &str, path: &str, body: &str) -> serde_json::Value {
     let mut stream = TcpStream::connect(address).unwrap();
     let length = body.len();
@@ -164,7 +162,7 @@ fn streams_of_the_gateway_are_those_of_etcd() {
     }
 }
 
-/// etcd 3.5 makes these changes too, but says of each that it timed out.
+/// etcd 3.5 makes these changes too, but reports a timeout for each.
 #[test]
 fn a_downgrade_is_noted_until_it_is_cancelled() {
     let server = TestKvServer::start(Netpipe);

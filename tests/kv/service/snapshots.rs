@@ -1,5 +1,4 @@
-//! What one server saved another goes on with: etcd's own tools take netpipe's snapshots, and
-//! netpipe takes etcd's.
+//! Snapshots are portable: etcd's tools accept netpipe's, and netpipe accepts etcd's.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -14,7 +13,7 @@ use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 const PEER: &str = "http://127.0.0.1:1";
 const CLUSTER: &str = "a=http://127.0.0.1:1";
 
-/// Runs etcdctl, which has to succeed; what it printed.
+/// Runs etcdctl, asserts success, and returns stdout.
 fn etcdctl(program: ServerProgram, args: &[&str], stdin: &str) -> String {
     let mut child = program
         .etcdctl()
@@ -41,7 +40,7 @@ fn json(server: &TestKvServer, line: &str) -> Value {
     serde_json::from_str(&ask(server, &format!("{line} -w json --user=root:secret"))).unwrap()
 }
 
-/// Leaves a history, part of it compacted; returns the compacted revision and a lease.
+/// Writes a partly compacted history. Returns the compacted revision and a lease.
 fn fill(server: &TestKvServer) -> (i64, String) {
     let granted = ask(server, "lease grant 1000");
     let lease = granted.split(' ').nth(1).unwrap().to_owned();
@@ -81,7 +80,7 @@ fn fill(server: &TestKvServer) -> (i64, String) {
     (compacted, lease)
 }
 
-/// What a server says of all that it has.
+/// Reads everything that a server has.
 fn told(server: &TestKvServer, compacted: i64, lease: &str) -> Vec<String> {
     let mut told = Vec::new();
     let last = json(server, "get a")["header"]["revision"].as_i64().unwrap();
@@ -107,7 +106,7 @@ fn restore(program: ServerProgram, file: &Path, data: &Path) {
     etcdctl(program, &words(file, data), "");
 }
 
-/// What makes a member's data of a file.
+/// The arguments that restore a member's data directory from a snapshot.
 fn words<'a>(file: &'a Path, data: &'a Path) -> [&'a str; 11] {
     let [file, data] = [file, data].map(|path| path.to_str().unwrap());
     let (cluster, own) = ("--initial-cluster", "--initial-advertise-peer-urls");
@@ -120,9 +119,9 @@ fn netpipe(file: &Path, data: &Path, more: &[&str]) -> Output {
     command.output().unwrap()
 }
 
-/// Moves all from a server of one program to one of another.
+/// Moves all data by a snapshot from a server of one program to one of another.
 fn moves(from: ServerProgram, to: ServerProgram) {
-    // Each call as a user has its password hashed.
+    // Each call as a user hashes the password, so keep the cost low.
     let old = TestKvServer::start_with_options(from, ["--bcrypt-cost", "4"]);
     let (compacted, lease) = fill(&old);
     let data = TempDir::new().unwrap();
@@ -144,7 +143,7 @@ fn moves(from: ServerProgram, to: ServerProgram) {
         assert_eq!(before, after, "{what}");
     }
     assert_eq!(before.len(), after.len(), "{what}");
-    // It can be worked with: this takes most pages of the tree apart.
+    // The restored data is usable: this deletion rewrites most pages of the tree.
     let root = "--user=root:secret";
     ask(&new, &format!("del many/ --prefix {root}"));
     let put = json(&new, "put a 6")["header"]["revision"].as_i64().unwrap();

@@ -1,6 +1,6 @@
-//! Streams of watches: what each server sends for the same requests while the same happens.
+//! Watch streams: netpipe and etcd send the same for the same requests and changes.
 
-// What json! makes is given away.
+// Passing the result of `json!` by value keeps the calls short.
 #![allow(clippy::needless_pass_by_value)]
 
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
 const WATCH: &str = "etcdserverpb.Watch/Watch";
 
-/// What is done, one after the other.
+/// One step of a scene.
 enum Step {
-    /// Asks the stream.
+    /// Sends a request on the watch stream.
     Ask(Value),
     /// Makes a call that changes something.
     Call(&'static str, Value),
@@ -35,7 +35,7 @@ fn delete(key: &str, end: &str) -> Step {
     Call("etcdserverpb.KV/DeleteRange", range)
 }
 
-/// All keys that start with `w/`, with more fields.
+/// Watches all keys that start with `w/`, with `more` fields in the request.
 fn all(more: Value) -> Step {
     let mut fields = json!({"key": "b:w/", "range_end": "b:w0"});
     fields.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -119,9 +119,8 @@ fn scenes() -> Vec<(&'static str, Vec<Step>)> {
     ]
 }
 
-/// What a server sends in each scene. Pieces of the past may be cut differently, as etcd's limit
-/// is a number of revisions and ours one of bytes too: so what comes is told event by event, with
-/// those of one revision together.
+/// What a server sends in each scene. Past events may be batched differently, because netpipe
+/// limits bytes as well as revisions. So they are listed event by event, grouped by revision.
 fn sent(program: ServerProgram) -> Vec<(&'static str, Vec<Value>)> {
     let server = TestKvServer::start(program);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -135,8 +134,8 @@ fn sent(program: ServerProgram) -> Vec<(&'static str, Vec<Value>)> {
                 match step {
                     Ask(message) => {
                         stream.send(&message).await;
-                        // etcd reads the past within a tenth of a second: it is to be sent before
-                        // more happens.
+                        // etcd sends past events within 100 ms, which must happen before the next
+                        // change.
                         found.extend(rest(&mut stream).await);
                     }
                     Call(call, message) => {
@@ -178,14 +177,14 @@ fn compare(etcd: ServerProgram) {
         let lines: Vec<_> = found.iter().map(|value| format!("\n    {value}")).collect();
         lines.concat()
     };
-    // etcd 3.4 tells how far it is without watchers too, and with those of the future.
+    // etcd 3.4 also reports progress without watchers, and for watchers of a future revision.
     let older = |name: &str| ["progress", "the future", "before all"].contains(&name);
     for ((name, theirs), (_, ours)) in theirs.iter().zip(&ours) {
         if etcd == Etcd34 && older(name) {
             continue;
         }
         assert!(!theirs.is_empty(), "{name}");
-        // The order between watchers of one stream is nobody's promise.
+        // The order between the watchers of one stream is unspecified.
         let sorted = |found: &[Value]| {
             let mut found = found.to_vec();
             found.sort_by_key(|value| {

@@ -1,4 +1,5 @@
-//! The table of requests (`table.txt`), by gRPC and by the gateway.
+//! The requests of `table.txt` get the same responses from netpipe and etcd, by gRPC and by the
+//! JSON gateway.
 
 use serde_json::{Value, json};
 
@@ -7,10 +8,9 @@ use super::plain::send_http_request;
 use crate::answers::{Exchange, assert_same_as_etcd};
 use crate::server::{Etcd34, Etcd35, Netpipe, ServerProgram, TestKvServer};
 
-/// A line of the table.
 struct Line {
     text: &'static str,
-    /// Not asked of etcd 3.4.
+    /// Skipped for etcd 3.4.
     newer: bool,
     path: &'static str,
     body: &'static str,
@@ -84,7 +84,7 @@ fn call_of(path: &str) -> Option<String> {
     Some(format!("{package}.{service}/{name}"))
 }
 
-/// Asks everything by gRPC.
+/// Sends all requests by gRPC.
 fn by_grpc(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.unwrap().block_on(async {
@@ -103,7 +103,7 @@ fn by_grpc(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Value>)
     })
 }
 
-/// Asks everything by the gateway: the status, and the lines of the answer.
+/// Sends all requests through the gateway. Each result has the status, and the response's lines.
 fn by_gateway(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
     let lines = table().filter(|line| newer || !line.newer);
     let answers = lines.map(|line| {
@@ -126,8 +126,8 @@ fn by_gateway(server: &TestKvServer, newer: bool) -> Vec<(&'static str, Vec<Valu
     answers.collect()
 }
 
-/// An error: version 1 of the gateway says the text twice, and what is wrong with JSON each says
-/// in the words of its library.
+/// Normalises an error: version 1 of the gateway repeats the text, and JSON errors depend on the
+/// library.
 fn worded(mut answer: Value) -> Value {
     if let Some(fields) = answer.as_object_mut()
         && fields.contains_key("code")
@@ -142,7 +142,7 @@ fn worded(mut answer: Value) -> Value {
     answer
 }
 
-/// An answer that has no time in it: of what a lease has left, only whether it is nearly all.
+/// Replaces a lease's remaining TTL by whether it is nearly the granted one.
 fn timeless(mut answer: Value) -> Value {
     let number = |name: &str| answer[name].as_str()?.parse::<i64>().ok();
     if let (Some(left), Some(granted)) = (number("TTL"), number("grantedTTL"))
@@ -153,7 +153,7 @@ fn timeless(mut answer: Value) -> Value {
     answer
 }
 
-/// A question of the table, and the lines that answer it.
+/// Converts a table line and its responses to a transcript entry.
 fn answer((line, answer): (&'static str, Vec<Value>)) -> Exchange {
     let lines = answer.into_iter().map(|line| timeless(line).to_string());
     let lines: Vec<_> = lines.collect();
