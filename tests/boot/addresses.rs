@@ -31,7 +31,7 @@ fn addresses(machine: &Machine, containers: &str) -> String {
     ))
 }
 
-/// Waits until just so many addresses of `lan` are taken.
+/// Waits until exactly `count` addresses of `lan` are taken.
 fn await_taken(machine: &Machine, count: usize) {
     machine.until(&format!(
         "netpipe ip list lan >&2; test $(netpipe ip list lan | grep -c '^lan ') = {count}"
@@ -65,12 +65,12 @@ fn dockers_containers_keep_their_addresses() {
         .run("journalctl -b -1 -u docker")
         .stdout_has("Daemon shutdown complete")
         .stdout_lacks("Force shutdown")
-        // It has waited in vain for the end of the agent's stream of events.
+        // Docker logs this after waiting in vain for the agent's event stream to end.
         .stdout_lacks("Error shutting down http server");
     machine.power_cycle();
     is_as_before();
 
-    // Docker has released the addresses, and netpipe's records do not have that.
+    // Simulate a release of the addresses by Docker that netpipe's records have missed.
     machine.sh("systemctl stop netpipe-agent
         cp -a /var/lib/netpipe /root/records
         systemctl start netpipe-agent
@@ -83,7 +83,7 @@ fn dockers_containers_keep_their_addresses() {
     machine.assert_no_failed_units();
 }
 
-/// Between the agent and the containers, it holds up the boot and the shutdown for longer than a
+/// A unit between the agent and the containers, which delays boot and shutdown for longer than a
 /// removed container keeps its addresses.
 const SLOW: &str = "[Unit]
 After=netpipe-agent.service docker.service podman.socket

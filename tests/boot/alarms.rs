@@ -14,7 +14,8 @@ use crate::machine::Machine;
 use crate::readme::sh_blocks;
 use crate::tutorial::{TUTORIAL_PAGE, start_site};
 
-/// Lines for either host, of whose Compose services `$all` has all, and `$one` one. Each leaves the site whole.
+/// Commands for either host. `$all` has all of its Compose services, and `$one` one of them. Each
+/// leaves the site healthy.
 const WORK: [&str; 9] = [
     "sed -i 's/version [0-9]*/&1/' compose.yaml; update",
     "up --force-recreate $all",
@@ -27,7 +28,7 @@ const WORK: [&str; 9] = [
     "docker compose down; sleep $away; up $all",
 ];
 
-/// Leaves the processors to the work.
+/// Leaves CPU time for the work.
 const PAUSE: Duration = Duration::from_secs(1);
 
 fn setting(name: &str) -> Option<usize> {
@@ -100,7 +101,7 @@ fn work(h1: &Machine, seed: usize, least: usize, progress: &Progress) {
             if pass > 0 && progress.runs.load(Ordering::Relaxed) >= least {
                 return;
             }
-            // So two passes bring each kind to both hosts.
+            // Alternate, so that two passes bring each kind of work to both hosts.
             *here = !*here;
             let place = if *here {
                 let one = random.choice(["proxy", "app", "db"]).unwrap();

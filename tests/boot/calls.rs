@@ -1,4 +1,4 @@
-//! What waits for the next agent or the next store: the calls of engines, and the requests of discovery.
+//! Engines' calls and discovery requests wait for a restarting agent or store.
 
 use crate::machine::{Addressing, Machine, NetworkConfigTool};
 
@@ -35,7 +35,7 @@ fn the_next_agent_finishes_a_call_that_was_cut_off() {
             break;
         }
     }
-    // A call that ends every agent is given up.
+    // A call that kills every agent eventually fails.
     machine.sh("echo NETPIPE_FAULT=kill:1 >/run/fault; systemctl restart netpipe-agent
         if docker run --rm --network shop busybox true; then false; fi
         rm /run/fault; systemctl restart netpipe-agent");
@@ -100,7 +100,7 @@ fn discovery_answers_what_the_former_agent_was_asked() {
     );
     machine.until("docker exec proxy wget -qO- 127.0.0.11:2375/containers/json | grep /first");
     machine.sh("nsenter -n -t $(docker inspect -f '{{.State.Pid}}' proxy) bash -ex /root/ask");
-    // The asker ends while the agent hangs.
+    // The discovery client exits while the agent hangs.
     machine.sh(&format!("kill -STOP {AGENT}; docker stop -t 0 proxy"));
     machine.until(&format!("test {KEPT} = 0"));
 }

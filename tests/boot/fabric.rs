@@ -10,7 +10,7 @@ use crate::{checkout, lists, ssh};
 
 pub const HOSTS_PAGE: &str = include_str!("../../docs/hosts.md");
 
-/// A network namespace, which ends with this or with the test.
+/// A network namespace that ends on drop, or when the test process exits.
 pub struct RouterNetns(Child);
 
 impl RouterNetns {
@@ -21,7 +21,7 @@ impl RouterNetns {
 
 impl Drop for RouterNetns {
     fn drop(&mut self) {
-        // This closes its standard input first.
+        // `wait` closes the process's standard input first.
         let _ = self.0.wait();
     }
 }
@@ -113,7 +113,7 @@ fn join_with_a_token(hosts: &[Machine]) {
     }
 }
 
-/// The place of a line's host among all, and its command.
+/// The index of a line's host, and its command.
 pub fn parse_prompt_line(line: &str) -> Option<(usize, &str)> {
     let (number, command) = line.strip_prefix('h')?.split_once("# ")?;
     Some((number.parse::<usize>().ok()? - 1, command))

@@ -1,5 +1,5 @@
-//! Beside each firewall, the commands say what to allow. Once that is done they are silent, and traffic
-//! flows over a reload and a reboot.
+//! With each host firewall, netpipe's commands print what to allow. After that they are silent, and
+//! traffic flows across a reload and a reboot.
 
 use crate::machine::{Addressing, LAN_ADDRESS, Machine, NetworkConfigTool, ROUTER_ADDRESS};
 
@@ -94,7 +94,7 @@ fn ufw() {
     beside("ufw --force enable; systemctl enable ufw", "ufw reload", [1, 1, 0]);
 }
 
-/// ufw gives up if another program has xtables' lock.
+/// ufw fails if another program holds the xtables lock.
 #[test]
 fn ufw_on_the_legacy_tables() {
     let start = "for program in iptables ip6tables; do
@@ -117,7 +117,7 @@ fn nftables() {
     beside(start, "systemctl reload nftables", [2, 1, 2]);
 }
 
-/// `start` closes the firewall, and has the administrator keep everybody from 10.4.0.2.
+/// `start` enables the firewall, with an administrator's rule that blocks 10.4.0.2 for everybody.
 fn a_tenant_beside(start: &str, reload: &str) {
     let machine = Machine::start();
     machine.configure_eth0(NetworkConfigTool::Ifupdown, Addressing::Static);

@@ -1,4 +1,4 @@
-//! The machine itself does what the other tests rely on.
+//! The test machine itself behaves as the other tests assume.
 
 use std::fs;
 use std::process::Command;

@@ -31,7 +31,7 @@ struct Manager {
     /// Configures and starts the manager.
     set_up: String,
     restart: &'static str,
-    /// Commands that take the bridge away, each with the one that brings it back.
+    /// Commands that remove the bridge, each with the one that restores it.
     down_and_up: &'static [(&'static str, &'static str)],
 }
 

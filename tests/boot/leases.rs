@@ -14,7 +14,7 @@ Annotation=\"netpipe.attach=br0 dhcp\"
 const SERVER: &str = "systemd-run -q dnsmasq -k -C /dev/null -p 0 -u root --pid-file= --leasefile-ro \
     --no-ping -i br0 --bind-interfaces --dhcp-range=10.7.0.100,10.7.0.150,1h --dhcp-option=option:T1,3";
 
-/// Waits until all leases, which are so many, have been renewed from now on.
+/// Waits until all `count` leases have been renewed after now.
 #[track_caller]
 fn are_renewed(machine: &Machine, count: usize) {
     let now = machine.sh("date +%s");

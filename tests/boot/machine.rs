@@ -15,7 +15,7 @@ pub const LAN_ADDRESS: &str = "192.0.2.10";
 pub const ROUTER_ADDRESS: &str = "192.0.2.1";
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/boot");
-/// Longer than the script's own limit, which comes with a reason.
+/// Longer than the script's own timeout, whose error gives a reason.
 const LONGEST_COMMAND: Duration = Duration::from_secs(330);
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
 
@@ -37,10 +37,10 @@ pub enum Addressing {
     Late,
 }
 
-/// A running machine. It is removed when this is dropped, or when the test is killed.
+/// A running machine. It is removed on drop, or when the test is killed.
 pub struct Machine {
     name: String,
-    /// Removes the machine when its standard input ends.
+    /// A process that removes the machine when its standard input closes.
     guard: Child,
 }
 
@@ -59,7 +59,7 @@ impl Machine {
     #[track_caller]
     pub fn start_with_programs(programs: &[&str]) -> Self {
         require_env_var("BOOT_DIR");
-        // Its cgroup has this name too, so no machine of another run may have it.
+        // The machine's cgroup has this name too, so it must be unique across runs.
         let name = format!("test-{:08x}", fastrand::u32(..));
         let mut guard = Command::new(SCRIPT);
         // A group of its own, which a signal to the test's group does not reach.
@@ -71,12 +71,11 @@ impl Machine {
         machine
     }
 
-    /// Its host name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The number of its init in the test's own PID namespace, until the next boot.
+    /// The PID of the machine's init in the test's PID namespace, until the next boot.
     #[track_caller]
     pub fn pid(&self) -> String {
         self.script("pid", &[]).status(0).out.trim_end().to_owned()
@@ -103,7 +102,7 @@ impl Machine {
         self.script("exec", &["bash", "-ec", lines])
     }
 
-    /// The same for lines that may take several minutes on a busy machine.
+    /// Like `run`, for lines that may take several minutes on a busy machine.
     #[track_caller]
     pub fn run_slow(&self, lines: &str) -> RunOutput {
         let child = self.command("exec", &["bash", "-ec", lines]).spawn();
@@ -149,7 +148,7 @@ impl Machine {
         first_success(lines, || self.run_on_router(lines))
     }
 
-    /// Shuts down in order, and waits for the end of the next boot.
+    /// Shuts down cleanly, and waits for the end of the next boot.
     #[track_caller]
     pub fn reboot(&self) {
         self.script("reboot", &[]).status(0);
@@ -168,7 +167,7 @@ impl Machine {
         self.script("cut", &[]).status(0);
     }
 
-    /// Its second half.
+    /// The second half of a [`Self::power_cycle`].
     #[track_caller]
     pub fn power_on(&self) {
         self.script("start", &[]).status(0);
@@ -220,7 +219,7 @@ impl Machine {
         ));
     }
 
-    /// Claims that no unit has failed.
+    /// Asserts that no unit has failed.
     #[track_caller]
     pub fn assert_no_failed_units(&self) {
         self.run("systemctl --failed --no-legend --plain").status(0).stdout("");
@@ -251,7 +250,7 @@ impl Drop for Machine {
                 eprintln!("--- the machine {}\n{text}", self.name);
             }
         }
-        // This closes its standard input first.
+        // `wait` closes the process's standard input first.
         let _ = self.guard.wait();
     }
 }

@@ -1,5 +1,5 @@
-//! netpipe on a machine that boots: a Debian with systemd, Docker and Podman (`scripts/boot`).
-//! Each test has a machine and a LAN of its own. If there can be none, the test is named as not run.
+//! netpipe on a machine that boots: a Debian with systemd, Docker and Podman (`scripts/boot`). Each
+//! test has its own machine and LAN. If none can be started, the test is reported as not run.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 #![allow(clippy::disallowed_names, reason = "the list is for product code")]

@@ -63,7 +63,7 @@ fn ignored_and_then_followed(manager: NetworkConfigTool, addressing: Addressing,
         .status(3)
         .stderr_has("the host would be off the LAN");
     if manager == NetworkConfigTool::NetworkManager {
-        // It deletes the bridge, and the agent makes it again.
+        // NetworkManager deletes the bridge, and the agent recreates it.
         machine.sh("nmcli networking off");
         machine.until("ip link show master br0 | grep eth0");
         machine.sh("nmcli networking on");
@@ -97,7 +97,7 @@ fn a_host_is_back_after_its_lease_has_ended_and_with_its_client_on_the_bridge() 
     machine.write("/root/lan.yaml", file);
     let warned = machine.run("netpipe apply -f /root/lan.yaml").status(0).err;
     assert_eq!(warned.matches("still configures").count(), 1, "{warned}");
-    // The end of the lease, for the kernel and for the client.
+    // Simulate the lease's expiry, for the kernel and for the DHCP client.
     machine.sh(&format!(
         "ip address del {LAN_ADDRESS}/24 dev br0
         networkctl reconfigure eth0"

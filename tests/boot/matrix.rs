@@ -1,6 +1,6 @@
-//! A host with everything on it (`scene.sh`) is the same after a reboot and after a power cut: one
-//! of them alone, and then the other as a member of a shared store. The rows take turns, so that each
-//! manager and each addressing meets both ends in both roles.
+//! A host with every feature in use (`scene.sh`) is the same after a reboot and after a power cut.
+//! It goes through one of them alone, and the other as a member of a shared store. The rows
+//! alternate, so that each network manager and each addressing meets both events in both roles.
 
 use crate::machine::Addressing::{self, Dhcp, Late, Static};
 use crate::machine::Machine;
@@ -8,7 +8,7 @@ use crate::machine::NetworkConfigTool::{self, Ifupdown, NetworkManager, Networkd
 
 const SCENE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/boot/scene.sh");
 
-/// A way to the next boot.
+/// A name, and a way to restart the machine.
 type End = (&'static str, fn(&Machine));
 
 const REBOOT: End = ("a reboot", Machine::reboot);

@@ -16,7 +16,7 @@ const LINKS: &str = "netpipe list --json | jq -c 'map([.target, .ifname, .mac, .
 /// Prints the agent's variables, of which one chooses the format of its log.
 const LOG_FORMAT: &str = "systemctl show -P Environment netpipe-agent";
 
-/// A machine with today's package in /new.deb, on which the old one is installed.
+/// A machine with the old package installed, and the current one in /new.deb.
 fn with_old_package() -> Machine {
     let program = Path::new(checkout::netpipe_binary()).with_file_name("examples/static");
     assert!(program.exists(), "build it: scripts/cargo build --workspace --example static");
@@ -33,7 +33,7 @@ fn with_old_package() -> Machine {
     machine
 }
 
-/// Lines that claim `systemctl is-active` or `is-enabled` for each of the units.
+/// Shell lines that assert `systemctl is-active` or `is-enabled` for each of the units.
 fn all_are(state: &str) -> String {
     format!("for unit in {UNITS}; do systemctl is-{state} $unit; done")
 }
@@ -49,7 +49,7 @@ fn start_containers(machine: &Machine) {
     machine.until("netpipe dhcp list --json | jq -e '.[0].holder'");
 }
 
-/// Does `work` while each container pings its router, and claims that no answer is missing.
+/// Runs `work` while each container pings its router, and asserts that no reply is lost.
 #[track_caller]
 fn loses_no_packet(machine: &Machine, work: impl FnOnce()) {
     let answers_from_now_on = || {
@@ -83,7 +83,7 @@ fn loses_no_packet(machine: &Machine, work: impl FnOnce()) {
     machine.run(&gaps).status(0).stdout("");
 }
 
-/// Upgrades, and claims that the new agent runs from the package's unit and finds all in order.
+/// Upgrades, and asserts that the new agent runs from the package's unit and finds no drift.
 fn upgrade(machine: &Machine) {
     let (agent, before) = (machine.sh(AGENT), machine.sh(LINKS));
     let log_format = machine.sh(LOG_FORMAT);
@@ -126,7 +126,7 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
     machine.sh("[[ ! -e /etc/docker/plugins ]]; docker restart -t 2 driven hooked");
     machine.until("netpipe check");
 
-    // What the administrator has decided stays so.
+    // An upgrade respects the administrator's choices.
     let agent = machine.sh(AGENT);
     machine.sh("printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin /usr/sbin/policy-rc.d
         dpkg -i /new.deb; rm /usr/sbin/policy-rc.d");

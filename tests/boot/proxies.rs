@@ -16,7 +16,7 @@ use crate::services::{MAX_OUTAGE, RAISE_PRIORITY_SCRIPT, ROLLING_UPDATE_SCRIPT};
 
 const PAGE: &str = include_str!("../../docs/proxy.md");
 
-/// The proxy at place N has the port N443, and a plain port 800N for the load.
+/// The Nth proxy has the port N443, and a plain port 800N for the load.
 const PROXIES: [&str; 4] = ["traefik", "caddy", "nginx", "haproxy"];
 
 const CLOSE_STORE: &str =
@@ -106,7 +106,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// A client of each of the first proxies.
+    /// Starts a client for each of the first `proxies` proxies.
     fn load(&self, proxies: usize) -> LoadGenerator {
         let clients = (1..=proxies).map(|nth| LoadClient {
             netns: format!("/proc/{}/ns/net", self.router),
@@ -195,7 +195,7 @@ impl Scene {
                 for host in &self.hosts {
                     host.sh("systemctl restart netpipe-agent");
                 }
-                // Each answer that is no error must be complete.
+                // Each response that is not an error must be complete.
                 assert_eq!(h3.until(&format!("set -o pipefail; {listed}")), before);
                 self.is_whole(load);
             };

@@ -14,7 +14,7 @@ pub fn sh_blocks(page: &str) -> Vec<&str> {
     all.filter_map(|block| block.strip_prefix("sh\n")).collect()
 }
 
-/// Publishes today's programs at a server on the machine, and has their install.sh refuse what it must.
+/// Serves the current programs on the machine, and checks their install.sh, including its refusals.
 fn install_from_a_server(machine: &Machine) {
     let (release, name) = (Release::current(), format!("netpipe-{VERSION}-linux-amd64.tar.gz"));
     let archive = release.build_archive();
@@ -69,7 +69,7 @@ fn follow(machine: &Machine, name: &str) -> String {
     for line in lines {
         drop(run(line));
     }
-    // Its servers may still be starting.
+    // The project's servers may still be starting.
     let said = machine.until(&format!("cd /{name}; {last} </dev/null"));
     said.trim().to_owned()
 }

@@ -1,4 +1,4 @@
-//! Release files of today's debug programs, and the release from which the upgrades start.
+//! Release files of the current debug programs, and the release from which the upgrades start.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,11 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub struct Release(TempDir);
 
 impl Release {
-    /// Today's programs. They are stripped, because the tests copy and compress them.
+    /// The current programs. They are stripped, because the tests copy and compress them.
     pub fn current() -> Self {
         Self::from_program(checkout::netpipe_binary())
     }
 
-    /// The same, with this program as `netpipe`.
     pub fn from_program(program: impl AsRef<Path>) -> Self {
         let release = Self::empty();
         release.sh(&format!(
@@ -31,8 +30,9 @@ impl Release {
         release
     }
 
-    /// The release whose `netpipe` NETPIPE_TEST_OLD_PROGRAM names, with the package that `scripts/package-of` has
-    /// put beside it. Without the variable, today's programs with one more byte, which makes them other files.
+    /// The release whose `netpipe` NETPIPE_TEST_OLD_PROGRAM names, with the package that
+    /// `scripts/package-of` has put beside it. Without the variable, the current programs with one
+    /// byte appended, so that their files differ.
     pub fn previous() -> Self {
         let Ok(program) = env::var("NETPIPE_TEST_OLD_PROGRAM") else {
             let release = Self::current();
@@ -61,7 +61,6 @@ impl Release {
         assert!(output.status.success(), "{lines}\n{output:?}");
     }
 
-    /// The path of `netpipe`. `netpipe-member` is beside it.
     pub fn program_path(&self) -> String {
         format!("{}/bin/netpipe", self.0.path().display())
     }
@@ -80,7 +79,6 @@ impl Release {
         self.0.path().join("netpipe.tar.gz")
     }
 
-    /// The Debian package.
     pub fn build_deb_package(&self) -> PathBuf {
         let package = self.0.path().join("netpipe.deb");
         if !package.is_symlink() {

@@ -141,7 +141,8 @@ fn start_readmes_project(host: &Machine) {
     host.until("curl -fsS -m 5 localhost:8080 | grep -x acme");
 }
 
-/// Claims that each tenant's web servers and database reach each other by name, and that the ports answer.
+/// Asserts that each tenant's web servers and database reach each other by name, and that the ports
+/// answer.
 fn assert_serves(web_hosts: &[&Machine], db_host: &Machine) {
     for (tenant, port) in TENANTS.into_iter().zip(8080..) {
         let is_own = format!("grep -x {tenant}");
@@ -170,7 +171,7 @@ fn start_witnesses(host: &Machine, number: usize) {
     }
 }
 
-/// Claims that each host's witnesses hear those of all other hosts from now on.
+/// Asserts that each host's witnesses receive from those of all other hosts from now on.
 fn assert_witnesses_hear(hosts: &[(usize, &Machine)]) {
     for (own, host) in hosts {
         for tenant in TENANTS {
@@ -191,7 +192,7 @@ fn assert_no_foreign_frames(host: &Machine) {
     }
 }
 
-/// Claims that the removed host gets no GRE packet while the witnesses of another exchange some.
+/// Asserts that the removed host gets no GRE packet while the witnesses of another exchange some.
 fn assert_gets_no_gre(removed: &Machine, member: &Machine) {
     removed.sh(
         "nft 'table ip watch { chain in { type filter hook prerouting priority -500; ip protocol gre counter; }; }'",
@@ -204,7 +205,7 @@ fn assert_gets_no_gre(removed: &Machine, member: &Machine) {
     });
 }
 
-/// Claims that two links have the guide's limit: the uplink of emca's router, and its end on the host.
+/// Asserts that two links have the guide's limit: the uplink of emca's router, and its end on the host.
 fn assert_only_emca_is_limited(host: &Machine) {
     let count = |tc: &str| host.run(&format!("{tc} qdisc | grep -c 'tbf.* 100Mbit'"));
     count("tc").stdout("1\n");

@@ -78,7 +78,7 @@ fn all_is_there(machine: &Machine, when: &str) {
         ("podman run --network wiki", "web", "mace"),
         ("podman run --network blog", "diary", "emca"),
     ] {
-        // A name and the way out serve its first instruction.
+        // DNS and outbound traffic work from the container's first instruction.
         let lines = format!("wget -qO- {name} && nc -w 20 {ROUTER_ADDRESS} 53 -e true");
         let got = machine.sh(&format!("{client} --rm busybox sh -c '{lines}' # {when}"));
         assert_eq!(got, tenant, "{client}, {when}");

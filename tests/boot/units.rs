@@ -6,7 +6,7 @@ const UNITS: &str =
     "netpipe-boot.service netpipe-agent.socket netpipe-agent.service netpipe-drain.service";
 const AGENT_PID: &str = "systemctl show --value -p MainPID netpipe-agent";
 
-/// One that `netpipe setup` has set up, with a container on a network of Docker's driver.
+/// A machine after `netpipe setup`, with a container on a network of netpipe's Docker driver.
 fn with_a_container() -> Machine {
     let machine = Machine::start();
     machine
@@ -45,7 +45,7 @@ fn only_real_warnings_have_their_priority(machine: &Machine) {
 
     machine.sh("! systemd-run --collect -q --wait netpipe agent pause nothing");
     machine.until(&log("3..3 | grep -A 1 '^error: .*nothing' | grep '^hint: '"));
-    // It inherits JOURNAL_STREAM, but writes to a file.
+    // The command inherits JOURNAL_STREAM, but writes to a file.
     machine.sh("! systemd-run --collect -q --wait sh -c 'netpipe agent pause nothing 2>/run/said'");
     machine.sh("grep '^error: ' /run/said");
 }
@@ -82,7 +82,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     machine.sh("cp /root/netpipe.toml /etc/netpipe");
     machine.until("netpipe agent status");
 
-    // The socket comes with its service.
+    // Starting the service also starts its socket.
     machine.sh("systemctl stop netpipe-agent.{socket,service}; systemctl start netpipe-agent");
     all_run(&machine, UNITS);
 
@@ -111,12 +111,12 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     );
     machine.sh("netpipe setup; test -S /run/docker/plugins/netpipe.sock");
 
-    // A new program starts the agent again.
+    // With a new program, `setup` restarts the agent.
     let pid = machine.sh(AGENT_PID);
     machine.sh("cd /usr/local/bin; cp netpipe new; mv new netpipe; netpipe setup");
     assert_ne!(machine.sh(AGENT_PID), pid);
 
-    // Docker does not wait for an agent that cannot start, and hears its reason.
+    // Docker does not wait for an agent that cannot start, and gets the reason.
     machine.sh("echo mistake >>/etc/netpipe/netpipe.toml");
     machine.reboot();
     machine.sh("! journalctl -b -u docker | grep 'retrying in'");
@@ -124,7 +124,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     machine.sh("cp /root/netpipe.toml /etc/netpipe; docker start web; netpipe setup");
     all_run(&machine, UNITS);
 
-    // Nor for one that is gone.
+    // Docker does not wait for an uninstalled agent either.
     let undone = machine.run("netpipe setup --undo").status(0);
     undone.stderr_has("can no longer start: dn\n");
     machine.sh(
@@ -149,7 +149,7 @@ fn a_member_starts_first_and_stops_last() {
     all_run(&machine, UNITS);
     machine.run("netpipe list").status(0).stdout_has("10.2.0.");
 
-    // A member that has started gives the store back when a later unit fails.
+    // A member that has started returns the store when a later unit fails.
     let broken = "/run/systemd/system/netpipe-boot.service.d";
     machine.write(
         &format!("{broken}/no.conf"),

@@ -52,10 +52,10 @@ fn iptables_and_nft_go_on_working_on_the_table() {
                     comment \"netpipe:br0\"";
         assert!(nft.contains(line), "{nft}");
         assert!(sh("iptables-nft-save").contains(LISTED));
-        // The command that netpipe shows, the other way round, takes the rule out again.
+        // The command that netpipe prints deletes the rule if `-A` becomes `-D`.
         sh(&ours.to_string().replace("iptables -A", "iptables-nft -D"));
         assert!(!is_rule_present(&ours).unwrap());
-        // And the shown command makes the same rule.
+        // The printed command creates the same rule.
         sh(&ours.to_string().replace("iptables ", "iptables-nft "));
         assert!(sh("iptables-nft -S").contains(LISTED));
     });
@@ -96,7 +96,7 @@ fn only_a_policy_of_drop_is_answered() {
         add_rule(&wanted).unwrap();
         let chain = sh("iptables-nft -S FORWARD");
         assert_eq!(chain.lines().last(), Some(LISTED));
-        // Docker that starts later does not make netpipe add a second rule.
+        // If Docker starts later, netpipe adds no second rule.
         sh("iptables-nft -N DOCKER-USER");
         sh("iptables-nft -I FORWARD -j DOCKER-USER");
         assert!(needed_rules("br0").unwrap().is_empty());
@@ -118,7 +118,7 @@ fn without_br_netfilter_or_chains_nothing_is_needed() {
         add_docker_chains(FirewallBackend::Nft);
         set_bridge_netfilter(false);
         assert!(needed_rules("br0").unwrap().is_empty());
-        // A name that no rule could hold matters only where a rule is needed.
+        // A bridge name that no rule can express matters only where a rule is needed.
         assert!(needed_rules("br+").unwrap().is_empty());
         std::fs::write("/proc/sys/net/bridge/bridge-nf-call-ip6tables", "1").unwrap();
         let wanted =

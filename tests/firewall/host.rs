@@ -1,4 +1,4 @@
-//! A host of the test's own: a network namespace, programs run in it, Docker's chains.
+//! Helpers: a private network namespace as the host, programs run in it, and Docker's chains.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -16,8 +16,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::sysctls;
 
-/// Runs a test as root of a new network namespace, on a thread of its own: the thread's
-/// end is the namespace's.
+/// Runs a test in a new network namespace, on a temporary thread. The namespace ends with the thread.
 pub fn run_in_new_netns(test: impl FnOnce() + Send) {
     thread::scope(|scope| {
         let host = scope.spawn(|| {
@@ -32,7 +31,6 @@ pub fn run_in_new_netns(test: impl FnOnce() + Send) {
     });
 }
 
-/// The calling thread's network namespace, held open.
 pub fn open_current_netns() -> File {
     File::open("/proc/thread-self/ns/net").unwrap()
 }
@@ -60,7 +58,7 @@ pub fn try_sh(line: &str) -> Output {
         .unwrap_or_else(|error| panic!("cannot run `{line}`: {error}"))
 }
 
-/// The same, of a command that must succeed; returns what it printed, both streams.
+/// Like `try_sh`, but asserts success, and returns stdout and stderr together.
 pub fn sh(line: &str) -> String {
     let output = try_sh(line);
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
@@ -203,7 +201,6 @@ pub fn dump_rules() -> String {
     out
 }
 
-/// A rule as netpipe would make it.
 pub fn bridge_rule(
     family: IpFamily,
     backend: FirewallBackend,
@@ -214,7 +211,7 @@ pub fn bridge_rule(
     BridgeAcceptRule { family, backend, table: IptablesFilterTable::Filter, chain, bridge }
 }
 
-/// What a bridge needs that asks for nothing itself.
+/// The rules that a bridge needs if its own bridge-nf-call flags are off.
 pub fn needed_rules(bridge: &str) -> Result<Vec<BridgeAcceptRule>> {
     firewall::missing_bridge_accept_rules(bridge, BridgeNfCallFlags::default())
 }

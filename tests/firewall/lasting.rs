@@ -1,4 +1,4 @@
-//! Tables that outlast their writer: as nft sees them, and as packets do.
+//! nftables tables that outlive the process that wrote them, checked with nft and with packets.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,7 +30,7 @@ fn chain(name: &'static str, hook: Option<(NfHook, i32)>, rules: Vec<Vec<NftExpr
     }
 }
 
-/// `in0` is behind NAT with some ports open. It has every kind of term.
+/// `in0` is behind NAT with some ports open. The table has every kind of expression.
 fn table() -> NftTable {
     use NftExpr::{Accept, Drop, Jump, Link, NotLink, Within};
     use PacketSide::{Destination, Source};

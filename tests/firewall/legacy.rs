@@ -1,4 +1,4 @@
-//! The legacy tables, through `iptables-legacy`.
+//! netpipe's rules in the legacy tables, through `iptables-legacy`.
 
 use std::fs;
 use std::slice::from_ref;

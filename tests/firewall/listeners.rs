@@ -1,4 +1,4 @@
-//! Sockets that are in the way of a published port, and those that are not.
+//! Detection of sockets that conflict with a published port.
 
 use std::net::{TcpListener, TcpStream, UdpSocket};
 

@@ -49,7 +49,7 @@ fn round(backend: FirewallBackend) {
             && list_own_route_accept_rules(None).unwrap().is_empty()
     );
 
-    // A later drop for other links is not in the way; one for these must come first.
+    // A later drop rule for other links is no obstacle, but one for these links must come first.
     sh(&format!("{v4} -w 10 -A FORWARD -i eth+ -o eth+ -j DROP"));
     assert_eq!(missing(), []);
     sh(&format!("{v4} -w 10 -A FORWARD -i npr7 -o out0 -j DROP"));

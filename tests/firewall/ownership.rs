@@ -1,4 +1,4 @@
-//! What is netpipe's and what is not: adding once, removing exactly that.
+//! netpipe adds its firewall rule once, and removes only its own.
 
 use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,7 +53,7 @@ fn eight_that_add_at_one_time_make_one_rule() {
             bridge_rule(IpFamily::V4, FirewallBackend::Nft, IptablesChainName::Forward, "br0");
         let (host, busy) = (open_current_netns(), AtomicBool::new(true));
         thread::scope(|scope| {
-            // Somebody else changes the rules all the while.
+            // Another program changes the rules meanwhile.
             let other = scope.spawn(|| {
                 run_in_netns(&host, || {
                     while busy.load(Ordering::Relaxed) {

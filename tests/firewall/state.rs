@@ -1,4 +1,4 @@
-//! What `netpipe doctor` is told.
+//! The firewall state that `netpipe doctor` reads.
 
 use netpipe_sys::firewall::{
     ChainPolicy, FilterTableForwardPolicy, FirewallBackend, ForwardFilterState, IpFamily,

@@ -1,4 +1,4 @@
-//! Two containers on one bridge, real packets.
+//! netpipe's rule lets real packets pass between two containers on one bridge.
 
 use netpipe_sys::firewall::{
     FirewallBackend, IpFamily, IptablesChainName, ensure_forward_accept_rules,
@@ -76,7 +76,7 @@ fn what_an_administrator_drops_stays_dropped(backend: FirewallBackend) {
         sh(&format!("{v6} -w 10 -D {deleted} -j DROP"));
         reach(true);
     }
-    // One that comes behind netpipe's rule does once this is last again.
+    // A rule that is appended after netpipe's takes effect once netpipe's is last again.
     sh(&format!("{v4} -w 10 -A FORWARD -s 10.9.0.0/24 -j DROP"));
     sh(&format!("{v6} -w 10 -A FORWARD -s fd09::/64 -j REJECT"));
     assert_eq!(needed_rules("br0").unwrap().len(), 2);
@@ -105,7 +105,7 @@ fn a_rule_of_an_earlier_netpipe_gives_way_to_a_drop() {
                 sh(&format!("{program} -w 10 -I DOCKER-USER {earlier}"));
             }
         }
-        // Nothing comes behind it that would stop its packets.
+        // No rule after netpipe's would stop the bridge's packets.
         assert!(needed_rules("br0").unwrap().is_empty());
         for backend in [FirewallBackend::Nft, FirewallBackend::Legacy] {
             for program in iptables_programs(backend) {

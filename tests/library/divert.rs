@@ -1,4 +1,4 @@
-//! The table that leads a container's DNS queries to netpipe.
+//! The nftables table that diverts a container's DNS queries to netpipe.
 
 use std::io::Read as _;
 use std::net::UdpSocket;

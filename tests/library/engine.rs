@@ -1,4 +1,4 @@
-//! The client of an engine's API, against prepared answers.
+//! The client for an engine's API, against canned responses.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;

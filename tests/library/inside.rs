@@ -1,4 +1,4 @@
-//! The kernel deletes interfaces whenever it likes, as when the namespace at their other end dies.
+//! Operations on interfaces that the kernel deletes meanwhile, as when their peer's namespace ends.
 
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_sys::netns::Netns;

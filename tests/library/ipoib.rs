@@ -1,5 +1,5 @@
-//! Children of InfiniBand NICs. There is no such NIC to test with: what the kernel is sent
-//! is compared, byte for byte, with what iproute2 sends for the same.
+//! IPoIB child links. No InfiniBand NIC is available, so the netlink message is compared byte for
+//! byte with iproute2's.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -12,7 +12,7 @@ use netpipe_sys::netns::Netns;
 
 use crate::support::{Host, TestCommand};
 
-/// What the test below asks the sender for: namespace, partition, mode.
+/// The variable that passes the namespace, partition and mode to the test `sender`.
 const ASKED: &str = "IPOIB_ASKED";
 
 /// Not a test by itself: sends the message while `strace` watches.
@@ -40,7 +40,7 @@ fn sender() {
 /// The bytes of the RTM_NEWLINK in what `strace -e write=all` wrote: its lines are
 /// ` | 00000  68 00 00 00 10 00 05 06  …  h....... |`.
 fn newlink(trace: &str) -> Vec<u8> {
-    // Before it, iproute2 sends one without attributes, to see what the kernel can do.
+    // iproute2 first sends one without attributes, to probe the kernel.
     let all: Vec<&str> = trace.lines().collect();
     let sent = all.iter().rposition(|line| {
         let sends = line.contains("sendmsg(") || line.contains("sendto(");

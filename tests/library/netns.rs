@@ -1,4 +1,4 @@
-//! Visits of the program's own thread to a namespace, and its way back.
+//! A thread enters a network namespace, and returns to its own.
 
 use netpipe_sys::netns::{Netns, create_unnamed};
 
@@ -12,7 +12,7 @@ fn a_visit_ends_where_it_began() {
         assert!(!first.is_current().unwrap());
         for _ in 0..2 {
             let all_inside = first.run_inside(|| {
-                // The second one goes by what the first one remembers.
+                // The second visit uses what the first one has cached.
                 let visits = [(); 2].map(|()| second.run_inside(|| second.is_current().unwrap()));
                 visits.iter().all(|inside| *inside.as_ref().unwrap()) && first.is_current().unwrap()
             });

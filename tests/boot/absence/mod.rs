@@ -21,7 +21,8 @@ use crate::poll::until_within;
 /// The manual's limit for the replacement of a process that hangs.
 const LONGEST_HANG: Duration = Duration::from_secs(30);
 
-/// A process of netpipe's, with the commands that print its number, restart it, and succeed once it serves.
+/// One of netpipe's processes, with the commands that print its PID, restart it, and succeed once
+/// it serves.
 struct Victim {
     name: &'static str,
     pid: &'static str,
@@ -55,8 +56,8 @@ const VICTIMS: [Victim; 3] = [
 const STOP_AGENT: &str = "systemctl stop netpipe-agent.socket netpipe-agent";
 
 impl Victim {
-    /// Waits for another process than `old`, and returns its host and its number. A store that keeps ending moves to
-    /// the other host.
+    /// Waits for a process other than `old`, and returns its host and PID. A store that keeps
+    /// exiting moves to the other host.
     #[track_caller]
     fn other_than(&self, site: &SiteUnderLoad, old: Option<&(usize, String)>) -> (usize, String) {
         let hosts = if self.name == STORE { 2 } else { 1 };
@@ -70,7 +71,8 @@ impl Victim {
         found.unwrap()
     }
 
-    /// Runs a command with the process's number in `$pid`, and returns the time until another process serves.
+    /// Runs a command with the process's PID in `$pid`, and returns the time until another process
+    /// serves.
     #[track_caller]
     fn suffers(&self, site: &SiteUnderLoad, fault: &str) -> Duration {
         let (old, began) = (self.other_than(site, None), Instant::now());
@@ -161,7 +163,7 @@ fn no_stop_or_removal_leads_to_a_public_server() {
     let [h1, h2] = &site.hosts;
     // Over TCP, glibc waits for as long as the kernel tries to connect.
     h1.sh("nsenter -n -t $(</site/glibc-tcp.pid) sysctl net.ipv4.tcp_syn_retries=1");
-    // The agent would start it again.
+    // Keep the agent from restarting the DNS server.
     h1.write(
         "/run/systemd/system/netpipe-dns.service.d/test.conf",
         "[Unit]\nConditionPathExists=!/run/no-dns\n",

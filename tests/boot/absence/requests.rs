@@ -1,4 +1,4 @@
-//! The clients of `site.sh`, their questions, and the judgement of their answers. No I/O.
+//! The clients of `site.sh`, their requests, and the grading of the responses. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,7 +31,8 @@ pub const ONE_CLIENT_PER_KIND: &str =
 /// `newcomer` asks for a name as a container's first instruction.
 pub const ALL_CLIENTS: &str = "glibc glibc-tcp musl podman cni nginx caddy traefik discovery newcomer docker-run podman-run cni-add";
 
-/// A client's questions, each with the words of the right answer. Without words, it only has to succeed.
+/// A client's requests, each with the words of the right response. Without words, it only has to
+/// succeed.
 pub fn expected_responses(client: &str) -> &'static [(&'static str, &'static [&'static str])] {
     match client {
         "nginx" | "caddy" | "traefik" => &[("page", &["app"])],
@@ -48,9 +49,9 @@ pub enum ResponseGrade {
     Right,
     /// An error, or no answer in time.
     Failed,
-    /// Other addresses, or the denial of a name.
+    /// Wrong addresses, or a claim that the name does not exist.
     Wrong,
-    /// It has led to the stand-in.
+    /// The request reached the wildcard address of the public DNS server.
     Leaked,
 }
 
@@ -92,7 +93,7 @@ impl LoggedRequest {
 pub enum ClientProgress {
     /// A request has ended, whenever it began.
     AnyRequest,
-    /// A new request for each question has ended.
+    /// A new instance of each request has ended.
     EachQuestion,
 }
 

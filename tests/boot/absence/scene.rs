@@ -97,7 +97,8 @@ impl SiteUnderLoad {
         });
     }
 
-    /// The clients' requests from before some work, until each has asked all its questions after it.
+    /// Logs the clients' requests from before `work`, until each client has repeated all its
+    /// requests after it.
     #[track_caller]
     fn under_load(&self, clients: &str, work: impl FnOnce()) -> RequestLog {
         let loops = String::from_iter(clients.split(' ').map(|client| {
@@ -145,7 +146,7 @@ impl SiteUnderLoad {
     #[track_caller]
     pub fn assert_no_failures(self) {
         let failed = self.failed.take();
-        // The journal's end would say nothing about them.
+        // Drop the machines first, because their journals' last lines would not explain these failures.
         drop(self);
         assert!(failed.is_empty(), "bad answers in: {failed:#?}");
     }
@@ -153,7 +154,7 @@ impl SiteUnderLoad {
 
 impl Drop for SiteUnderLoad {
     fn drop(&mut self) {
-        // This closes its standard input first.
+        // `wait` closes the process's standard input first.
         let _ = self.outside.wait();
     }
 }

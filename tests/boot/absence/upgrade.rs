@@ -11,7 +11,7 @@ use crate::ssh::set_up_ssh;
 
 const OF_DOCKER: [&str; 3] = ["glibc", "glibc-tcp", "musl"];
 
-/// Claims that no server of netpipe's runs, and that a local name and a public one resolve all the same.
+/// Asserts that no netpipe server runs, and that a local name and a public one still resolve.
 #[track_caller]
 fn docker_answers(host: &Machine, local: (&str, &str)) {
     host.until("! pgrep -af 'netpipe ([a]gent|[d]ns-server)'");

@@ -49,7 +49,7 @@ pub fn run_code_blocks(text: &str, hosts: &[Machine]) {
     }
 }
 
-/// Each command of a block, with the place of its host and the lines of output below it.
+/// Each command of a block, with its host's index and the lines of output below it.
 fn commands(block: &str) -> Vec<(usize, &str, Vec<&str>)> {
     let mut commands = Vec::new();
     for line in block.lines() {
@@ -61,8 +61,8 @@ fn commands(block: &str) -> Vec<(usize, &str, Vec<&str>)> {
     commands
 }
 
-/// A command with output is a question, and is repeated while servers start. A join is repeated while
-/// a new fabric chooses its managers. All other commands get one attempt.
+/// A command with output is a query, and is retried while servers start. A join is retried while a
+/// new fabric chooses its managers. All other commands get one attempt.
 fn run(host: &Machine, command: &str, shown: &[&str]) -> String {
     let line = format!("cd /shop; {command}");
     if command.starts_with("netpipe fabric") {

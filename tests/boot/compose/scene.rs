@@ -70,7 +70,7 @@ impl ComposeFixture {
 
 impl Drop for ComposeFixture {
     fn drop(&mut self) {
-        // This closes its standard input first.
+        // `wait` closes the process's standard input first.
         let _ = self.router.wait();
     }
 }

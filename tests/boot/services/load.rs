@@ -16,13 +16,14 @@ use crate::poll::until_within;
 /// The time between two requests of one client.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// The kernel makes a connection, however busy the programs are. This leaves time to repeat a dropped packet.
+/// The kernel accepts a connection, however busy the programs are. This leaves time to resend a
+/// dropped packet.
 pub const LONG_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection fails unless its first packet is answered, because the second follows after a second.
 pub const SINGLE_SYN_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// The wait for an answer. A slow answer is not a lost one.
+/// The timeout for a response, which is long because a slow response is not a lost one.
 const ANSWER: Duration = Duration::from_secs(60);
 
 const LONGEST_WAIT: Duration = Duration::from_secs(180);
@@ -32,20 +33,20 @@ const SAMPLE: usize = 16;
 
 #[derive(Clone)]
 pub struct LoadClient {
-    /// The file of its network namespace.
+    /// The file of the client's network namespace.
     pub netns: String,
-    /// The directory with its /etc/resolv.conf.
+    /// The root directory with the client's /etc/resolv.conf.
     pub root: String,
     /// A name or an address, with a port. Each request looks the name up again.
     pub server: String,
-    /// For a reverse proxy, the connections that await their next request. Without it, each request has its own.
+    /// For a reverse proxy, the idle keep-alive connections. With `None`, each request opens its own.
     pub kept: Option<Arc<Mutex<Vec<TcpStream>>>>,
 }
 
 #[derive(Debug, Clone)]
 pub struct LoadRequest {
     pub server: String,
-    /// It is taken before the first packet, so a client that waits for a processor makes no request look later.
+    /// Taken before the first packet, so a client that waits for a CPU makes no request look later.
     pub began: Instant,
     /// The backend that has answered, or the failure. None while the request runs.
     pub outcome: Option<Result<String, String>>,
@@ -139,7 +140,7 @@ impl LoadGenerator {
         }
     }
 
-    /// The requests that have begun after a moment.
+    /// The requests that began after `moment`.
     pub fn requests_since(&self, moment: Instant) -> Vec<LoadRequest> {
         let all = self.requests.lock().unwrap();
         Vec::from_iter(all.iter().filter(|it| it.began > moment).cloned())
@@ -161,7 +162,7 @@ impl LoadGenerator {
         });
     }
 
-    /// Claims that no further request goes to the backend `drained`, until all go to `other`.
+    /// Asserts that no further request goes to the backend `drained`, until all go to `other`.
     #[track_caller]
     pub fn assert_drained(&self, drained: &str, other: &str) {
         let (now, drained) = (Instant::now(), Some(Ok(drained.to_owned())));
@@ -170,7 +171,7 @@ impl LoadGenerator {
         assert!(late.is_none(), "after the drain: {late:?}");
     }
 
-    /// Begins no more requests, and claims that all which have begun after a moment are answered.
+    /// Stops sending, and asserts that all requests that began after `moment` are answered.
     #[track_caller]
     pub fn stop_and_assert_no_loss(&mut self, moment: Instant, what: &str) {
         self.has_ended.store(true, Ordering::Relaxed);

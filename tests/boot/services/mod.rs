@@ -1,12 +1,8 @@
-//! A service of nginx on three hosts, under steady load from a container and from outside.
+//! An nginx service under steady load from a container and from outside. Of three hosts, two have a
+//! backend from examples/compose/service (the second with ufw), and the third has the client.
 //!
-//! The first two hosts have a backend each, from examples/compose/service, and the second has ufw. The third has only
-//! the client.
-//!
-//! A rolling update, a drain and a reboot may lose no request, except at the rebooting host's own port. After a power
-//! cut, requests may fail for 10 seconds. A request is lost if its name does not resolve, connecting takes 5 seconds,
-//! or the answer takes 60: the kernel accepts connections, so a busy machine delays only answers. The agents and Docker
-//! get a higher priority, because all hosts must learn of a stop signal within a second.
+//! A rolling update, a drain and a reboot may lose no request, except at the rebooting host's own
+//! port. After a power cut, requests may fail for 10 seconds. [`load`] has the timeouts.
 
 pub mod load;
 
@@ -72,7 +68,7 @@ fn start_backend(host: &Machine) {
         cd /service; echo IMAGE=apps:1 >.env; docker compose up -d --wait");
 }
 
-/// It has few ports, so it uses each again within seconds, as a busy client does.
+/// The client has few ports, so it reuses each within seconds, as a busy client does.
 fn start_client(host: &Machine) -> LoadClient {
     let pid = host.sh(
         "docker run -d --name client --network shop --sysctl 'net.ipv4.ip_local_port_range=40000 40511' \
@@ -111,7 +107,7 @@ impl Scene {
         load.wait_for_backends(&[&backend(&self.hosts[0]), &backend(&self.hosts[1])]);
     }
 
-    /// Claims that no request is lost from before some work until both backends answer again.
+    /// Asserts that no request is lost from before `work` until both backends answer again.
     fn loses_nothing(&self, what: &str, hosts: &[usize], work: impl FnOnce(&LoadGenerator)) {
         let mut load = LoadGenerator::start(&self.clients(hosts), LONG_CONNECT_TIMEOUT);
         self.is_whole(&load);

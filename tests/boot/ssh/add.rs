@@ -147,7 +147,7 @@ impl Scene<'_> {
             "systemctl stop other",
             "TCP port 7471",
         );
-        // The machines share one kernel, so only its answer can differ.
+        // The machines share one kernel, so fake the output of `uname`.
         while_h3_has(
             r#"mv /usr/bin/uname /run; cp /run/uname /uname
             printf '#!/bin/sh\n/uname "$@" | sed s/x86_64/aarch64/\n' | install /dev/stdin /usr/bin/uname"#,

@@ -13,7 +13,7 @@ use crate::fabric::boot_hosts;
 use crate::machine::Machine;
 use crate::release::Release;
 
-/// Does the same on all hosts at once.
+/// Runs `work` on all hosts at once.
 pub fn on_each_host<T: Send>(hosts: &[Machine], work: impl Fn(&Machine) -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {
         let all: Vec<_> = hosts.iter().map(|it| scope.spawn(|| work(it))).collect();
@@ -39,7 +39,8 @@ pub fn set_up_ssh(hosts: &[Machine]) {
     hosts[0].write("/etc/ssh/ssh_known_hosts", &known);
 }
 
-/// Calls the hosts h1, h2 and h3 until their next boot, because the commands work in the order of the names.
+/// Names the hosts h1, h2 and h3 until their next boot, because the commands work in the order of
+/// the names.
 pub fn set_hostnames(hosts: &[Machine]) {
     for (host, number) in hosts.iter().zip(1..) {
         host.sh(&format!("busybox hostname h{number}"));

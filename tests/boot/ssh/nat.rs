@@ -9,7 +9,7 @@ const PROVIDER: &str = "table ip provider {
   chain inwards { type nat hook prerouting priority -100; ip daddr 198.51.100.1 dnat to 198.18.1.10; }
   chain outwards { type nat hook postrouting priority 100; ip saddr 198.18.1.10 snat to 198.51.100.1; }; }";
 
-/// As Oracle's images have it, and with one rule of the administrator's.
+/// The firewall of Oracle's images, with one rule of the administrator's.
 const CLOSED: &str = "iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
     for open in '-i lo' '-p icmp' '-p tcp --dport 22'; do iptables -A INPUT $open -j ACCEPT; done
     iptables -A INPUT -p tcp --sport 999 -j REJECT; iptables -A INPUT -j REJECT";

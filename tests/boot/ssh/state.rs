@@ -20,7 +20,6 @@ const STATE: &str = r"set +e; exec 2>&1
     nft -s list ruleset; grep . /proc/sys/net/ipv[46]/conf/{all,eth0}/{forwarding,rp_filter}
     true";
 
-/// Hosts whose state has been recorded.
 pub struct HostStateBaseline<'h>(&'h [Machine]);
 
 impl<'h> HostStateBaseline<'h> {

@@ -81,7 +81,7 @@ fn checks_come_first(hosts: &[Machine], old_version: &str) {
     }
 }
 
-/// Claims that an upgrade fails at the host with this index, which then works as before.
+/// Asserts that an upgrade fails at the host with this index, which then works as before.
 fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> RunOutput {
     let (h1, host, name) = (&hosts[0], &hosts[nth], format!("`h{}`", nth + 1));
     break_new_agents(host, fault);
@@ -130,7 +130,7 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
         .stdout("")
         .stderr_has("is not healthy")
         .stderr_has("not upgraded: h2, h3, h1");
-    // The fabric works, but the host has a new problem. Its old one stops no upgrade.
+    // The fabric works, but the host has a new problem. A problem that it had before blocks no upgrade.
     h2.sh("docker run -d --name old -p 8099:80 --network shop busybox false");
     h2.until("docker ps -qf name=old -f status=exited | grep .");
     let closed = "nft 'table ip test { chain closed { type filter hook forward priority 0; policy drop; }; }'";
