@@ -1,4 +1,4 @@
-//! The examples of docs/proxy.md on three hosts, under steady load on kept connections.
+//! The examples of docs/proxy.md and examples/proxy on three hosts, under steady load on kept connections.
 //!
 //! The first two hosts have a replica of the application each. The third has all proxies, Prometheus and Docker's client.
 
@@ -15,6 +15,12 @@ use crate::services::load::{LONG_CONNECT_TIMEOUT, LoadClient, LoadGenerator};
 use crate::services::{MAX_OUTAGE, RAISE_PRIORITY_SCRIPT, ROLLING_UPDATE_SCRIPT};
 
 const PAGE: &str = include_str!("../../docs/proxy.md");
+const EXAMPLE_FILES: [&str; 4] = [
+    include_str!("../../examples/proxy/caddy/compose.yaml"),
+    include_str!("../../examples/proxy/caddy/Caddyfile"),
+    include_str!("../../examples/proxy/nginx/shop.conf"),
+    include_str!("../../examples/proxy/haproxy/haproxy.cfg"),
+];
 
 /// The Nth proxy has the port N443, and a plain port 800N for the load.
 const PROXIES: [&str; 4] = ["traefik", "caddy", "nginx", "haproxy"];
@@ -45,10 +51,11 @@ const PROGRAMS: [&str; 4] = [
     "command: haproxy -f /haproxy.cfg, volumes: [./haproxy.cfg:/haproxy.cfg, /certs:/certs]",
 ];
 
-/// Saves each block of the page under the path in its first line. No certificate authority is asked.
+/// Saves each example under the path in its first line. No certificate authority is asked.
 fn save_examples(host: &Machine) {
-    for block in PAGE.split("```").skip(1).step_by(2) {
-        let (_, text) = block.split_once('\n').unwrap();
+    let blocks = PAGE.split("```").skip(1).step_by(2);
+    let block_texts = blocks.map(|block| block.split_once('\n').unwrap().1);
+    for text in block_texts.chain(EXAMPLE_FILES) {
         let Some(path) = text.lines().next().unwrap().strip_prefix("# ") else {
             continue;
         };

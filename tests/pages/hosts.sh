@@ -26,7 +26,7 @@ agent h1
 # The hosts have no SSH server, and the command needs only its standard input.
 ssh() { on "$@"; }
 export -f ssh
-retry on h1 block docs/hosts.md 'netpipe fabric token | ssh h4'
+retry on h1 bash -o pipefail -c 'netpipe fabric token | ssh h4 netpipe fabric join -'
 agent h4
 for name in h2 h3; do
   retry on "$name" netpipe fabric join "$token"

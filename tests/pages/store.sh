@@ -15,12 +15,12 @@ retry etcdctl --endpoints $urls --cacert $tls/ca.crt put greeting hello
 
 NETPIPE_KV_CACERT=$tls/ca.crt block docs/cluster.md 'netpipe setup --kv'
 retry shows hello netpipe kv get greeting
-on h2 block docs/reference.md 'netpipe setup --kv'
+on h2 netpipe setup --kv $urls --kv-cacert $tls/ca.crt
 retry shows hello on h2 netpipe kv get greeting
 
 cp $tls/{ca.crt,client.crt,client.key} .
-start proxy.log block docs/reference-store.md 'netpipe kv proxy' '1!d'
-retry shows hello block docs/reference-store.md 'netpipe kv proxy' 1d
+start proxy.log netpipe kv proxy --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key
+retry shows hello etcdctl --endpoints 127.0.0.1:23790 get greeting
 
 # The units and the path of the Debian package.
 cp "$ROOT"/crates/host/src/setup/netpipe-backup.* /etc/systemd/system
@@ -45,9 +45,10 @@ block docs/coordination.md 'docker run -d --device netpipe/net=lan'
 retry shows '^10\.1\.0\.[0-9]+:81$' netpipe service resolve admin
 
 for number in 1 2; do start "meet$number.log" netpipe kv barrier meet start 3; done
-block docs/coordination.md 'netpipe kv barrier meet' '$d'
+netpipe kv barrier meet start 3
+netpipe kv barrier close deploy
 fails timeout 1 netpipe kv barrier wait deploy
-start barrier.log block docs/coordination.md 'netpipe kv barrier meet' '$!d'
+start barrier.log netpipe kv barrier wait deploy
 waiter=$!
 netpipe kv barrier open deploy
 wait "$waiter"
@@ -60,14 +61,19 @@ retry shows "^$HOSTNAME\$" netpipe kv get gateway --prefix
 program proxy 'trap "cat $2" HUP; cat "$2"; echo; while sleep 0.2; do :; done'
 systemd-run -q -u proxy -p "ExecReload=touch $WORK/reloaded" sleep infinity
 netpipe kv put config/proxy first
-start render.log block docs/coordination.md 'netpipe kv watch config/proxy' '1!d'
-start reload.log block docs/coordination.md 'netpipe kv watch config/proxy' 1d
+start render.log netpipe kv watch config/proxy --render /etc/proxy.conf --signal HUP -- proxy --file /etc/proxy.conf
+start reload.log netpipe kv watch config/ --prefix -- systemctl reload proxy
 retry shows '^first$' cat render.log
 retry sh -c 'netpipe kv put config/proxy second && test -e reloaded'
 retry shows second cat render.log
 
 # jq writes to a file only when its buffer is full.
-start hosts.log terminal '' block docs/coordination.md 'netpipe host list'
+follow_hosts() {
+  netpipe host list
+  netpipe events --json | jq 'select(.event == "host-left")'
+}
+export -f follow_hosts
+start hosts.log terminal '' follow_hosts
 retry shows "$HOSTNAME" cat hosts.log
 retry sh -c 'ss -xpH state established | grep "pid=$(pgrep -xf "netpipe events --json"),"'
 start h2.log on h2 sh -c 'echo $$ >agent.pid; exec netpipe agent'

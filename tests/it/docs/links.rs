@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::repo_root;
 
 /// The sizes that a reader can still be expected to get through.
-const MAX_WORDS: [(&str, usize); 2] = [("docs", 27_300), ("docs/design", 20_000)];
+const MAX_WORDS: [(&str, usize); 2] = [("docs", 25_000), ("docs/design", 20_000)];
 
 /// The Markdown files below a directory.
 fn below(directory: &Path) -> Vec<PathBuf> {

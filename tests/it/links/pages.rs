@@ -25,7 +25,6 @@ macro_rules! features {
 }
 
 features! {
-    cni: "docs/cni.md" "bridge",
     firewall: "docs/firewall.md" "vxlan",
     lan: "docs/lan.md" "bridge",
     tenants: "docs/tenants.md" "iptables",

@@ -96,7 +96,7 @@ fn the_projects_of_the_page_are_ones_that_compose_takes() {
     let text = pages.map(read).concat();
     let blocks = text.split("```yaml\n").skip(1);
     let whole: Vec<_> = blocks.filter(|it| it.starts_with("services:")).collect();
-    assert_eq!(whole.len(), 4);
+    assert_eq!(whole.len(), 3);
     let host = Host::new();
     for block in whole {
         let (project, _) = block.split_once("```").unwrap();
