@@ -81,13 +81,13 @@ impl AppliedRevisionPublisher {
     fn publish_and_save(&self) -> Result<bool> {
         let ctx = open_context_without_store_wait(&self.settings, &self.cache)?;
         let is_save_due = self.saver.is_due();
-        // Return a failure to publish only at the end, so that it does not prevent the save.
+        // These two failures are returned only at the end, so that neither prevents the save.
         let publish_result = self.publish_applied_revision(&ctx);
-        self.unblock_reused_addresses()?;
+        let unblock_result = self.unblock_reused_addresses();
         if is_save_due {
             self.saver.save_if_changed()?;
         }
-        publish_result
+        unblock_result.and(publish_result)
     }
 
     /// Lets hosts that have caught up with the store reach reused addresses again. A reused address
