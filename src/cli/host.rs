@@ -66,8 +66,8 @@ Examples:
     /// Removes the host's records and its name from the store, and frees the addresses of its
     /// containers, links and engines. Networks and the reservations of `netpipe ip reserve` are
     /// kept. You cannot remove the local host, and you need --force for a host whose agent is
-    /// running. If the host has no agent, make sure that the host is shut down. If it is a peer of
-    /// other hosts' tunnels, netpipe prints the commands that remove it there.
+    /// running. If the host has no agent, make sure that the host is shut down. Other hosts remove it
+    /// from their tunnels' peers.
     ///
     /// If the host does return, it records its links again, and `netpipe check` reports the
     /// addresses that were reassigned in the meantime. In a fabric, run this command on a manager.

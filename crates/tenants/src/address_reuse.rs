@@ -132,8 +132,8 @@ fn update_services_if_this_host_lags(
     Ok(())
 }
 
-/// Adds `blocks` to the blocklist file and to the routers. A block that is already listed keeps its
-/// recorded `AddressReuseCause`.
+/// Cuts each lagging host off from a reused address, in the blocklist file and in the routers. An
+/// entry that is already listed keeps its cause.
 fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
     let cause = if ctx.records.is_offline() {
         AddressReuseCause::Outage

@@ -31,7 +31,7 @@ pub fn find(
                 Ok(AttachPoint::OnNic(nic)) => ownership::find_wait_for_vlans(ctx, &nic),
                 // The NIC is gone too, or another link has taken a name. The repair says so.
                 _ if side.parent.is_some() => Ok(None),
-                _ => ownership::find_wait_for_missing_vlan(ctx, record.parent_link()),
+                _ => ownership::find_wait_for_missing(ctx, record.parent_link()),
             }
         }
         _ => Ok(None),

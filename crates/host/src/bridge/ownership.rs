@@ -28,7 +28,7 @@ use netpipe_spec::{IfName, LinkArg};
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb;
 use vlan_links::VlanOnLink;
-pub use vlan_links::{find_outer_vlan_name, find_wait_for_missing_vlan, find_wait_for_vlans};
+pub use vlan_links::{find_outer_vlan_name, find_wait_for_vlans};
 
 /// The content of the note of a bridge that an engine has requested. Other notes are empty.
 const ENGINE_NOTE: &[u8] = b"engine\n";

@@ -359,7 +359,7 @@ fn probe_for_silent_next_hop(
         return Ok(None);
     }
 
-    // The walk may have prepared a more specific explanation for this case.
+    // The next hop has not answered. A dead tunnel, or a cause that the walk has noted, says more.
     if walker.if_unanswered.is_some() {
         return Ok(walker.find_dead_tunnel().or_else(|| walker.if_unanswered.clone()));
     }

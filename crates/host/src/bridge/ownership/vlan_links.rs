@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::{fs, iter};
 
 use super::{
-    AwaitedLink, find_wait_for_existing, find_wait_or_free_name, has_note, may_write_notes,
-    note_dir, read_owner, write_note_or_warn,
+    AwaitedLink, find_wait_for_existing, find_wait_for_missing, find_wait_or_free_name, has_note,
+    may_write_notes, note_dir, read_owner, write_note_or_warn,
 };
 use netpipe_base::{Result, ResultExt as _, file};
 use netpipe_context::{Context, links};
@@ -103,7 +103,7 @@ pub fn find_wait_for_vlans(ctx: &Context, nic: &ParentNic) -> Result<Option<Awai
         let awaited = if let Some(link) = &state.existing_link {
             find_wait_for_existing(ctx, link)?
         } else if let Some(name) = vlan.find_name_of_missing_link(ctx)? {
-            find_wait_for_missing_vlan(ctx, &name)?
+            find_wait_for_missing(ctx, &name)?
         } else {
             None
         };
@@ -112,10 +112,6 @@ pub fn find_wait_for_vlans(ctx: &Context, nic: &ParentNic) -> Result<Option<Awai
         }
     }
     Ok(None)
-}
-
-pub fn find_wait_for_missing_vlan(ctx: &Context, name: &IfName) -> Result<Option<AwaitedLink>> {
-    Ok(has_note(ctx, name)?.then(|| AwaitedLink::Missing(name.clone())))
 }
 
 /// Returns the name of a QinQ attachment's outer VLAN link, which its record lacks.
