@@ -1,3 +1,5 @@
+# yaml-language-server: $schema=topology.schema.json
+#
 # A topology: networks, bridges, tunnels and attachments of one host.
 #
 #   netpipe plan -f examples/topology.yaml     what would change

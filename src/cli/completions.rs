@@ -19,24 +19,26 @@ use netpipe_context::hints::completion;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_dns::NameTablesByTenant;
 use netpipe_host::setup::man_pages::COMPLETION_ENV_VAR;
-use netpipe_spec::{
-    FabricTransport, IpoibMode, NicSubinterfaceMode, OvsDatapath, TunnelKind, VlanProtocol,
-};
+use netpipe_spec::{FabricTransport, list_option_keywords, topology};
 use netpipe_sys::signal::Interrupt;
 
 /// Print a shell completion script
 ///
 /// The script queries netpipe, so it also completes the names of containers, bridges, networks and
 /// tenants.
+///
+/// `schema` prints the JSON Schema of topology files instead, with which editors complete and check
+/// them. `netpipe setup` and the Debian package install it as share/netpipe/topology.schema.json.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   netpipe completions bash > /usr/share/bash-completion/completions/netpipe
   netpipe completions zsh > /usr/share/zsh/vendor-completions/_netpipe
-  netpipe completions fish > /usr/share/fish/vendor_completions.d/netpipe.fish")]
+  netpipe completions fish > /usr/share/fish/vendor_completions.d/netpipe.fish
+  netpipe completions schema > ./topology.schema.json")]
 pub struct CompletionsCommand {
-    /// The shell to print completions for
-    #[arg(value_parser = PossibleValuesParser::new(["bash", "zsh", "fish"]))]
+    /// The shell to print completions for, or `schema` for editors
+    #[arg(value_parser = PossibleValuesParser::new(["bash", "zsh", "fish", "schema"]))]
     shell: String,
 }
 
@@ -48,6 +50,10 @@ impl CompletionsCommand {
 }
 
 pub(super) fn generate_script(name: &str) -> Result<String> {
+    if name == "schema" {
+        return Ok(topology::render_schema());
+    }
+
     let shells = Shells::builtins();
     let shell = shells.completer(name).ok_or_else(|| Error::usage("no such shell"))?;
 
@@ -176,7 +182,7 @@ fn add_completer_to_arg(arg: clap::Arg, command_name: &str, parent: &str) -> cla
         return arg.add(ArgValueCompleter::new(complete_link_arg));
     }
 
-    if let Some(keywords) = list_keywords_for_arg(command_name, arg.get_id().as_str()) {
+    if let Some(keywords) = list_keywords_for_arg(command_name, &arg) {
         let candidates = move || keywords.iter().map(CompletionCandidate::new).collect();
         return arg.add(ArgValueCandidates::new(candidates));
     }
@@ -187,22 +193,12 @@ fn add_completer_to_arg(arg: clap::Arg, command_name: &str, parent: &str) -> cla
     }
 }
 
-/// Returns the fixed words that the argument whose clap ID is `argument` accepts. clap does not know
-/// them, because netpipe's own parsers read these values.
-fn list_keywords_for_arg(command_name: &str, argument: &str) -> Option<Vec<&'static str>> {
-    Some(match (command_name, argument) {
-        ("attach", "addresses") => vec!["auto", "dhcp", "dhcp6", "slaac", "none"],
-        ("attach", "mode") => NicSubinterfaceMode::ALL
-            .map(NicSubinterfaceMode::as_str)
-            .into_iter()
-            .chain(IpoibMode::ALL.map(IpoibMode::as_str))
-            .collect(),
-        (_, "kind") => TunnelKind::ALL.map(TunnelKind::as_str).into(),
-        (_, "datapath") => OvsDatapath::ALL.map(OvsDatapath::as_str).into(),
-        (_, "vlan_protocol") => VlanProtocol::ALL.map(VlanProtocol::as_str).into(),
-        (_, "transport") => FabricTransport::ALL.map(FabricTransport::as_str).into(),
-        _ => return None,
-    })
+fn list_keywords_for_arg(command_name: &str, arg: &clap::Arg) -> Option<Vec<&'static str>> {
+    match (command_name, arg.get_id().as_str()) {
+        ("attach", "addresses") => Some(vec!["auto", "dhcp", "dhcp6", "slaac", "none"]),
+        (_, "transport") => Some(FabricTransport::ALL.map(FabricTransport::as_str).into()),
+        _ => list_option_keywords(arg),
+    }
 }
 
 /// Returns the function that lists the candidates for the argument whose clap ID is `argument`.

@@ -6,6 +6,7 @@ use super::RunCommand;
 use netpipe_base::Result;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
+use netpipe_host::setup::{SetupPaths, man_pages};
 use netpipe_spec::TopologyName;
 use netpipe_topology::export;
 
@@ -14,6 +15,9 @@ use netpipe_topology::export;
 /// The file contains everything that netpipe created. Applying the file to this host changes
 /// nothing. Applying it to an empty host creates the same objects with the same addresses. --json
 /// writes JSON, which `apply` also accepts.
+///
+/// If the schema of topology files is installed, the first line is a comment that names it. Editors
+/// with yaml-language-server then complete and check the file's keys.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -32,8 +36,15 @@ impl RunCommand for ExportTopologyCommand {
         let file = export::host_state_to_topology_yaml(ctx, self.name.as_ref())?;
         out.print_json(&file);
         if !out.is_json() {
-            out.write_raw(file.to_yaml().as_bytes());
+            out.write_raw((format_schema_comment() + &file.to_yaml()).as_bytes());
         }
         Ok(())
+    }
+}
+
+fn format_schema_comment() -> String {
+    match man_pages::find_installed_schema(&SetupPaths::for_this_host()) {
+        Some(path) => format!("# yaml-language-server: $schema={}\n", path.display()),
+        None => String::new(),
     }
 }

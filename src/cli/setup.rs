@@ -16,7 +16,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::RecordStore;
 use netpipe_context::settings_file::KvServeSettings;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::setup::man_pages::{self, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
+use netpipe_host::setup::man_pages::{self, COMPLETION_FILES, ManPagesAndCompletions};
 use netpipe_host::setup::{
     self, DockerRuntimeEntry, SetupFileChangeKind, SetupFileStep, SetupPaths, SetupPlan,
     runc_wrapper, systemd,
@@ -31,8 +31,8 @@ use netpipe_tenants::ConvergeScope;
 /// Saves the global options in /etc/netpipe/netpipe.toml, which every command, hook, plugin and
 /// service reads. Writes the device file (CDI) for Docker and Podman, and Podman's hook for
 /// annotations, so that containers are connected before their programs start. Writes
-/// /etc/netpipe/compose.yaml, the sidecar for Compose hooks. Installs manual pages
-/// and shell completions in /usr/local/share, unless a package provides them.
+/// /etc/netpipe/compose.yaml, the sidecar for Compose hooks. Installs manual pages, shell
+/// completions and the schema of topology files in /usr/local/share, unless a package provides them.
 ///
 /// Enables and starts three systemd units. netpipe-boot restores bridges, tunnels and routes
 /// before the engines start. netpipe-agent repairs the host's networks automatically, and starts
@@ -418,10 +418,10 @@ pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesA
         return Ok(ManPagesAndCompletions::default());
     }
 
-    let render_script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
+    let render_script = |(name, path, _)| Ok((path, super::completions::generate_script(name)?));
     Ok(ManPagesAndCompletions {
         pages: super::man::render_all_pages()?,
-        scripts: SHELL_COMPLETION_PATHS.into_iter().map(render_script).collect::<Result<_>>()?,
+        scripts: COMPLETION_FILES.into_iter().map(render_script).collect::<Result<_>>()?,
     })
 }
 

@@ -10,12 +10,14 @@ const DEVICES: &str = "etc/cdi/netpipe.json";
 const SETTINGS: &str = "etc/netpipe/netpipe.toml";
 const HOOK: &str = "usr/share/containers/oci/hooks.d/netpipe.json";
 const UNIT: &str = "usr/lib/systemd/system/netpipe-agent.service";
-const FOR_PEOPLE: [&str; 5] = [
+const FOR_PEOPLE: [&str; 7] = [
     "man/man1/netpipe-attach.1.gz",
     "man/man1/pipework.1.gz",
     "bash-completion/completions/netpipe",
     "zsh/vendor-completions/_netpipe",
     "fish/vendor_completions.d/netpipe.fish",
+    "netpipe/topology.schema.json",
+    "doc/netpipe/examples/topology.schema.json",
 ];
 
 /// A system without systemd, with an empty dpkg database.

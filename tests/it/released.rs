@@ -29,6 +29,12 @@ fn without_kernel(value: &mut Value) {
     }
 }
 
+/// Leaves out the comment that names the schema, which this machine may have installed.
+fn export(host: &Host) -> String {
+    let file = host.netpipe("export").status(0).out;
+    file.split_inclusive('\n').skip_while(|line| line.starts_with('#')).collect()
+}
+
 fn folder(commit: &str) -> PathBuf {
     let all = checkout::repo_root().join("tests/released");
     all.join(commit)
@@ -75,7 +81,7 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
         }
         assert_eq!(now, then, "{command}");
     }
-    host.netpipe("export").status(0).stdout(&said("export.yaml"));
+    assert_eq!(export(&host), said("export.yaml"));
     host.netpipe(["kv", "get", "--prefix", "", "-w", "json"]).status(0).stdout(&said("kv.json"));
 }
 
@@ -136,7 +142,7 @@ fn assert_vlans_are_restored(commit: &str) {
     host.sh("ip link add eth0 up type veth peer name far0; ip link set far0 up; \
         ip address add 192.0.2.1/24 dev eth0; ip link add trunk0 up type veth peer name far1");
     host.netpipe("check --repair").status(0);
-    host.netpipe("export").status(0).stdout(&said("export.yaml"));
+    assert_eq!(export(&host), said("export.yaml"));
 }
 
 #[test]

@@ -42,6 +42,7 @@ mod network_options;
 mod network_settings;
 mod nic;
 mod number;
+mod option_keywords;
 mod option_values;
 pub mod options;
 mod overhead;
@@ -94,6 +95,7 @@ pub use network::{AddressRange, NetworkName, NetworkSpec, subnets_overlap};
 pub use network_options::NetworkAddOptions;
 pub use nic::{LinkMode, NicSubinterfaceMode};
 pub use number::{IPV6_MIN_MTU, Mtu, TunnelKey, TunnelTos, TunnelTtl, UdpPort, Vni};
+pub use option_keywords::list_option_keywords;
 pub use option_values::{
     OptionWithGivenValues, collect_given_option_values, format_as_shell_options,
 };

@@ -21,15 +21,18 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-// The arguments that follow TARGET in `netpipe attach`. The fields' doc comments are the help text.
+pub(crate) const LINK_HELP: &str = "The bridge (br0, bridge:lan), network interface (eth0, \
+    ipvlan:eth0, phys:eth1), container (veth:db), registered network (net:acme) or `dummy` to \
+    connect to";
+pub(crate) const ADDRESSES_HELP: &str = "The addresses: 10.0.0.5/24, 10.0.0.5/24@10.0.0.1 with a \
+    default gateway, fd00::5/64, auto, dhcp, dhcp6, slaac or none [default for net:NAME: auto]";
+
+// The arguments that follow TARGET in `netpipe attach`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct AttachLinkArgs {
-    /// The bridge (br0, bridge:lan), network interface (eth0, ipvlan:eth0, phys:eth1), container
-    /// (veth:db), registered network (net:acme) or `dummy` to connect to
+    #[arg(help = LINK_HELP)]
     pub link: LinkArg,
-    /// The addresses: 10.0.0.5/24, 10.0.0.5/24@10.0.0.1 with a default gateway, fd00::5/64, auto,
-    /// dhcp, dhcp6, slaac or none [default for net:NAME: auto]
-    #[arg(value_name = "ADDRESS")]
+    #[arg(help = ADDRESSES_HELP, value_name = "ADDRESS")]
     #[arg(num_args = 0.., allow_hyphen_values = false, value_delimiter = ',')]
     pub addresses: Vec<AddressSpec>,
     #[command(flatten)]

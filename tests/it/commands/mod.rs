@@ -48,6 +48,7 @@ pub mod probe_waits;
 mod replace;
 mod reserved;
 mod routes;
+mod schema;
 mod segments;
 mod setup;
 mod shared_objects;

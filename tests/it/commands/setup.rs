@@ -27,11 +27,12 @@ const FILES: [&str; 12] = [
     "etc/netpipe/compose.yaml",
 ];
 
-const MANUAL: [&str; 4] = [
+const MANUAL: [&str; 5] = [
     "usr/local/share/man/man1",
     "usr/local/share/bash-completion/completions/netpipe",
     "usr/local/share/zsh/site-functions/_netpipe",
     "usr/local/share/fish/vendor_completions.d/netpipe.fish",
+    "usr/local/share/netpipe/topology.schema.json",
 ];
 
 const SETTINGS: &str = "etc/netpipe/netpipe.toml";
@@ -210,8 +211,11 @@ fn the_manual_comes_along_and_goes_without_the_files_of_others() {
     let attach = site.root.join(page("attach"));
     site.host.netpipe("man attach").stdout(&fs::read_to_string(&attach).unwrap());
     assert!(!stale.exists() && site.root.join(MANUAL[1]).exists());
+    let schema = site.root.join(MANUAL[4]);
+    site.host.netpipe("completions schema").stdout(&fs::read_to_string(&schema).unwrap());
     site.setup("--undo").status(0);
     assert!(!attach.exists() && !site.root.join(MANUAL[1]).exists());
+    assert!(!schema.parent().unwrap().exists());
     for file in others {
         assert_eq!(fs::read_to_string(file).unwrap(), "mine\n");
     }

@@ -61,3 +61,10 @@ fn the_completions_are_those_of_this_program() {
     }
     checked_in("completions", &directory);
 }
+
+#[test]
+fn the_topology_schema_is_that_of_this_program() {
+    let generated = Host::new().netpipe("completions schema").status(0).out;
+    let kept = fs::read_to_string(repo_root().join("examples/topology.schema.json")).unwrap();
+    assert!(kept == generated, "examples/topology.schema.json is old: run scripts/generate");
+}

@@ -1,5 +1,5 @@
-//! The part of `netpipe setup` that installs manual pages and shell completions under `/usr/local`,
-//! when no package has provided them.
+//! The part of `netpipe setup` that installs manual pages, shell completions and the topology schema
+//! under `/usr/local`, when no package has provided them.
 //!
 //! Those directories are shared with other software and with the administrator, so a name does not
 //! prove that a file is netpipe's. Each of netpipe's files contains a telltale text, its *mark*,
@@ -9,22 +9,27 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::files::{create_parent_dirs, read_if_exists, remove_if_exists};
 use super::{SetupFileChangeKind, SetupFileStep, SetupPaths, units};
 use netpipe_base::{Result, ResultExt as _};
+use netpipe_spec::topology::{SCHEMA_TITLE, render_schema};
 
 pub(super) const MAN_PAGES_DIR: &str = "usr/local/share/man/man1";
 
 /// The end of each manual page's title, which distinguishes netpipe's pages from others.
 pub const MAN_PAGE_TITLE: &str = "\"netpipe manual\"";
 
-/// Each supported shell, with the path at which it finds locally installed completions.
-pub const SHELL_COMPLETION_PATHS: [(&str, &str); 3] = [
-    ("bash", "usr/local/share/bash-completion/completions/netpipe"),
-    ("zsh", "usr/local/share/zsh/site-functions/_netpipe"),
-    ("fish", "usr/local/share/fish/vendor_completions.d/netpipe.fish"),
+const SCHEMA_PATH: &str = "usr/local/share/netpipe/topology.schema.json";
+const PACKAGED_SCHEMA_PATH: &str = "usr/share/netpipe/topology.schema.json";
+
+/// Each argument of `netpipe completions`, with the path and the mark of its locally installed file.
+pub const COMPLETION_FILES: [(&str, &str, &str); 4] = [
+    ("bash", "usr/local/share/bash-completion/completions/netpipe", COMPLETION_ENV_VAR),
+    ("zsh", "usr/local/share/zsh/site-functions/_netpipe", COMPLETION_ENV_VAR),
+    ("fish", "usr/local/share/fish/vendor_completions.d/netpipe.fish", COMPLETION_ENV_VAR),
+    ("schema", SCHEMA_PATH, SCHEMA_TITLE),
 ];
 
 /// The environment variable with which each completion script calls netpipe. It distinguishes
@@ -36,7 +41,7 @@ pub const COMPLETION_ENV_VAR: &str = "NETPIPE_COMPLETE";
 pub struct ManPagesAndCompletions {
     /// The manual pages, as file name and text.
     pub pages: Vec<(String, String)>,
-    /// The completion scripts, as a path from [`SHELL_COMPLETION_PATHS`] and the script's text.
+    /// The completion scripts, as a path from [`COMPLETION_FILES`] and the script's text.
     pub scripts: Vec<(&'static str, String)>,
 }
 
@@ -44,6 +49,15 @@ pub struct ManPagesAndCompletions {
 /// under `/usr/local` would then hide the package's files, even after an upgrade.
 pub fn is_installed_by_package(paths: &SetupPaths) -> bool {
     paths.packaged_unit_file(units::AGENT_UNIT).exists()
+}
+
+/// Returns the installed file that has this program's schema. That of another release would make an
+/// editor reject valid keys.
+pub fn find_installed_schema(paths: &SetupPaths) -> Option<PathBuf> {
+    let candidates = [SCHEMA_PATH, PACKAGED_SCHEMA_PATH].map(|path| paths.root.join(path));
+    let is_current =
+        |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text == render_schema());
+    candidates.into_iter().find(is_current)
 }
 
 impl ManPagesAndCompletions {
@@ -57,16 +71,21 @@ impl ManPagesAndCompletions {
             steps.push(SetupFileStep::new(directory, change));
         }
 
-        for (_shell, path) in SHELL_COMPLETION_PATHS {
+        for (_name, path, mark) in COMPLETION_FILES {
             let script = self.scripts.iter().find(|(script_path, _)| *script_path == path);
             let path = paths.root.join(path);
             let change = match script {
-                Some((_, text)) => Some(write_own_file(&path, text, COMPLETION_ENV_VAR, dry_run)?),
-                None => remove_own_file(&path, COMPLETION_ENV_VAR, dry_run)?,
+                Some((_, text)) => Some(write_own_file(&path, text, mark, dry_run)?),
+                None => remove_own_file(&path, mark, dry_run)?,
             };
             if let Some(change) = change {
                 steps.push(SetupFileStep::new(path, change));
             }
+        }
+
+        // The schema's directory is netpipe's own. Its removal fails unless it is empty.
+        if !dry_run {
+            let _ = paths.root.join(SCHEMA_PATH).parent().map(fs::remove_dir);
         }
         Ok(steps)
     }

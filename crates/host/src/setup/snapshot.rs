@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::{list_missing_parent_dirs, remove_if_exists, write_atomically};
-use super::man_pages::{MAN_PAGES_DIR, ManPagesAndCompletions, SHELL_COMPLETION_PATHS};
+use super::man_pages::{COMPLETION_FILES, MAN_PAGES_DIR, ManPagesAndCompletions};
 use super::podman::PodmanNetworkDirs;
 use super::systemd::{self, UnitStatus};
 use super::units::UNIT_TEMPLATES;
@@ -151,7 +151,7 @@ fn list_files_that_setup_may_change(paths: &SetupPaths, state_dir: &Path) -> Vec
     ];
     files.extend(compose_sidecar::sidecar_file_paths(paths));
     files.extend(UNIT_TEMPLATES.map(|(name, _)| paths.unit_file(name)));
-    files.extend(SHELL_COMPLETION_PATHS.map(|(_, path)| paths.root.join(path)));
+    files.extend(COMPLETION_FILES.map(|(_, path, _)| paths.root.join(path)));
 
     for entry in fs::read_dir(&man_pages_dir).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with("netpipe-") {

@@ -8,15 +8,16 @@
 
 use std::sync::LazyLock;
 
+use super::allowed_keys::{AllowedYamlKey, AllowedYamlKeys, ValueForm, replace_form};
 use super::field_reader::{
-    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path,
-    parse_mapping_with_known_keys, parse_one_or_many, parse_scalar, parse_u32, parse_wait_seconds,
-    parse_yaml_bool,
+    MappingFields, join_key_path, parse_mapping_with_known_keys, parse_one_or_many, parse_scalar,
+    parse_u32, parse_wait_seconds, parse_yaml_bool,
 };
 use super::option_keys::CliOptionsAsYamlKeys;
 use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{MAX_TEXT_BYTES, YamlMapEntry, YamlNode, YamlValue, too_much_text_error};
 use super::yaml_writer::MappingBuilder;
+use crate::link_config::{ADDRESSES_HELP, LINK_HELP};
 use crate::{
     AddressSpec, AttachLinkOptions, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Sysctl,
     Target, TargetArg, TrafficShape, VethPeerSpec,
@@ -35,10 +36,46 @@ static ATTACH_OPTIONS: LazyLock<CliOptionsAsYamlKeys<AttachLinkOptions>> =
 static SHAPE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TrafficShape>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
+static SHAPE_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| SHAPE_OPTIONS.list_keys());
+
 pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    let extra_keys = allowed_keys_from_names("wait shape peer-shape target");
-    [allowed_keys_from_names("link address/addresses"), ATTACH_OPTIONS.list_keys(), extra_keys]
-        .concat()
+    let mut keys = vec![
+        AllowedYamlKey::required("link", ValueForm::Name, LINK_HELP),
+        AllowedYamlKey::optional(
+            "address/addresses",
+            ValueForm::Text.one_or_list(),
+            ADDRESSES_HELP,
+        ),
+    ];
+
+    keys.extend(ATTACH_OPTIONS.list_keys());
+    let sysctls = ValueForm::Text.one_or_list().or(ValueForm::Name.by_name());
+    replace_form(&mut keys, "sysctl", sysctls);
+
+    let shape = || ValueForm::Mapping("shape", &SHAPE_KEYS);
+    keys.extend([
+        AllowedYamlKey::optional(
+            "wait",
+            ValueForm::FlagOrText,
+            "Wait until the container is running, for at most this many seconds; true is 60",
+        ),
+        AllowedYamlKey::optional(
+            "shape",
+            shape(),
+            "Slow down or disturb the link's traffic, with the options of `netpipe shape`",
+        ),
+        AllowedYamlKey::optional(
+            "peer-shape",
+            shape(),
+            "Slow down or disturb the traffic of the other container's end of a veth pair",
+        ),
+        AllowedYamlKey::optional(
+            "target",
+            ValueForm::Name,
+            "The container or namespace, if `attachments` is a list",
+        ),
+    ]);
+    keys
 });
 
 #[derive(Debug, Clone)]
@@ -333,8 +370,7 @@ fn parse_traffic_shape(
     let node = fields.value_node(key)?;
     let path = fields.key_path(key);
     let initial_problem_count = problems.count();
-    let shape_fields =
-        parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
+    let shape_fields = parse_mapping_with_known_keys(node, &path, &SHAPE_KEYS, problems)?;
     let skipped_keys = [];
     let shape = SHAPE_OPTIONS.read_options(&shape_fields, &skipped_keys, problems)?;
 

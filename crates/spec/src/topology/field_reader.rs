@@ -5,36 +5,12 @@
 //! take a parser instead of using `FromStr`.
 
 use std::str::FromStr;
-use std::sync::LazyLock;
 
+use super::allowed_keys::AllowedYamlKey;
 use super::problem::{FilePosition, FileProblems};
 use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{escape_and_truncate, invalid_value_error, join_with_commas, parse_digits_only_number};
 use netpipe_base::{Error, Result};
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct AllowedYamlKey {
-    /// The key's name. For a key that mirrors a command-line option, this is the option's long
-    /// name.
-    pub name: &'static str,
-    /// An alternative plural spelling, for a key that may have several values.
-    pub plural: Option<&'static str>,
-}
-
-/// The keys allowed in one kind of mapping, computed on first use.
-pub(super) type AllowedYamlKeys = LazyLock<Vec<AllowedYamlKey>>;
-
-/// Builds allowed keys from whitespace-separated names. `NAME/PLURAL` gives a key a plural
-/// spelling.
-pub(super) fn allowed_keys_from_names(names: &'static str) -> Vec<AllowedYamlKey> {
-    names
-        .split_whitespace()
-        .map(|text| match text.split_once('/') {
-            Some((name, plural)) => AllowedYamlKey { name, plural: Some(plural) },
-            None => AllowedYamlKey { name: text, plural: None },
-        })
-        .collect()
-}
 
 /// The entries of a YAML mapping whose keys have been checked against the allowed keys.
 pub(super) struct MappingFields<'n> {

@@ -8,12 +8,14 @@
 //! attachments: { web: { link: br0, address: 10.0.0.5/24 } }
 //! ```
 
+mod allowed_keys;
 mod attachment;
 mod compose_outline;
 mod consistency;
 mod field_reader;
 mod option_keys;
 mod problem;
+mod schema;
 mod sections;
 mod yaml_tree;
 mod yaml_writer;
@@ -22,21 +24,57 @@ pub use attachment::{AttachmentItem, add_link_config_to_yaml};
 pub use compose_outline::find_mac_address;
 pub(crate) use field_reader::parse_yaml_bool;
 pub use problem::{FilePosition, FileProblem, FileProblems};
+pub use schema::SCHEMA_TITLE;
 pub use sections::{BridgeItem, BridgePortItem, NetworkItem, PortVlanItem, TunnelItem};
 pub use yaml_writer::{MappingBuilder, YamlOutputNode};
 
 use crate::{is_valid_name, validated_string_type};
-use field_reader::{AllowedYamlKeys, parse_mapping_with_known_keys};
+use allowed_keys::{AllowedYamlKey, AllowedYamlKeys, ValueForm};
+use field_reader::parse_mapping_with_known_keys;
 use netpipe_base::Error;
 
-const FORMAT_VERSION: &str = "1";
+const FORMAT_VERSION: u32 = 1;
 
-/// The keys allowed at the top level of a topology file. `a/b` gives two spellings of one key.
 static TOP_LEVEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    field_reader::allowed_keys_from_names(
-        "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments \
-         vlan/vlans",
-    )
+    let section = |item_name, keys| ValueForm::Mapping(item_name, keys).section();
+    let attachment = || ValueForm::Mapping("attachment", &attachment::ATTACHMENT_KEYS);
+    vec![
+        AllowedYamlKey::required(
+            "version",
+            ValueForm::Number(FORMAT_VERSION),
+            "The version of the file's format",
+        ),
+        AllowedYamlKey::optional(
+            "name",
+            ValueForm::Name,
+            "The topology's name, which marks its objects; `apply --prune` removes only those",
+        ),
+        AllowedYamlKey::optional(
+            "network/networks",
+            section("network", &sections::NETWORK_KEYS),
+            "The networks by name, with the options of `netpipe network add`",
+        ),
+        AllowedYamlKey::optional(
+            "bridge/bridges",
+            section("bridge", &sections::BRIDGE_KEYS),
+            "The bridges by name, with the options of `netpipe bridge add`",
+        ),
+        AllowedYamlKey::optional(
+            "tunnel/tunnels",
+            section("tunnel", &sections::TUNNEL_KEYS),
+            "The tunnels by name, with the options of `netpipe tunnel add`",
+        ),
+        AllowedYamlKey::optional(
+            "attachment/attachments",
+            attachment().one_or_list().section().or(attachment().list()),
+            "The attachments by container or namespace, with the options of `netpipe attach`",
+        ),
+        AllowedYamlKey::optional(
+            "vlan/vlans",
+            section("port-vlans", &sections::VLAN_KEYS),
+            "The VLANs of bridge ports, by port, as `netpipe vlan add` sets them",
+        ),
+    ]
 });
 
 validated_string_type! {
@@ -124,7 +162,7 @@ impl Topology {
 }
 
 fn check_version(text: &str) -> Result<(), Error> {
-    if text == FORMAT_VERSION {
+    if text == FORMAT_VERSION.to_string() {
         return Ok(());
     }
     Err(Error::usage(format!("unknown version `{}`", crate::escape_and_truncate(text)))
@@ -141,6 +179,11 @@ pub fn section_key_names(section: &str) -> Vec<&'static str> {
         _ => &attachment::ATTACHMENT_KEYS,
     };
     keys.iter().map(|key| key.name).collect()
+}
+
+/// Returns the JSON Schema of topology files, with which editors complete and check them.
+pub fn render_schema() -> String {
+    schema::render(&TOP_LEVEL_KEYS)
 }
 
 fn empty_file_error() -> Error {

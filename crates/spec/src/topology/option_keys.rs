@@ -3,8 +3,10 @@
 
 use clap::{Arg, Command};
 
-use super::field_reader::{AllowedYamlKey, MappingFields};
+use super::allowed_keys::{AllowedYamlKey, ValueForm};
+use super::field_reader::MappingFields;
 use super::problem::FileProblems;
+use crate::list_option_keywords;
 use crate::options::{DriverOptions, OptionValueReader, SettableOptions};
 use netpipe_base::Result;
 
@@ -53,9 +55,18 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
                     "remote" => Some("remotes"),
                     _ => (field != name).then_some(field.as_str()),
                 };
-                AllowedYamlKey { name, plural }
+                let help = arg.get_help().map_or_default(ToString::to_string);
+                AllowedYamlKey { name, plural, form: self.find_form(arg), help, is_required: false }
             })
             .collect()
+    }
+
+    fn find_form(&self, arg: &Arg) -> ValueForm {
+        let mut probe = FormProbe { arg, form: ValueForm::Name };
+        if let Some(mut options) = self.defaults.clone() {
+            let _ = options.set_option(arg, &mut probe);
+        }
+        probe.form
     }
 
     /// Reads all options from a mapping, except the keys in `skipped_keys`, which have their own
@@ -102,13 +113,58 @@ impl OptionValueReader for YamlOptionValue<'_> {
 
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, ()> {
         let Self { fields, key, problems, .. } = self;
-        // An access list or a trunk is one value, but may be written as a YAML list of its entries.
-        // The entries are joined with the separator that netpipe uses when it prints the value.
-        let value = match *key {
-            "in" | "out" => fields.parse_joined_list(key, ", ", problems, parse),
-            "trunk" => fields.parse_joined_list(key, ",", problems, parse),
-            _ => fields.parse_one_with(key, problems, parse),
+        let value = match find_entry_separator(key) {
+            Some(separator) => fields.parse_joined_list(key, separator, problems, parse),
+            None => fields.parse_one_with(key, problems, parse),
         };
         value.ok_or(())
+    }
+}
+
+/// An access list or a trunk is one value, but may be written as a YAML list of its entries. For
+/// their keys, returns the separator that netpipe uses when it prints the value.
+fn find_entry_separator(key: &str) -> Option<&'static str> {
+    match key {
+        "in" | "out" => Some(", "),
+        "trunk" => Some(","),
+        _ => None,
+    }
+}
+
+/// Reads no value, but notes the form in which `YamlOptionValue` would accept one.
+struct FormProbe<'a> {
+    arg: &'a Arg,
+    form: ValueForm,
+}
+
+impl FormProbe<'_> {
+    fn find_scalar_form(&self, accepts_true: bool) -> ValueForm {
+        match list_option_keywords(self.arg) {
+            Some(words) => ValueForm::Keyword(words),
+            None if !accepts_true => ValueForm::Text,
+            None if self.arg.is_require_equals_set() => ValueForm::FlagOrText,
+            None => ValueForm::Name,
+        }
+    }
+}
+
+impl OptionValueReader for FormProbe<'_> {
+    type Error = ();
+
+    fn read_flag(&mut self) -> Result<bool, ()> {
+        self.form = ValueForm::Flag;
+        Err(())
+    }
+
+    fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
+        self.form = self.find_scalar_form(parse("true").is_ok()).one_or_list();
+        Err(())
+    }
+
+    fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, ()> {
+        let form = self.find_scalar_form(parse("true").is_ok());
+        let has_entries = self.arg.get_long().and_then(find_entry_separator).is_some();
+        self.form = if has_entries { form.one_or_list() } else { form };
+        Err(())
     }
 }

@@ -8,7 +8,7 @@ use super::{FileProblems, MappingBuilder, Topology, YamlOutputNode};
 use crate::{DhcpClientId, IfName, LinkArg, Sysctl, Target};
 use netpipe_fuzz::{ValueGenerator, assert_error_printable};
 
-const FULL_SAMPLE_FILE: &str = "\
+pub(super) const FULL_SAMPLE_FILE: &str = "\
 version: 1
 networks:
   lan: {bridge: br0, vlan: 10, subnets: [10.1.0.0/24, 'fd00::/64'], range: 10.1.0.9-10.1.0.99}
@@ -175,7 +175,7 @@ fn written_option_values_parse_back() {
 }
 
 /// The values of a file with one bridge and one attachment.
-struct OptionValues {
+pub(super) struct OptionValues {
     /// The name of both the bridge and the target's interface.
     name: IfName,
     target: Target,
@@ -185,7 +185,7 @@ struct OptionValues {
 
 impl OptionValues {
     /// Generates the values. Where the generated text is invalid, a value is fixed or absent.
-    fn arbitrary(generator: &mut ValueGenerator<'_>) -> Self {
+    pub fn arbitrary(generator: &mut ValueGenerator<'_>) -> Self {
         let name = arbitrary_scalar(generator).parse().unwrap_or(IfName::eth_numbered(1));
         let kind = generator.pick_one(&["", "netns:", "cgroup:", "/"]);
         let target =
@@ -195,7 +195,7 @@ impl OptionValues {
         Self { name, target, id, sysctl }
     }
 
-    fn to_topology_yaml(&self) -> String {
+    pub fn to_topology_yaml(&self) -> String {
         let Self { name, target, id, sysctl } = self;
 
         let mut bridges = MappingBuilder::new();

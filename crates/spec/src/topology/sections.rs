@@ -6,9 +6,10 @@
 
 use std::sync::LazyLock;
 
+use super::allowed_keys::{AllowedYamlKey, AllowedYamlKeys, ValueForm, replace_form};
 use super::field_reader::{
-    AllowedYamlKeys, MappingFields, allowed_keys_from_names, join_key_path,
-    parse_mapping_with_known_keys, parse_one_or_many, parse_scalar, parse_wait_seconds,
+    MappingFields, join_key_path, parse_mapping_with_known_keys, parse_one_or_many, parse_scalar,
+    parse_wait_seconds,
 };
 use super::option_keys::CliOptionsAsYamlKeys;
 use super::problem::{FilePosition, FileProblems};
@@ -107,12 +108,29 @@ impl From<IfName> for BridgePortItem {
     }
 }
 
-pub(super) static BRIDGE_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| BRIDGE_OPTIONS.list_keys());
+pub(super) static BRIDGE_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    let mut keys = BRIDGE_OPTIONS.list_keys();
+    let port = ValueForm::Name.or(ValueForm::Mapping("port", &BRIDGE_PORT_KEYS));
+    replace_form(&mut keys, "port", port.one_or_list());
+    keys
+});
 
 /// The keys allowed in a bridge port that is written as a mapping instead of a plain name.
-static BRIDGE_PORT_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| allowed_keys_from_names("name take-address confirm"));
+static BRIDGE_PORT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    vec![
+        AllowedYamlKey::required("name", ValueForm::Name, "The host interface to add as a port"),
+        AllowedYamlKey::optional(
+            "take-address",
+            ValueForm::Flag,
+            "Move the interface's addresses and routes to the bridge, without an interruption",
+        ),
+        AllowedYamlKey::optional(
+            "confirm",
+            ValueForm::Text,
+            "With take-address, roll back unless the gateways respond within this many seconds",
+        ),
+    ]
+});
 
 pub(super) fn parse_bridges(
     node: Option<&YamlNode>,
@@ -206,7 +224,14 @@ static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptio
 
 pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     let option_keys = [TUNNEL_ENCAP_OPTIONS.list_keys(), TUNNEL_LINK_OPTIONS.list_keys()].concat();
-    [allowed_keys_from_names("kind"), option_keys, allowed_keys_from_names("peer/peers")].concat()
+    let kinds = ValueForm::Keyword(TunnelKind::ALL.map(TunnelKind::as_str).into());
+    let kind = AllowedYamlKey::required("kind", kinds, "The kind of tunnel");
+    let peers = AllowedYamlKey::optional(
+        "peer/peers",
+        ValueForm::Text.one_or_list(),
+        "The addresses of further hosts of a mesh, as for `netpipe tunnel peer add`",
+    );
+    [vec![kind], option_keys, vec![peers]].concat()
 });
 
 pub(super) fn parse_tunnels(
@@ -262,8 +287,31 @@ pub struct PortVlanItem {
     pub edits: VlanEdits,
 }
 
-static VLAN_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| allowed_keys_from_names("bridge tagged untagged pvid no-default"));
+pub(super) static VLAN_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    vec![
+        AllowedYamlKey::required("bridge", ValueForm::Name, "The port's bridge"),
+        AllowedYamlKey::optional(
+            "tagged",
+            ValueForm::Text.one_or_list(),
+            "The VLANs whose frames the port sends with a tag, such as 10,20-29",
+        ),
+        AllowedYamlKey::optional(
+            "untagged",
+            ValueForm::Text.one_or_list(),
+            "The VLANs whose frames the port sends without a tag",
+        ),
+        AllowedYamlKey::optional(
+            "pvid",
+            ValueForm::Text,
+            "The VLAN of untagged frames from the port (PVID); must be one of the port's VLANs",
+        ),
+        AllowedYamlKey::optional(
+            "no-default",
+            ValueForm::Flag,
+            "Remove the port from the default VLAN, 1",
+        ),
+    ]
+});
 
 pub(super) fn parse_port_vlans(
     node: Option<&YamlNode>,
