@@ -117,9 +117,15 @@ pub struct Context {
 pub struct BulkChange {
     /// The links that can all be deleted without cutting the host off.
     pub dispensable_links: Vec<IfName>,
+    /// In a dry run, the tunnels that still exist, but would have been deleted by now.
+    pub pruned_tunnels: Vec<IfName>,
 }
 
 impl Context {
+    pub fn pruned_tunnels(&self) -> &[IfName] {
+        self.bulk_change.as_ref().map_or(&[], |bulk| &bulk.pruned_tunnels)
+    }
+
     fn new(settings: &ResolvedHostOptions, records: RecordStore, interrupt: Interrupt) -> Self {
         Self {
             state_dir: settings.state_dir.clone(),

@@ -147,6 +147,9 @@ pub(crate) fn check_tunnel_ahead_of(
     for record in later {
         old_paths.remove_tunnel(&record.host, &record.name);
     }
+    for name in ctx.pruned_tunnels() {
+        old_paths.remove_tunnel(&after.host, name);
+    }
     let mut paths = old_paths.clone();
     paths.set_tunnel(after.clone());
     match before {

@@ -44,10 +44,12 @@ fn reject_key_in_use(
     tunnel_record: &TunnelRecord,
     encap: &TunnelEncapParams,
 ) -> Result<()> {
-    // When a tunnel is being changed, its existing links are no conflict.
+    let is_replaced = |stored: &TunnelRecord| {
+        stored.name == tunnel_record.name || ctx.pruned_tunnels().contains(&stored.name)
+    };
     let mut versions = vec![tunnel_record];
     for stored in records {
-        if stored.name == tunnel_record.name {
+        if is_replaced(stored) {
             versions.extend(stored.current_and_replaced());
         }
     }
@@ -67,7 +69,7 @@ fn reject_key_in_use(
     }
 
     let record_conflicts = |record: &&TunnelRecord| {
-        record.name != tunnel_record.name
+        !is_replaced(record)
             && !record.ovs
             && record.per_link_encaps().any(|other| other.conflicts_with(encap))
     };

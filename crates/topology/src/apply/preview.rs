@@ -41,6 +41,8 @@ pub(super) fn build_plan(
 ) -> Result<ApplyPlan> {
     let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     let to_prune = prune::select_objects_to_prune(&host_records)?;
+    let pruned_ctx = to_prune.context_without_tunnels(ctx);
+    host_records.ctx = pruned_ctx.as_ref().unwrap_or(ctx);
     host_records.pruned_networks.clone_from(&to_prune.networks);
     let records = host_records.attachments.values().flatten();
     let pruned = records.filter(|record| to_prune.will_detach(&record.owner));

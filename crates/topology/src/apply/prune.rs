@@ -506,6 +506,17 @@ impl PruneSet {
         (self.dry_run_early_removals(ctx), self.dry_run_late_removals(ctx))
     }
 
+    /// Returns the context for a dry run of the changes that follow `remove_before_apply`.
+    pub fn context_without_tunnels(&self, ctx: &Context) -> Option<Context> {
+        if self.tunnels.is_empty() {
+            return None;
+        }
+        let bulk = BulkChange { pruned_tunnels: self.tunnels.clone(), ..BulkChange::default() };
+        let mut pruned_ctx = ctx.clone();
+        pruned_ctx.bulk_change = Some(bulk.into());
+        Some(pruned_ctx)
+    }
+
     /// Lists the changes that `remove_before_apply` would make, in the same order.
     fn dry_run_early_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
         let mut removals = Vec::new();
