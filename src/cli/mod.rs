@@ -296,7 +296,11 @@ fn parse_args_and_run(
         }
         Err(error) => {
             let error = match suggest::find_hint_for_misplaced_word(&args) {
-                Some(hint) if error.kind() == ErrorKind::NotFound => error.replace_hints(hint),
+                Some(hint)
+                    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) =>
+                {
+                    error.replace_hints(hint)
+                }
                 _ => error,
             };
             out.print_error(&error);

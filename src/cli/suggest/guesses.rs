@@ -75,6 +75,7 @@ const SHOW_SETTINGS_TIP: &str = "--exact removes the settings that the command o
     `netpipe export` shows them";
 const NAT_TIP: &str = "NAT is a setting of the bridge's network: \
     `netpipe network add {BRIDGE} --bridge {BRIDGE} --subnet {SUBNET} --nat`";
+const FABRIC_TIP: &str = "to have all tenant networks on another host: `netpipe fabric add HOST`";
 const RATE_TIP: &str = "write `netpipe shape {CONTAINER} --rate {RATE}`";
 const NIC_TIP: &str = "for a macvlan: `netpipe attach {CONTAINER} macvlan:{NIC} {ADDRESS} {OPTIONS}`; \
     `ipvlan:` works the same way";
@@ -209,11 +210,21 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "gre gretap vxlan geneve overlay",
+        words: "gre gretap",
         placeholders: &[],
         tips: &[
             "to connect two bridges: `netpipe tunnel add gretap NAME --remote HOST --bridge BRIDGE`",
-            "to have all tenant networks on another host: `netpipe fabric add HOST`",
+            FABRIC_TIP,
+        ],
+    },
+    Guess {
+        commands: TOP_LEVEL,
+        words: "vxlan geneve overlay",
+        placeholders: &[],
+        tips: &[
+            "to connect two bridges: `netpipe tunnel add vxlan NAME --vni ID --remote HOST \
+             --bridge BRIDGE`; `geneve` works the same way",
+            FABRIC_TIP,
         ],
     },
     Guess {
@@ -350,7 +361,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         commands: &["fabric"],
         words: "list ls hosts nodes",
         placeholders: &[],
-        tips: &["write `netpipe host list`"],
+        tips: &["`netpipe fabric status` lists the hosts"],
     },
     Guess {
         commands: &["host"],
@@ -467,8 +478,9 @@ const OPTION_GUESSES: &[Guess] = &[
     Guess {
         commands: &["attach"],
         words: "--rate --limit --bandwidth",
-        placeholders: &["CONTAINER", "RATE"],
-        tips: &["omit it, and then run `netpipe shape {CONTAINER} --rate {RATE}`"],
+        placeholders: &["CONTAINER", "LINK", "ADDRESS", "RATE"],
+        tips: &["write `netpipe attach {CONTAINER} {LINK} {ADDRESS} {OPTIONS}`, and then \
+            `netpipe shape {CONTAINER} --rate {RATE}`"],
     },
     Guess {
         commands: &["attach"],

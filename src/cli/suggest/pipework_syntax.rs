@@ -7,27 +7,31 @@ use netpipe_spec::pipework::{self, PipeworkAction};
 /// Returns tips if `words`, a command line without the program name, would attach a container in
 /// pipework's syntax.
 pub(super) fn tips_for_pipework_syntax(words: &[&str]) -> Vec<String> {
-    let args: Vec<std::ffi::OsString> = words.iter().map(Into::into).collect();
-    let is_pipework_attach = pipework::parse_command_line(args)
-        .is_ok_and(|parsed| matches!(parsed.action, PipeworkAction::Attach(_)));
-    if !is_pipework_attach {
-        return Vec::new();
-    }
-
     // pipework takes the link first and netpipe the container, so a name that looks like a link
     // tells which order the user had in mind.
     let is_link = |name: &str| matches!(WordForm::of_word(name), WordForm::Bridge | WordForm::Nic);
     match words {
         // The arguments are in netpipe's order, and only the word `attach` is missing.
-        [target, link, address] if is_link(link) && !is_link(target) => {
+        &[target, link, address]
+            if is_link(link)
+                && !is_link(target)
+                && is_pipework_attach(&[link, target, address]) =>
+        {
             vec![format!("write `{}`", command!("netpipe attach", target, link, address))]
         }
+        words if !is_pipework_attach(words) => Vec::new(),
         [link, target, address] => vec![
             format!("write `{}`", command!("netpipe attach", target, link, address)),
             format!("as with pipework: `{}`", command!("netpipe pipework", link, target, address)),
         ],
         words => vec![format!("write `{}`", command!("netpipe pipework", ..words))],
     }
+}
+
+fn is_pipework_attach(words: &[&str]) -> bool {
+    let args: Vec<std::ffi::OsString> = words.iter().map(Into::into).collect();
+    pipework::parse_command_line(args)
+        .is_ok_and(|parsed| matches!(parsed.action, PipeworkAction::Attach(_)))
 }
 
 #[cfg(test)]

@@ -136,6 +136,8 @@ fn a_misplaced_word_is_told_from_a_missing_container() {
     assert!(
         hints_for("netpipe route add default via 10.0.0.1").contains("route CONTAINER add default")
     );
+    assert!(hints_for("netpipe route add blackhole fd00::/8").contains("CONTAINER add blackhole"));
+    assert!(hints_for("netpipe route add fd00::/8 dev eth1").contains("CONTAINER add fd00::/8"));
     assert!(hints_for("netpipe tc qdisc show").contains("`netpipe tc CONTAINER qdisc show`"));
     assert_eq!(hints_for("netpipe route web show"), "");
     assert_eq!(hints_for("netpipe show web"), "");
@@ -168,7 +170,7 @@ fn every_command_in_a_tip_is_valid() {
         "ADDRESS" | "PEER" => "10.0.0.5/24".to_owned(),
         "SUBNET" => "10.0.0.0/24".to_owned(),
         "HOST" | "IP" => "192.0.2.2".to_owned(),
-        "HOST-PORT" | "PORT" | "N" => "1400".to_owned(),
+        "HOST-PORT" | "PORT" | "N" | "ID" => "1400".to_owned(),
         "RATE" => "10mbit".to_owned(),
         "TIME" => "10ms".to_owned(),
         "PERCENT" => "1%".to_owned(),

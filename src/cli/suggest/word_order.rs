@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::build_full_command;
+use super::placeholders::WordForm;
 use super::typed_line::are_safe_to_repeat;
 use netpipe_base::command;
 use netpipe_spec::escape_and_truncate;
@@ -51,11 +52,12 @@ pub(super) fn swap_verb_and_group(root: &Command, words: &[&str]) -> Option<Stri
 fn put_container_first(words: &[&str]) -> Option<String> {
     const IPROUTE_VERBS: [&str; 10] =
         ["add", "del", "delete", "replace", "change", "show", "list", "ls", "get", "flush"];
-    const IPROUTE_KEYWORDS: [&str; 7] = ["default", "from", "to", "table", "dev", "iif", "oif"];
+    const IPROUTE_KEYWORDS: &str = "default from to table dev iif oif fwmark not pref priority \
+        blackhole prohibit throw unreachable";
     let is_container = |word: &str| {
         word.starts_with(char::is_alphabetic)
-            && !word.contains(['/', ':'])
-            && !IPROUTE_KEYWORDS.contains(&word)
+            && WordForm::of_word(word) != WordForm::Address
+            && !IPROUTE_KEYWORDS.split(' ').any(|keyword| keyword == word)
     };
 
     let (command, container, verb, rest) = match words {
