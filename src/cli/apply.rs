@@ -210,8 +210,8 @@ fn require_all_applied(report: &ApplyReport) -> Result<()> {
         0 => Ok(()),
         failed => Err(Error::failed(format!("{failed} of {total} changes were not applied"))
             .with_hint(
-                "the other changes remain in effect; run the same command again to retry the \
-                     failed ones",
+                "the other changes remain in effect; fix the problem reported for each failed one, \
+                 and then repeat the command",
             )),
     }
 }

@@ -289,7 +289,7 @@ impl CheckDriftCommand {
         // The repair was attempted, and has failed.
         if drifted.iter().any(|outcome| outcome.kind == ObjectKind::Attachment) {
             "fix the problem reported for each item, or remove the attachment with \
-                     `netpipe detach`"
+             `netpipe detach TARGET IFNAME`"
         } else {
             "fix the problem reported for each item; the agent then repairs it"
         }
@@ -411,10 +411,13 @@ fn print_object_drift(outcome: &ObjectReconcileOutcome, out: &ConsolePrinter) {
     for line in &outcome.diff.lines {
         out.print_line(&format!("  {line}"));
     }
-    if let Some(Err(error)) = &outcome.repair
-        && !outcome.diff.lines.contains(&error.to_string())
-    {
-        out.print_line(&format!("  {error}"));
+    if let Some(Err(error)) = &outcome.repair {
+        if !outcome.diff.lines.contains(&error.to_string()) {
+            out.print_line(&format!("  {error}"));
+        }
+        for hint in error.hints() {
+            out.print_line(&format!("  hint: {hint}"));
+        }
     }
 }
 

@@ -338,4 +338,4 @@ pub fn fixed_lease_responder(
 
 /// The whole stderr of an attach if no agent runs.
 pub const NO_RENEWAL_WARNING: &str = "warning: the lease will not be renewed, because no agent is running: \
-    `netpipe setup` starts it; `netpipe dhcp hold` renews a lease without it\n";
+    `netpipe setup` starts it; `netpipe dhcp hold TARGET` renews a lease without it\n";

@@ -9,12 +9,12 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _, command};
 use netpipe_context::links;
 use netpipe_host::address::neighbour_probe::is_host_in_vlan;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NicSubinterfaceMode, PortVlanMode, escape_and_truncate};
+use netpipe_spec::{NetworkName, NicSubinterfaceMode, PortVlanMode, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
@@ -135,7 +135,12 @@ fn no_gateway_error(
             "specify the gateway; the host's own router there is --gateway {gateway}"
         )),
         None => {
-            error.with_hint("specify it with --gateway IP, or register it: netpipe network add")
+            let network = record.network.as_ref().map_or("NAME", NetworkName::as_str);
+            let subnet = format!("{}/{}", ip.network(), ip.prefix());
+            error.with_hint(format!(
+                "specify it with --gateway IP, or register it: {}",
+                command!("netpipe network add", network, "--subnet", subnet, "--gateway IP")
+            ))
         }
     }
 }

@@ -49,7 +49,7 @@ pub fn warn_if_leases_will_expire<'r>(
     if records.into_iter().any(will_expire) {
         ctx.warn(
             "the lease will not be renewed, because no agent is running: `netpipe setup` starts \
-             it; `netpipe dhcp hold` renews a lease without it"
+             it; `netpipe dhcp hold TARGET` renews a lease without it"
                 .into(),
         );
     }

@@ -236,8 +236,9 @@ impl PathWalker<'_> {
             "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own \
              network `{network}`"
         );
+        // Its present network has the same subnet, so it cannot be in both.
         let hint = format!(
-            "if they should communicate: {}",
+            "if they should communicate, disconnect it from its network, and run: {}",
             command!("netpipe attach", name, format!("net:{network}"))
         );
         Some(Blockage::new(&self.from.name, reason, hint).with_final_hint())

@@ -66,7 +66,13 @@ fn hint_for_unavailable_exit(exit: &ResolvedExit, reason: &ExitUnavailable) -> S
             format!("bring it up: {}", command!("ip link set", name, "up"))
         }
         ExitUnavailable::NoAddressOn(_) => format!("give it one if the tenant needs {family}"),
-        ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => format!(
+        // A single host refuses an exit with an address that it lacks.
+        ExitUnavailable::AddressNotOnHost => format!(
+            "choose another exit: {set_exit_command} ADDRESS; if other hosts use this one, add an \
+             address of this host to it: {set_exit_command} {},ADDRESS",
+            exit.exit
+        ),
+        ExitUnavailable::NoAddressOfFamily => format!(
             "add an address of this host to the exit: {set_exit_command} {},ADDRESS",
             exit.exit
         ),

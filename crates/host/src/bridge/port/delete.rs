@@ -256,7 +256,7 @@ fn plan_unrecorded_port_removal(
     // added it.
     if links::has_owner_mark(nic_link) && !listed_ports.contains(nic) {
         return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
-            .with_hint("see `netpipe list`, and detach it: netpipe detach"));
+            .with_hint("see `netpipe list`, and detach it: netpipe detach TARGET IFNAME"));
     }
 
     let new_master = None;
