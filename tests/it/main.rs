@@ -20,6 +20,7 @@ mod docker;
 mod docs;
 mod fabric;
 mod fault;
+mod hints;
 mod isolation;
 mod lan;
 mod layer2;

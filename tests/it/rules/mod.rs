@@ -4,6 +4,7 @@
 mod circles;
 mod fresh_machine;
 mod generated;
+mod hints;
 mod layers;
 mod modules;
 mod printed_commands;

@@ -66,10 +66,7 @@ impl CommandFinder {
     fn find_violations(&self, files: &Files) -> Vec<String> {
         let mut found = Vec::new();
         for (name, code) in files {
-            if name.ends_with("tests.rs")
-                || name.ends_with("properties.rs")
-                || name.contains("/tests/")
-            {
+            if is_test_file(name) {
                 continue;
             }
             let code: TokenStream = code.parse().unwrap();
@@ -77,12 +74,16 @@ impl CommandFinder {
                 found.push(format!("{name}: pass `path_word(…)` or the raw name"));
             }
             let mut texts = Vec::new();
-            collect_texts(code, &mut texts);
+            collect_texts(code, false, &mut texts);
             texts.retain(|text| self.has_command_with_placeholder(text));
             found.extend(texts.iter().map(|text| format!("{name}: {text}")));
         }
         found
     }
+}
+
+pub(super) fn is_test_file(name: &str) -> bool {
+    name.ends_with("tests.rs") || name.ends_with("properties.rs") || name.contains("/tests/")
 }
 
 /// A placeholder in capitals is a constant of the program, or is filled with a quoted word.
@@ -91,8 +92,8 @@ fn has_placeholder(command: &str) -> bool {
     command.split('{').skip(1).any(|rest| !rest.starts_with(|c: char| c.is_ascii_uppercase()))
 }
 
-/// Collects the string literals outside attributes, tests and `command!`.
-fn collect_texts(code: TokenStream, texts: &mut Vec<String>) {
+/// Collects the string literals outside attributes and tests, and unless `in_commands`, outside `command!`.
+pub(super) fn collect_texts(code: TokenStream, in_commands: bool, texts: &mut Vec<String>) {
     let tokens = Vec::from_iter(code);
     let mut is_in_test_item = false;
     for (at, token) in tokens.iter().enumerate() {
@@ -108,8 +109,8 @@ fn collect_texts(code: TokenStream, texts: &mut Vec<String>) {
                 let is_inner_attribute = at > 1 && is_mark(&tokens[at - 2], '#');
                 let is_command = at > 1
                     && matches!(&tokens[at - 2], TokenTree::Ident(name) if name == "command");
-                if !(follows('!') && (is_inner_attribute || is_command)) {
-                    collect_texts(group.stream(), texts);
+                if !(follows('!') && (is_inner_attribute || (is_command && !in_commands))) {
+                    collect_texts(group.stream(), in_commands, texts);
                 }
             }
             TokenTree::Literal(literal) if !is_in_test_item => {
