@@ -7,7 +7,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 
 use super::RunCommand;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, cut_middle};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_console::seconds_parser;
 use netpipe_context::{Context, StoreAccessMode};
@@ -184,6 +184,9 @@ fn format_interface_header<'a>(mut interfaces: impl Iterator<Item = &'a Interfac
     format!("INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS{tenant}")
 }
 
+const COMMAND_HEAD_CHARS: usize = 20;
+const COMMAND_TAIL_CHARS: usize = 10;
+
 fn format_container_row(container: &ContainerStats, out: &ConsolePrinter) -> Vec<String> {
     let colour = match container.state.as_str() {
         "running" => StatusColour::Good,
@@ -207,17 +210,8 @@ fn format_container_row(container: &ContainerStats, out: &ConsolePrinter) -> Vec
         usage_cell(|usage| usage.tasks.to_string()),
         container.image.clone(),
         container.ports.join(", "),
-        truncate_command(&container.command),
+        cut_middle(&container.command, COMMAND_HEAD_CHARS, COMMAND_TAIL_CHARS),
     ]
-}
-
-const MAX_COMMAND_CHARS: usize = 30;
-
-fn truncate_command(command: &str) -> String {
-    match command.char_indices().nth(MAX_COMMAND_CHARS) {
-        Some((end, _)) => format!("{}…", &command[..end]),
-        None => command.to_owned(),
-    }
 }
 
 fn format_interface_row(

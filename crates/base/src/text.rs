@@ -1,14 +1,19 @@
 //! Helpers for untrusted or user-supplied text.
 
-/// Makes untrusted text safe for a message: keeps its first 64 characters, escapes control
-/// characters, quotes and backslashes, and appends `…` if it was cut.
+/// Makes untrusted text safe for a message: escapes control characters, quotes and backslashes, and
+/// leaves out the middle of a long text, because similar names mostly differ at their end.
 pub fn escape_and_truncate(text: &str) -> String {
-    const MAX_SHOWN_CHARS: usize = 64;
-    let mut out: String = text.chars().take(MAX_SHOWN_CHARS).flat_map(char::escape_debug).collect();
-    if text.chars().nth(MAX_SHOWN_CHARS).is_some() {
-        out.push('…');
+    cut_middle(text, 64, 16).chars().flat_map(char::escape_debug).collect()
+}
+
+/// Replaces all but the first and last characters of `text` with `…`, if that makes it shorter.
+pub fn cut_middle(text: &str, head_chars: usize, tail_chars: usize) -> String {
+    let char_count = text.chars().count();
+    if char_count <= head_chars + 1 + tail_chars {
+        return text.to_owned();
     }
-    out
+    let tail = text.chars().skip(char_count - tail_chars);
+    text.chars().take(head_chars).chain(['…']).chain(tail).collect()
 }
 
 /// Removes the UTF-8 byte-order mark that some editors put at the start of a text file.
@@ -30,7 +35,13 @@ pub fn non_comment_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::strip_bom;
+    use super::{escape_and_truncate, strip_bom};
+
+    #[test]
+    fn a_long_name_keeps_its_end() {
+        let name = format!("{}-production-web-1", "a".repeat(100));
+        assert_eq!(escape_and_truncate(&name), format!("{}…production-web-1", "a".repeat(64)));
+    }
 
     #[test]
     fn a_mark_goes_from_the_start_alone() {

@@ -19,16 +19,12 @@ use serde::Serialize;
 use tabled::Table;
 use tabled::builder::Builder;
 use tabled::settings::object::Rows;
-use tabled::settings::peaker::Peaker;
-use tabled::settings::{Alignment, Padding, Style, Width};
+use tabled::settings::{Alignment, Padding, Style};
 
 use crate::table_layout::HeaderAndRowCells;
 use netpipe_base::{Error, ErrorKind, Result};
 
 const DEFAULT_TERMINAL_WIDTH: usize = 80;
-
-/// A column is truncated only if it is wider than this many characters.
-const MIN_TRUNCATED_WIDTH: usize = 15;
 
 /// The number of spaces to the right of each column of a borderless table.
 const COLUMN_GAP: usize = 2;
@@ -281,12 +277,7 @@ impl ConsolePrinter {
             return self.print_built_table(&self.build_borderless_table(header, rows));
         };
 
-        // Escaping makes a cell longer, so escape the cells before the layout measures them.
-        let escape_row = |row: Vec<String>| {
-            let cells = row.iter().map(|cell| escape_control_chars(cell, self.colour));
-            cells.map(Cow::into_owned).collect()
-        };
-        let mut layout = HeaderAndRowCells::new(header, rows.into_iter().map(escape_row));
+        let mut layout = HeaderAndRowCells::new(header, self.escape_rows(rows));
         layout.drop_columns_to_fit(optional_columns, max_width);
         self.print_line(&layout.render_lines(max_width).join("\n"));
     }
@@ -303,8 +294,8 @@ impl ConsolePrinter {
 
     /// Prints a table like `print_table_to_fit`, but also limits output to a pipe to 80 columns.
     ///
-    /// It does so by dropping the `optional_columns` and truncating the longest cells. The first
-    /// column is never truncated, so that `grep` works.
+    /// It does so by dropping the `optional_columns` and shortening the longest cells. The first
+    /// column stays whole, so that `grep` works.
     pub fn print_truncated_table(
         &self,
         header: &str,
@@ -318,17 +309,20 @@ impl ConsolePrinter {
             return self.print_table_to_fit(&header, &optional_columns, rows);
         }
 
-        let mut layout = HeaderAndRowCells::new(&header, rows);
+        let mut layout = HeaderAndRowCells::new(&header, self.escape_rows(rows));
         layout.drop_columns_to_fit(&optional_columns, DEFAULT_TERMINAL_WIDTH);
-        // The layout's first row has the names of the remaining columns.
-        let mut rows = layout.into_rows();
-        let remaining_header = rows.remove(0);
-        let remaining_header = Vec::from_iter(remaining_header.iter().map(String::as_str));
-        let mut table = self.build_borderless_table(&remaining_header, rows);
+        self.print_line(&layout.render_shortened_lines(DEFAULT_TERMINAL_WIDTH).join("\n"));
+    }
 
-        // The last column's padding counts towards the width, but is not printed.
-        let truncation = Width::truncate(DEFAULT_TERMINAL_WIDTH + COLUMN_GAP).suffix("…");
-        self.print_built_table(table.with(truncation.priority(WidestColumnPicker)));
+    /// Escaping makes a cell longer, so it has to come before the layout measures the cells.
+    fn escape_rows(
+        &self,
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) -> impl Iterator<Item = Vec<String>> {
+        let keep_colours = self.colour;
+        rows.into_iter().map(move |row| {
+            row.iter().map(|cell| escape_control_chars(cell, keep_colours).into_owned()).collect()
+        })
     }
 
     /// Prints a table that is already laid out, without the padding at the end of each line.
@@ -530,16 +524,6 @@ fn leading_coloured_word_len(text: &str) -> Option<usize> {
         let is_closed = after_start_code.get(word_len..)?.starts_with(&reset_code);
         is_closed.then_some(start_code.len() + word_len + reset_code.len())
     })
-}
-
-/// Chooses the column to truncate: the widest one, but never the first column or a narrow column.
-struct WidestColumnPicker;
-
-impl Peaker for WidestColumnPicker {
-    fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
-        let candidates = (1..widths.len()).filter(|column| widths[*column] > MIN_TRUNCATED_WIDTH);
-        candidates.max_by_key(|column| widths[*column])
-    }
 }
 
 /// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. Returns `None`

@@ -1,8 +1,10 @@
-//! Fits a table into a given width without cutting any word. Does no I/O.
+//! Fits a table into a given width. Does no I/O.
 //!
 //! A truncated name or address cannot be copied. So a table first drops empty or optional columns,
-//! and then narrows the rest and wraps their cells at spaces and commas.
+//! and then narrows the rest and wraps their cells at spaces and commas. Only a table that must
+//! keep each row on one line shortens cells.
 
+use netpipe_spec::shorten_names;
 use tabled::grid::util::string::get_line_width;
 
 /// The number of spaces between two columns. Also the indent of a word that does not fit in its
@@ -12,6 +14,8 @@ const COLUMN_GAP: usize = 2;
 /// A column of sentences or lists is not narrowed below this width while another column can still
 /// shrink.
 const MIN_READABLE_WIDTH: usize = 24;
+
+const MIN_SHORTENED_WIDTH: usize = 15;
 
 /// A table's cells. All rows have the same length as the header.
 pub(super) struct HeaderAndRowCells {
@@ -27,10 +31,6 @@ impl HeaderAndRowCells {
             row.resize(header.len(), String::new());
         }
         Self { rows: all_rows }
-    }
-
-    pub fn into_rows(self) -> Vec<Vec<String>> {
-        self.rows
     }
 
     fn header(&self) -> &[String] {
@@ -75,6 +75,26 @@ impl HeaderAndRowCells {
 
         let rows = self.rows.iter();
         rows.flat_map(|row| render_row_lines(row, &widths, max_width)).collect()
+    }
+
+    /// Renders each row on one line, and shortens the widest columns other than the first.
+    pub fn render_shortened_lines(mut self, max_width: usize) -> Vec<String> {
+        let full_widths = self.measure_columns(get_line_width);
+        let mut widths = full_widths.clone();
+        for _ in max_width..total_table_width(&full_widths) {
+            match widths.iter_mut().skip(1).max() {
+                Some(widest) if *widest > MIN_SHORTENED_WIDTH => *widest -= 1,
+                _ => break,
+            }
+        }
+
+        for column in (0..widths.len()).filter(|column| widths[*column] < full_widths[*column]) {
+            let cells = Vec::from_iter(self.rows.iter().map(|row| row[column].clone()));
+            for (row, cell) in self.rows.iter_mut().zip(shorten_names(&cells, widths[column])) {
+                row[column] = cell;
+            }
+        }
+        self.render_lines(usize::MAX)
     }
 
     /// Returns the maximum of `measure` for each column, applied to the first line of each cell.
@@ -210,6 +230,14 @@ customer-portal-background-worker-1
               10.64.0.2/22,fd00::2/64  8080:80/tcp
 db            10.64.0.3/22             -";
         assert_eq!(render_table(&SAMPLE_ROWS, 50), expected);
+    }
+
+    #[test]
+    fn shortened_cells_stay_different() {
+        let row = |tag| vec!["web".into(), format!("registry.example.com/shop/web:{tag}")];
+        let layout = HeaderAndRowCells::new(&["NAME", "IMAGE"], ["1.0", "2.0"].map(row));
+        let expected = ["NAME  IMAGE", "web   registry…/web:1.0", "web   registry…/web:2.0"];
+        assert_eq!(layout.render_shortened_lines(23), expected);
     }
 
     #[test]

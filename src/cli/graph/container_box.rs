@@ -12,9 +12,7 @@ use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph
 
 pub(super) const ROW_HEIGHT_PX: i32 = 15;
 const MAX_ADDRESSES_OR_PORTS_SHOWN: usize = 4;
-const MAX_IFNAME_WIDTH_PX: i32 = 120;
 const MIN_BOX_WIDTH_PX: i32 = 150;
-const MAX_BOX_WIDTH_PX: i32 = 330;
 /// The distance between the box's left edge and its text.
 const TEXT_INDENT_PX: i32 = 10;
 const IFNAME_GAP_PX: i32 = 8;
@@ -108,10 +106,7 @@ impl<'g> ContainerBox<'g> {
     /// Returns the distance from the box's left edge to the addresses, which follow the widest
     /// interface name.
     fn address_column_offset(&self) -> i32 {
-        let widths = self
-            .rows
-            .iter()
-            .map(|row| FontStyle::Code.text_width(&row.ifname).min(MAX_IFNAME_WIDTH_PX));
+        let widths = self.rows.iter().map(|row| FontStyle::Code.text_width(&row.ifname));
         TEXT_INDENT_PX + widths.max().unwrap_or(0) + IFNAME_GAP_PX
     }
 
@@ -122,7 +117,7 @@ impl<'g> ContainerBox<'g> {
             .map(|row| self.address_column_offset() + FontStyle::Code.text_width(&row.text))
             .chain([TEXT_INDENT_PX + FontStyle::Name.text_width(&self.node.name)])
             .max();
-        (widest.unwrap_or(0) + 12).clamp(MIN_BOX_WIDTH_PX, MAX_BOX_WIDTH_PX)
+        (widest.unwrap_or(0) + 12).max(MIN_BOX_WIDTH_PX)
     }
 }
 
@@ -177,12 +172,12 @@ fn push_truncated_list(
     }
 }
 
-/// Returns the text labels of a box that is drawn in `area`, truncated to fit the box.
+/// Returns the text labels of a box that is drawn in `area`.
 pub(super) fn build_container_box_text_labels(
     container_box: &ContainerBox<'_>,
     area: Rect,
 ) -> Vec<TextLabel> {
-    let name = FontStyle::Name.truncate_to_width(&container_box.node.name, area.w - 18);
+    let name = container_box.node.name.clone();
     let left = area.x + TEXT_INDENT_PX;
     let name_y = area.y + NAME_BASELINE_PX;
     let mut labels = vec![new_text_label(left, name_y, FontStyle::Name, name, false)];
@@ -191,10 +186,10 @@ pub(super) fn build_container_box_text_labels(
     for (index, row) in container_box.rows.iter().enumerate() {
         let y = area.y + FIRST_ROW_BASELINE_PX + ROW_HEIGHT_PX * i32::try_from(index).unwrap_or(0);
         if !row.ifname.is_empty() {
-            let ifname = FontStyle::Code.truncate_to_width(&row.ifname, MAX_IFNAME_WIDTH_PX);
+            let ifname = row.ifname.clone();
             labels.push(new_text_label(left, y, FontStyle::Code, ifname, false));
         }
-        let text = FontStyle::Code.truncate_to_width(&row.text, area.w - indent - 10);
+        let text = row.text.clone();
         labels.push(new_text_label(area.x + indent, y, FontStyle::Code, text, row.faint));
     }
     labels

@@ -41,12 +41,9 @@ const MIN_PARENT_HEIGHT_PX: i32 = 44;
 const PARENT_TEXT_INDENT_PX: i32 = 10;
 /// The horizontal margin between a device's box and the boxes inside it, such as a bridge's VLANs.
 const SEGMENT_INSET_PX: i32 = 7;
-/// The width of a segment's or port's box that its text cannot use.
-const TEXT_MARGINS_PX: i32 = 16;
 
 const PORT_HEIGHT_PX: i32 = 40;
 const MIN_PORT_WIDTH_PX: i32 = 84;
-const MAX_PORT_WIDTH_PX: i32 = 200;
 const PORT_COLUMN_GAP_PX: i32 = 44;
 const PORT_TEXT_INDENT_PX: i32 = 9;
 /// The preferred y coordinate of a tunnel, uplink, service or NIC that connects to no other box.
@@ -224,7 +221,6 @@ fn left_edge_anchor(target_area: &Rect, y: i32) -> Point {
 fn build_box_name_and_subtitle_labels(
     area: Rect,
     indent: i32,
-    max_width: i32,
     name: &str,
     subtitle: &str,
 ) -> Vec<TextLabel> {
@@ -232,11 +228,9 @@ fn build_box_name_and_subtitle_labels(
     const SUBTITLE_BASELINE_PX: i32 = 31;
 
     let x = area.x + indent;
-    let name = FontStyle::Name.truncate_to_width(name, max_width);
-    let subtitle = FontStyle::Small.truncate_to_width(subtitle, max_width);
     vec![
-        TextLabel::normal(x, area.y + NAME_BASELINE_PX, FontStyle::Name, name),
-        TextLabel::faint(x, area.y + SUBTITLE_BASELINE_PX, FontStyle::Small, subtitle),
+        TextLabel::normal(x, area.y + NAME_BASELINE_PX, FontStyle::Name, name.into()),
+        TextLabel::faint(x, area.y + SUBTITLE_BASELINE_PX, FontStyle::Small, subtitle.into()),
     ]
 }
 
@@ -405,12 +399,9 @@ impl<'g> HostDrawingBuilder<'g> {
     fn draw_host_frame(&mut self, host_name: &str, width: i32, height: i32) {
         const BASELINE_PX: i32 = 23;
         const CAPTION_GAP_PX: i32 = 8;
-        const MIN_CAPTION_ROOM_PX: i32 = 50;
 
         let node = self.graph.nodes_on_host(host_name, NodeKind::Host).next();
         let state = node.map_or_default(|node| node.state);
-        let title = FontStyle::Name
-            .truncate_to_width(host_name, width - 2 * PADDING_PX - MIN_CAPTION_ROOM_PX);
         let caption = match state {
             // Other hosts are known only from the records, so they are never `Up`.
             GraphElementState::Up => "this host",
@@ -418,7 +409,7 @@ impl<'g> HostDrawingBuilder<'g> {
             _ => node.and_then(|node| node.about.as_deref()).unwrap_or("host"),
         };
 
-        let x = PADDING_PX + FontStyle::Name.text_width(&title) + CAPTION_GAP_PX;
+        let x = PADDING_PX + FontStyle::Name.text_width(host_name) + CAPTION_GAP_PX;
         let diagram_box = DiagramBox {
             kind: DiagramBoxKind::Host,
             area: Rect::new(0, 0, width, height),
@@ -426,7 +417,7 @@ impl<'g> HostDrawingBuilder<'g> {
             state,
             tooltip: format!("host {host_name}"),
             labels: vec![
-                TextLabel::normal(PADDING_PX, BASELINE_PX, FontStyle::Name, title),
+                TextLabel::normal(PADDING_PX, BASELINE_PX, FontStyle::Name, host_name.into()),
                 TextLabel::faint(x, BASELINE_PX, FontStyle::Small, caption.into()),
             ],
         };
@@ -487,7 +478,6 @@ impl<'g> HostDrawingBuilder<'g> {
             labels: build_box_name_and_subtitle_labels(
                 area,
                 PARENT_TEXT_INDENT_PX,
-                area.w - 2 * PARENT_TEXT_INDENT_PX,
                 &node.name,
                 &format_kind_and_first_address(node),
             ),
@@ -501,7 +491,7 @@ impl<'g> HostDrawingBuilder<'g> {
         let Some(widest) = ports.iter().map(|(_, node)| port_box_width(node)).max() else {
             return PortColumnExtent { right: parents_right, bottom: 0 };
         };
-        let width = widest.clamp(MIN_PORT_WIDTH_PX, MAX_PORT_WIDTH_PX);
+        let width = widest.max(MIN_PORT_WIDTH_PX);
         // Without containers and parents, the earlier columns end where they start.
         let is_first_column = parents_right <= PADDING_PX;
         let gap = if is_first_column { 0 } else { PORT_COLUMN_GAP_PX };
@@ -607,7 +597,6 @@ impl<'g> HostDrawingBuilder<'g> {
             labels: build_box_name_and_subtitle_labels(
                 area,
                 PORT_TEXT_INDENT_PX,
-                area.w - TEXT_MARGINS_PX,
                 &format_node_title(node),
                 &format_port_address_and_kind(node),
             ),
@@ -659,17 +648,14 @@ fn build_segment_labels(area: Rect, title: &str, subtitle: &str) -> Vec<TextLabe
 
     let x = area.x + INDENT_PX;
     let centred_baseline = area.center_y() + BASELINE_DROP_PX;
-    let max_width = area.w - TEXT_MARGINS_PX;
-    let title = FontStyle::Plain.truncate_to_width(title, max_width);
     if subtitle.is_empty() {
-        return vec![TextLabel::normal(x, centred_baseline, FontStyle::Plain, title)];
+        return vec![TextLabel::normal(x, centred_baseline, FontStyle::Plain, title.into())];
     }
 
     let y = centred_baseline - LINE_HEIGHT_PX / 2;
-    let subtitle = FontStyle::Small.truncate_to_width(subtitle, max_width);
     vec![
-        TextLabel::normal(x, y, FontStyle::Plain, title),
-        TextLabel::normal(x, y + LINE_HEIGHT_PX, FontStyle::Small, subtitle),
+        TextLabel::normal(x, y, FontStyle::Plain, title.into()),
+        TextLabel::normal(x, y + LINE_HEIGHT_PX, FontStyle::Small, subtitle.into()),
     ]
 }
 

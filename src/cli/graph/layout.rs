@@ -46,7 +46,11 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
         x: MARGIN_PX + left_width,
         width: tunnel_lane_width(graph, hosts.len(), &peers),
     };
-    let width = (lane.right() + right_width + MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
+    let legend_widths =
+        palette.networks().iter().map(|name| legend_entry_width(name) + 2 * MARGIN_PX);
+    let width = legend_widths
+        .fold(lane.right() + right_width + MARGIN_PX, i32::max)
+        .max(MIN_DIAGRAM_WIDTH_PX);
 
     let mut diagram = draw_title_and_legend(graph, palette, width);
     let legend_bottom = diagram.height;
@@ -324,8 +328,6 @@ fn draw_title_and_legend(
     const LEGEND_TOP_PX: i32 = 42;
     const LINE_HEIGHT_PX: i32 = 22;
     const LAST_LINE_HEIGHT_PX: i32 = 30;
-    /// An entry's width apart from its text: the swatch and the space around the text.
-    const ENTRY_BASE_WIDTH_PX: i32 = 26;
     const ENTRY_GAP_PX: i32 = 16;
 
     let mut diagram = Diagram::default();
@@ -334,8 +336,8 @@ fn draw_title_and_legend(
     // The legend's entries wrap like words.
     let mut x = MARGIN_PX;
     let mut y = LEGEND_TOP_PX;
-    for entry in legend_entries(graph, palette, width) {
-        let entry_width = ENTRY_BASE_WIDTH_PX + FontStyle::Plain.text_width(&entry.text);
+    for entry in legend_entries(graph, palette) {
+        let entry_width = legend_entry_width(&entry.text);
         let overflows = x + entry_width > width - MARGIN_PX;
         // An entry that is first in its line stays there even if it is too wide.
         if overflows && x > MARGIN_PX {
@@ -401,18 +403,18 @@ impl LegendEntry {
 
 /// Returns an entry for each network, and one each for the states "missing" and "down" if the graph
 /// has them.
-fn legend_entries(
-    graph: &NetworkGraph,
-    palette: &NetworkPalette<'_>,
-    width: i32,
-) -> Vec<LegendEntry> {
-    /// The width reserved for the colour swatch when a long network name is truncated to one line.
-    const SWATCH_ROOM_PX: i32 = 30;
+fn legend_entry_width(text: &str) -> i32 {
+    /// The swatch and the space around the text.
+    const BASE_WIDTH_PX: i32 = 26;
 
+    BASE_WIDTH_PX + FontStyle::Plain.text_width(text)
+}
+
+fn legend_entries(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<LegendEntry> {
     let mut entries = Vec::new();
     for name in palette.networks() {
         entries.push(LegendEntry {
-            text: FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - SWATCH_ROOM_PX),
+            text: name.to_string(),
             colour: palette.colour_for(Some(name)),
             state: GraphElementState::Recorded,
         });
@@ -432,20 +434,4 @@ fn legend_entries(
         }
     }
     entries
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{NetworkPalette, legend_entries};
-    use crate::cli::graph::test_data::sample_graph;
-
-    #[test]
-    fn a_truncated_name_keeps_its_colour_in_the_legend() {
-        let name = "w".repeat(60);
-        let palette = NetworkPalette::new(vec![&name]);
-
-        let entry = &legend_entries(&sample_graph(), &palette, 300)[0];
-        assert_ne!(entry.text, name);
-        assert_eq!(entry.colour, palette.colour_for(Some(&name)));
-    }
 }

@@ -5,7 +5,6 @@ use super::text_metrics::{FontStyle, compare_natural_order};
 use netpipe_observe::graph::model::{EdgeKind, GraphNode, NetworkGraph, NodeKind};
 
 const MIN_BOX_WIDTH_PX: i32 = 112;
-const MAX_BOX_WIDTH_PX: i32 = 200;
 /// How much wider the box is than the text of its header.
 const HEADER_MARGINS_PX: i32 = 24;
 /// How much wider the box is than the text of a segment.
@@ -30,7 +29,7 @@ impl ParentDeviceBox<'_> {
             let subtitle_width = FontStyle::Small.text_width(&subtitle);
             width = width.max(title_width.max(subtitle_width) + SEGMENT_MARGINS_PX);
         }
-        width.clamp(MIN_BOX_WIDTH_PX, MAX_BOX_WIDTH_PX)
+        width.max(MIN_BOX_WIDTH_PX)
     }
 }
 

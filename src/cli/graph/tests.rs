@@ -156,6 +156,7 @@ fn hostile_names_stay_text() {
     assert_no_overlaps(&graph);
     let texts = extract_svg_texts(&graph);
     assert!(texts.iter().any(|text| text.starts_with("</text>")));
+    assert!(!texts.iter().any(|text| text.contains('…')), "a name is cut");
 
     let svg_text = svg::render(&graph);
     assert!(!svg_text.contains("<script"), "{svg_text}");

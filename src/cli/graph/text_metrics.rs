@@ -44,23 +44,6 @@ impl FontStyle {
             text.chars().map(|character| self.relative_char_width(character)).sum();
         hundredths * self.size_px() / 100 + 1
     }
-
-    /// Truncates text to `max_width` pixels, ending it with an ellipsis if anything was cut.
-    pub fn truncate_to_width(self, text: &str, max_width: i32) -> String {
-        if self.text_width(text) <= max_width {
-            return text.to_owned();
-        }
-
-        let mut truncated = String::new();
-        for character in text.chars() {
-            truncated.push(character);
-            if self.text_width(&truncated) + self.text_width("…") > max_width {
-                truncated.pop();
-                break;
-            }
-        }
-        truncated + "…"
-    }
 }
 
 /// Compares names so that `web2` comes before `web10`.
@@ -105,25 +88,12 @@ fn split_leading_digits(text: &str) -> (&str, &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::{FontStyle, compare_natural_order};
+    use super::compare_natural_order;
 
     #[test]
     fn numbers_count() {
         let mut names = ["web10", "web2", "web", "web02", "a", "web2b", "10", "9"];
         names.sort_by(|a, b| compare_natural_order(a, b));
         assert_eq!(names, ["9", "10", "a", "web", "web02", "web2", "web2b", "web10"]);
-    }
-
-    #[test]
-    fn what_is_cut_fits() {
-        let long = "a-very-long-name-with-many-words-in-it";
-        for max_width in [20, 50, 100, 300, 1000] {
-            assert!(
-                FontStyle::Name.text_width(&FontStyle::Name.truncate_to_width(long, max_width))
-                    <= max_width
-            );
-        }
-        assert_eq!(FontStyle::Code.truncate_to_width("eth1", 100), "eth1");
-        assert_eq!(FontStyle::Code.truncate_to_width("eth1", 0), "…");
     }
 }

@@ -1,7 +1,5 @@
 //! Draws the screen of `netpipe top`: a summary of the host, a table of containers, and a line with
 //! the keys.
-//!
-//! The table adapts to the terminal: each column in `TABLE_COLUMNS` has a minimum terminal width.
 
 use indicatif::HumanBytes;
 use ratatui::Frame;
@@ -10,70 +8,18 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
+use super::columns::{self, Field, SPARKLINE_BARS};
 use super::screen_state::{
     CPU_HISTORY_SAMPLES, ContainerSortKey, NetworkHeadingOrContainerRow, ScreenState,
     container_network_labels, total_traffic_rate,
 };
 use netpipe_observe::service::ServiceView;
 use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, InterfaceStats};
+use netpipe_spec::shorten_names;
 
 /// The number of lines that `format_host_summary` returns.
 const HOST_SUMMARY_LINES: u16 = 2;
 const MIN_TABLE_LINES: u16 = 3;
-/// The number of bars in a CPU sparkline.
-const SPARKLINE_BARS: u16 = 12;
-
-#[derive(Clone, Copy)]
-enum Field {
-    Name,
-    Address,
-    Tenants,
-    Services,
-    Cpu,
-    CpuHistory,
-    Memory,
-    Received,
-    Sent,
-    Disk,
-    State,
-    Image,
-    Networks,
-}
-
-struct TableColumn {
-    field: Field,
-    header: &'static str,
-    width: Constraint,
-    /// The column is hidden in terminals narrower than this.
-    min_terminal_width: u16,
-}
-
-impl TableColumn {
-    const fn new(field: Field, header: &'static str, width: Constraint) -> Self {
-        Self { field, header, width, min_terminal_width: 0 }
-    }
-
-    const fn shown_from(self, min_terminal_width: u16) -> Self {
-        Self { min_terminal_width, ..self }
-    }
-}
-
-const TABLE_COLUMNS: [TableColumn; 13] = [
-    TableColumn::new(Field::Name, "CONTAINER", Constraint::Fill(2)),
-    TableColumn::new(Field::Address, "ADDRESS", Constraint::Length(15)).shown_from(50),
-    TableColumn::new(Field::Tenants, "TENANT", Constraint::Fill(1)).shown_from(80),
-    TableColumn::new(Field::Services, "SERVICE", Constraint::Fill(2)).shown_from(100),
-    TableColumn::new(Field::Cpu, "CPU", Constraint::Length(6)),
-    TableColumn::new(Field::CpuHistory, "LAST MINUTE", Constraint::Length(SPARKLINE_BARS))
-        .shown_from(100),
-    TableColumn::new(Field::Memory, "MEMORY", Constraint::Length(8)),
-    TableColumn::new(Field::Received, "RECEIVES", Constraint::Length(10)).shown_from(70),
-    TableColumn::new(Field::Sent, "SENDS", Constraint::Length(10)).shown_from(70),
-    TableColumn::new(Field::Disk, "DISK", Constraint::Length(10)).shown_from(120),
-    TableColumn::new(Field::State, "STATE", Constraint::Length(9)).shown_from(120),
-    TableColumn::new(Field::Image, "IMAGE", Constraint::Fill(2)).shown_from(140),
-    TableColumn::new(Field::Networks, "NETWORKS", Constraint::Fill(1)).shown_from(160),
-];
 
 pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     // The header has up to two optional lines, one about health and one about services. Build them
@@ -192,17 +138,20 @@ fn format_shortcut_footer(screen: &ScreenState) -> String {
 fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect) {
     let lines_below_header = usize::from(area.height.saturating_sub(1));
     let (table_rows, selected) = screen.visible_rows(lines_below_header);
-    let columns = visible_columns(screen, area.width);
+    let columns = columns::fit_to_width(area.width.into(), |field| {
+        screen.containers().iter().map(|container| format_cell(field, screen, container)).collect()
+    });
 
     let rows = table_rows.iter().map(|table_row| match table_row {
         // Leave an empty row for each group heading, which is drawn afterwards.
         NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
         NetworkHeadingOrContainerRow::Container(index) => {
-            build_container_row(screen, &screen.containers()[*index], &columns)
+            let cells = columns.iter().map(|column| column.cells[*index].as_str());
+            Row::new(cells).style(container_style(&screen.containers()[*index]))
         }
     });
-    let header = Row::new(columns.iter().map(|column| column.header));
-    let widths = columns.iter().map(|column| column.width);
+    let header = Row::new(columns.iter().map(|column| column.field.header()));
+    let widths = columns.iter().map(|column| Constraint::Length(column.width as u16));
     let table = Table::new(rows, widths)
         .header(header.style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
@@ -212,24 +161,6 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
     draw_group_headings(screen, &table_rows, frame, area);
 }
 
-fn visible_columns(screen: &ScreenState, terminal_width: u16) -> Vec<TableColumn> {
-    let has_tenants =
-        screen.containers().iter().any(|container| !container_tenant_names(container).is_empty());
-
-    let mut columns = Vec::new();
-    for column in TABLE_COLUMNS {
-        let has_values = match column.field {
-            Field::Tenants => has_tenants,
-            Field::Services => !screen.backends.is_empty(),
-            _ => true,
-        };
-        if has_values && terminal_width >= column.min_terminal_width {
-            columns.push(column);
-        }
-    }
-    columns
-}
-
 /// Draws the group headings over their empty rows in the table, because each spans the whole line.
 fn draw_group_headings(
     screen: &ScreenState,
@@ -237,11 +168,18 @@ fn draw_group_headings(
     frame: &mut Frame<'_>,
     area: Rect,
 ) {
+    let mut headings = Vec::new();
+    let mut areas = Vec::new();
     for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
-            let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
-            frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row_area);
+            headings.push(format!("{name} ({count})"));
+            areas.push(row_area);
         }
+    }
+
+    let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
+    for (heading, row_area) in shorten_names(&headings, area.width.into()).into_iter().zip(areas) {
+        frame.render_widget(Paragraph::new(heading).style(bold), row_area);
     }
 }
 
@@ -249,17 +187,11 @@ fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
     if screen.colours { Style::new().fg(colour) } else { Style::new() }
 }
 
-fn build_container_row(
-    screen: &ScreenState,
-    container: &ContainerStats,
-    columns: &[TableColumn],
-) -> Row<'static> {
-    let cells = columns.iter().map(|column| format_cell(column.field, screen, container));
-    let style = match container.state.as_str() {
+fn container_style(container: &ContainerStats) -> Style {
+    match container.state.as_str() {
         "running" => Style::new(),
         _ => Style::new().add_modifier(Modifier::DIM),
-    };
-    Row::new(cells).style(style)
+    }
 }
 
 fn format_cell(field: Field, screen: &ScreenState, container: &ContainerStats) -> String {
@@ -324,7 +256,7 @@ fn container_tenant_names(container: &ContainerStats) -> Vec<&str> {
 }
 
 /// The number of CPU samples that one bar of the sparkline covers.
-const SAMPLES_PER_BAR: usize = CPU_HISTORY_SAMPLES / SPARKLINE_BARS as usize;
+const SAMPLES_PER_BAR: usize = CPU_HISTORY_SAMPLES / SPARKLINE_BARS;
 
 /// Formats the CPU history as a sparkline. Each bar shows the peak of its samples; a full bar is
 /// 100%, or the highest sample if that is more.
@@ -492,6 +424,28 @@ mod tests {
         assert!(render_to_string(&mut screen, 200).contains("sql (paused)"));
         for width in [1, 10, 40] {
             render_to_string(&mut screen, width);
+        }
+    }
+
+    #[test]
+    fn long_names_stay_different_at_each_width() {
+        let names =
+            ["web-1", "web-2", "db-1"].map(|end| format!("customer-portal-production-{end}"));
+        let containers = names.iter().map(|name| sample_container(name, 1.0, "10")).collect();
+        let mut screen = ScreenState::new(false);
+        screen.update_stats(StatsReport {
+            time: 0,
+            seconds: 1.0,
+            host: None,
+            images: Vec::new(),
+            containers,
+        });
+
+        for width in 20..200 {
+            let text = render_to_string(&mut screen, width);
+            for (name, end) in names.iter().zip(["web-1", "web-2", "db-1"]) {
+                assert!(text.contains(if width < 48 { end } else { name }), "{text}");
+            }
         }
     }
 

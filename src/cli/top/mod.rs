@@ -3,6 +3,7 @@
 //! While the view is open, it owns the terminal, so warnings cannot be printed as usual. One is
 //! shown on the screen at a time, and all are printed after the user quits.
 
+mod columns;
 mod draw;
 mod screen_state;
 

@@ -21,7 +21,8 @@ use netpipe_observe::access::access_graph::{
 
 const MARGIN_PX: i32 = 20;
 
-const MAX_TEXT_WIDTH_PX: i32 = 220;
+/// A box grows with its name, but not with its access lists, which the tooltip has in full.
+const MAX_DETAIL_CHARS: usize = 40;
 
 const ARROWHEAD_LENGTH_PX: i32 = 8;
 
@@ -150,15 +151,9 @@ fn format_detail_lines(graph: &AccessGraph, node_index: usize) -> Vec<String> {
         .iter()
         .filter(|edge| (edge.from, edge.to) == (node_index, node_index))
         .map(|edge| format!("to replicas: {}", format_edge_label(edge)));
-    format_node_hosts_and_access_lists(&graph.nodes[node_index])
-        .into_iter()
-        .chain(replica_lines)
-        .map(|line| FontStyle::Small.truncate_to_width(&line, MAX_TEXT_WIDTH_PX))
-        .collect()
-}
-
-fn truncated_node_name(node: &AccessNode) -> String {
-    FontStyle::Name.truncate_to_width(&node.name, MAX_TEXT_WIDTH_PX)
+    let mut lines = format_node_hosts_and_access_lists(&graph.nodes[node_index]);
+    lines.extend(replica_lines);
+    netpipe_spec::shorten_names(&lines, MAX_DETAIL_CHARS)
 }
 
 fn detail_lines_height(lines: &[String]) -> i32 {
@@ -170,7 +165,7 @@ fn detail_lines_height(lines: &[String]) -> i32 {
 fn measure_node(graph: &AccessGraph, node_index: usize) -> LayoutNode {
     let node = &graph.nodes[node_index];
     let lines = format_detail_lines(graph, node_index);
-    let name_width = FontStyle::Name.text_width(&truncated_node_name(node));
+    let name_width = FontStyle::Name.text_width(&node.name);
     let text_width =
         lines.iter().map(|line| FontStyle::Small.text_width(line)).fold(name_width, i32::max);
 
@@ -256,7 +251,7 @@ fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[St
     let x = area.x + BOX_PADDING_PX;
     let centred_baseline = area.center_y() + BASELINE_DROP_PX;
     let mut y = (2 * centred_baseline - detail_lines_height(detail_lines)) / 2;
-    draw_text(out, (x, y), NAME_CLASS, &truncated_node_name(node));
+    draw_text(out, (x, y), NAME_CLASS, &node.name);
     for line in detail_lines {
         y += DETAIL_LINE_HEIGHT_PX;
         draw_text(out, (x, y), FAINT_SMALL_CLASS, line);
