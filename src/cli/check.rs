@@ -4,7 +4,7 @@
 //! In an outcome, `diff.lines` describes the drift. `diff.remedy` is set if anything needs doing,
 //! which for the record of an unfinished command is the case even without lines.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -312,21 +312,21 @@ fn is_all_drift_awaited(outcomes: &[ObjectReconcileOutcome]) -> bool {
 /// Returns the hints for all remedies but `Repair`. The first hint is a single `docker start`
 /// command for all stopped containers, if there are any.
 fn hints_for_remedies_except_repair(remedies: &BTreeSet<&DriftRemedy>) -> Vec<String> {
-    let mut stopped_containers = Vec::new();
+    let mut stopped_containers: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let mut other_hints = Vec::new();
     for remedy in remedies {
         match remedy {
             DriftRemedy::Repair => {}
-            DriftRemedy::Start(Some(name)) => stopped_containers.push(name.as_str()),
+            DriftRemedy::Start(program, Some(name)) => {
+                stopped_containers.entry(*program).or_default().push(name.as_str());
+            }
             _ => other_hints.extend(remedy.hint()),
         }
     }
 
-    // The hint of `Start` is a `docker start` command, which accepts several names.
-    let names = stopped_containers.join(" ");
     let mut hints = Vec::new();
-    if !names.is_empty() {
-        hints.extend(DriftRemedy::Start(Some(names)).hint());
+    for (program, names) in stopped_containers {
+        hints.extend(DriftRemedy::Start(program, Some(names.join(" "))).hint());
     }
     hints.extend(other_hints);
     hints

@@ -114,9 +114,7 @@ fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
         return None;
     }
 
-    // The hook serves both Docker and Podman. The path of the engine's socket tells them apart.
-    let engine_socket = record.engine.as_deref().unwrap_or_default();
-    Some(if engine_socket.contains("podman") { "podman" } else { "docker" })
+    Some(record.engine_program().as_str())
 }
 
 fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {

@@ -16,8 +16,8 @@ use crate::events::wait_until_running;
 use crate::list::ListedContainer;
 use crate::starting::StartingContainer;
 use crate::{engine_socket, inspect};
-use netpipe_base::{Error, Result};
-use netpipe_spec::{escape_and_truncate, find_similar_name};
+use netpipe_base::{Error, Result, command};
+use netpipe_spec::{EngineProgram, escape_and_truncate, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
 use netpipe_sys::{boot, watch};
@@ -205,6 +205,12 @@ impl EngineClient {
         Ok(format!("{name} {number}").trim().to_owned())
     }
 
+    pub fn query_program(&mut self, interrupt: &Interrupt) -> Result<EngineProgram> {
+        let is_podman =
+            self.run_request(NO_CONTAINER, interrupt, async |api| api.is_podman().await)?;
+        Ok(if is_podman { EngineProgram::Podman } else { EngineProgram::Docker })
+    }
+
     /// Queries the engine's `/info`, which includes the features (CDI, OCI runtimes) through which
     /// containers can request links from netpipe.
     pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
@@ -332,7 +338,8 @@ impl EngineClient {
             error if error.is_not_found() => {
                 Error::not_found(format!("no such container: {}", escape_and_truncate(name)))
                     .with_hint(format!(
-                        "the engine at {socket} does not know it; see `docker ps -a`"
+                        "the engine at {socket} does not know it; see `{}`",
+                        command!(EngineProgram::from_socket_path(&socket.to_string()), "ps -a")
                     ))
             }
             EngineApiError::Refused { message, .. } => Error::unreachable(format!(
@@ -346,10 +353,8 @@ impl EngineClient {
                     .with_cause(cause);
                 let hint = if error.to_string().contains("Permission denied") {
                     "run as root, or as a member of the socket's group"
-                } else if socket.to_string().contains("podman") {
-                    "is Podman's socket enabled? Try `systemctl start podman.socket`"
                 } else {
-                    "is Docker running? Try `docker version`"
+                    engine_down_hint(&self.socket)
                 };
                 error.with_hint(hint)
             }
@@ -459,7 +464,14 @@ async fn wait_for_interrupt(interrupt: &Interrupt) {
 
 pub(super) fn engine_timeout_error(socket: &Path) -> Error {
     Error::unreachable(format!("the engine at {} did not respond", socket.display()))
-        .with_hint("is Docker running? Try `docker version`")
+        .with_hint(engine_down_hint(socket))
+}
+
+fn engine_down_hint(socket: &Path) -> &'static str {
+    match EngineProgram::from_socket_path(&socket.to_string_lossy()) {
+        EngineProgram::Docker => "is Docker running? Try `docker version`",
+        EngineProgram::Podman => "is Podman's socket enabled? Try `systemctl start podman.socket`",
+    }
 }
 
 /// Returns whether an engine that reports this kernel release may be running on this host's kernel.

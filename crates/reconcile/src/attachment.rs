@@ -161,7 +161,7 @@ fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftReme
         return record.is_unfinished().then_some(DriftRemedy::Repair);
     };
     Some(match drift_at_either_end(first_item) {
-        Drift::Stopped(name) => DriftRemedy::Start(name.clone()),
+        Drift::Stopped(name) => DriftRemedy::Start(record.engine_program(), name.clone()),
         Drift::TargetGone(_) => DriftRemedy::Prune,
         Drift::TargetUnreadable(_) => DriftRemedy::Unknown,
         Drift::Waits(awaited) if !record.is_unfinished() => DriftRemedy::Wait(awaited.clone()),

@@ -11,7 +11,7 @@ use netpipe_base::{Error, Result, command, split_words};
 use netpipe_context::Context;
 use netpipe_host::ownership::{self, AwaitedLink};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_spec::{IfName, OvsdbRemote, Target};
+use netpipe_spec::{EngineProgram, IfName, OvsdbRemote, Target};
 use netpipe_sys::netns::Netns;
 
 /// A recorded object, such as an attachment or a tunnel, as it was when its record was read.
@@ -178,7 +178,7 @@ pub enum DriftRemedy {
     Repair,
     /// Start the container with this name. `None` if the agent has yet to learn the name from
     /// Docker.
-    Start(Option<String>),
+    Start(EngineProgram, Option<String>),
     Prune,
     /// Only the owner of a foreign link can bring it back.
     Wait(AwaitedLink),
@@ -198,11 +198,11 @@ impl DriftRemedy {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Repair => "`netpipe check --repair` restores it".into(),
-            Self::Start(Some(containers)) => {
-                let start = command!("docker start", ..split_words(containers));
+            Self::Start(program, Some(containers)) => {
+                let start = command!(program, "start", ..split_words(containers));
                 format!("start the stopped containers: {start}")
             }
-            Self::Start(None) => "if it lasts a minute: systemctl restart netpipe-agent".into(),
+            Self::Start(_, None) => "if it lasts a minute: systemctl restart netpipe-agent".into(),
             Self::Prune => {
                 "`netpipe gc` removes the records of targets that no longer exist".into()
             }

@@ -54,7 +54,7 @@ impl ObjectReconcileOutcome {
     pub fn is_docker_starting_or_stopping(&self) -> bool {
         // The remedy is `Start` if the container is stopped, and `Prune` if it is gone.
         let is_absent =
-            matches!(self.diff.remedy, Some(DriftRemedy::Start(_) | DriftRemedy::Prune));
+            matches!(self.diff.remedy, Some(DriftRemedy::Start(..) | DriftRemedy::Prune));
         let docker_record =
             self.object.attachment_record().filter(|record| record.is_docker_endpoint());
         docker_record.is_some_and(|record| is_absent || record.is_unfinished())

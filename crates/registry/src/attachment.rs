@@ -21,8 +21,8 @@ use crate::lifecycle::LifecyclePhase;
 use crate::link_ends::{OriginalNicState, VethPeerRecord, format_alias_with_owner_and_old_name};
 use crate::nic_link::MacvlanOrIpvlanRecord;
 use crate::record::{
-    AttachmentId, EngineNetworkMembership, NetnsSide, RECORD_VERSION, RecordState,
-    format_owner_mark,
+    AttachmentId, EngineNetworkMembership, EngineNetworkName, NetnsSide, RECORD_VERSION,
+    RecordState, format_owner_mark,
 };
 use crate::service::BackendRecord;
 use crate::stored_format;
@@ -32,9 +32,9 @@ use netpipe_spec::guard::GuardSetters;
 use netpipe_spec::stateful::StatefulContainer;
 use netpipe_spec::{
     AttachLinkOptions, AttachRequest, BridgeOrPortFlag, ComposeIdentity, ComposeName, DnsAlias,
-    IfName, InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac, Mtu,
-    NetworkName, OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec, StaticAddress,
-    StoreId, Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
+    EngineProgram, IfName, InboundList, IpoibOptions, LinkKind, LinkMode, LiteralOrHashedMac, Mac,
+    Mtu, NetworkName, OutboundList, OvsdbRemote, PortMapping, PortVlanMode, RouteSpec,
+    StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, TrafficShape, VlanId,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::raw_ip_config::RawRoute;
@@ -345,6 +345,15 @@ pub struct ContainerDnsNamesAndServers {
 pub const LO_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
+    /// Returns the program that manages the container, for hints.
+    pub fn engine_program(&self) -> EngineProgram {
+        let socket = self.engine.as_deref().or_else(|| self.peer.as_ref()?.engine.as_deref());
+        match self.engine_network.as_ref().map(|network| &network.name) {
+            Some(EngineNetworkName::Podman(_)) => EngineProgram::Podman,
+            _ => EngineProgram::from_socket_path(socket.unwrap_or_default()),
+        }
+    }
+
     /// Returns whether the link accepts IPv6 router advertisements, as the kernel does by default.
     ///
     /// That applies to links made with the `pipework` command, like those of the original script. A

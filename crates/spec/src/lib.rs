@@ -23,6 +23,7 @@ mod bridge_options;
 mod carrier;
 mod compose;
 mod dhcp;
+mod engine_program;
 mod exit;
 mod fabric;
 mod grammar;
@@ -80,6 +81,7 @@ pub use compose::{
     reservation_label_to_env_name,
 };
 pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
+pub use engine_program::EngineProgram;
 pub use exit::TenantExitSelector;
 pub use fabric::{FabricTransport, HexBytes32, is_public_ip};
 pub use ifname::IfName;

@@ -180,6 +180,19 @@ fn podman_answers_alike() {
     host.netpipe(format!("--engine {} detach {}", engine.url, web.name)).status(0);
 }
 
+#[test]
+fn hints_about_a_podman_container_name_podman() {
+    let (engine, host) = (Engine::podman(), Host::new());
+    let web = engine.run("--network none --label netpipe.in=none");
+    let call = |line: &str| host.command(line).env("NETPIPE_ENGINE", &engine.url).run();
+    web.run_cli("stop -t 2");
+
+    let start = format!("podman start {}", web.name);
+    call(&format!("exec {} true", web.name)).status(1).stderr_has(&start);
+    call("status").stdout_has(&start);
+    call("attach nobody br0 10.0.0.5/24").status(4).stderr_has("`podman ps -a`");
+}
+
 /// Starts containers until two have IDs with the same first digit, which takes at most 17.
 fn namesakes(engine: &Engine) -> [Container<'_>; 2] {
     let mut all: Vec<Container<'_>> = Vec::new();

@@ -236,7 +236,7 @@ fn action_for_remedy(
         | DriftRemedy::ChooseAddressOwner
         | DriftRemedy::FreePort => Some(ReconcileAction::Report),
         // The link is missing because its container is not running.
-        DriftRemedy::Start(_) => action_for_stopped_container(record?),
+        DriftRemedy::Start(..) => action_for_stopped_container(record?),
         DriftRemedy::Prune => match record {
             Some(record) => action_for_gone_target(record, boot_id),
             None => Some(ReconcileAction::Prune),

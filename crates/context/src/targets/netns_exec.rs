@@ -12,7 +12,7 @@ use crate::hints::spelling;
 use crate::messages::with_error_context;
 use netpipe_base::{Error, ErrorKind, Result, command};
 use netpipe_lookup::ResolvedTarget;
-use netpipe_spec::Target;
+use netpipe_spec::{EngineProgram, Target};
 use netpipe_sys::netns::netns_exec;
 use netpipe_sys::process;
 
@@ -94,7 +94,10 @@ fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedT
 fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> Error {
     match error.kind() {
         ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
-            error.replace_hints(format!("start it first: {}", command!("docker start", target)))
+            let engine = ctx.connect_engine();
+            let program = engine.and_then(|mut engine| engine.query_program(&ctx.interrupt));
+            let start = command!(program.unwrap_or(EngineProgram::Docker), "start", target);
+            error.replace_hints(format!("start it first: {start}"))
         }
         _ => spelling::add_similar_netns_hint(ctx, target, error),
     }

@@ -17,7 +17,7 @@ use netpipe_containers::{ListedContainer, networks::DRIVER_NAME, run_state::Cont
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::is_netpipe_label;
-use netpipe_spec::{Target, join_with_commas};
+use netpipe_spec::{EngineProgram, Target, join_with_commas};
 use netpipe_tenants::lookup;
 
 const MAX_LISTED_STOPPED_CONTAINERS: usize = 8;
@@ -45,6 +45,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
 
     let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
     let containers = engine.list_containers(&[], interrupt)?;
+    let program = engine.query_program(interrupt)?;
     let hook_targets = list_hook_target_containers(ctx, &containers)?;
 
     let mut findings = find_failed_or_unfinished_hooks(ctx, &containers)?;
@@ -74,9 +75,10 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
                 stopped_names.push(container.name.clone());
             }
             ContainerRunState::Running(_) if !is_attached && container.endpoints.is_empty() => {
-                findings.extend(disconnected_finding(&container.name, &usage));
+                findings.extend(disconnected_finding(program, &container.name, &usage));
             }
             _ => findings.extend(crashed_or_unhealthy_finding(
+                program,
                 &container.name,
                 run_state,
                 closed_port,
@@ -86,7 +88,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     }
 
     if !stopped_names.is_empty() {
-        findings.push(stopped_containers_finding(stopped_names));
+        findings.push(stopped_containers_finding(program, stopped_names));
     }
     Ok(findings)
 }
@@ -148,11 +150,15 @@ fn runs_steadily(container: &ListedContainer, unhealthy: &[ListedContainer]) -> 
 
 /// Returns the finding for a running container without any network, if it is known how the container
 /// should be connected.
-fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding> {
+fn disconnected_finding(
+    program: EngineProgram,
+    name: &str,
+    usage: &NetpipeUsage<'_>,
+) -> Option<Finding> {
     let fix = match usage.network {
         Some(network) => format!(
             "{}; {RECREATE_HINT}",
-            command!("docker network connect").operand(network).word(name)
+            command!(program, "network connect").operand(network).word(name)
         ),
         None if usage.is_hook_target => RERUN_HOOKS_HINT.into(),
         // The container just has a label, which does not say how to reconnect it.
@@ -162,7 +168,7 @@ fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding>
     Some(FindingCode::ContainerDisconnected.finding(name, detail).with_fix(fix))
 }
 
-fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
+fn stopped_containers_finding(program: EngineProgram, mut stopped: Vec<String>) -> Finding {
     let unlisted_count = stopped.len().saturating_sub(MAX_LISTED_STOPPED_CONTAINERS);
     stopped.sort_unstable();
     stopped.truncate(MAX_LISTED_STOPPED_CONTAINERS);
@@ -173,7 +179,7 @@ fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
     }
 
     let names = stopped.join(" ");
-    let fix = format!("if they are needed: {}", command!("docker start", ..&stopped));
+    let fix = format!("if they are needed: {}", command!(program, "start", ..&stopped));
     FindingCode::ContainerStopped.finding(names, detail).with_fix(fix)
 }
 
@@ -201,6 +207,7 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// `closed_port` describes a needed port on which the container does not listen.
 fn crashed_or_unhealthy_finding(
+    program: EngineProgram,
     name: &str,
     run_state: ContainerRunState,
     closed_port: Option<String>,
@@ -210,18 +217,18 @@ fn crashed_or_unhealthy_finding(
         let detail = format!("container `{name}` {problem}");
         Some(code.finding(name, detail).with_fix(fix))
     };
-    let logs_hint = format!("correct the error that `{}` shows", command!("docker logs", name));
+    let logs_hint = format!("correct the error that `{}` shows", command!(program, "logs", name));
     let start_hint = format!(
         "then: {}; if it is not needed: {}",
-        command!("docker start", name),
-        command!("docker rm", name)
+        command!(program, "start", name),
+        command!(program, "rm", name)
     );
     let crashing_finding = |count: i64| {
         let problem = format!("keeps crashing, and was restarted {count} times");
         build_finding(
             FindingCode::ContainerCrashing,
             &problem,
-            format!("{logs_hint}, then: {}", command!("docker restart", name)),
+            format!("{logs_hint}, then: {}", command!(program, "restart", name)),
         )
     };
     // An unhealthy or paused backend of a load-balanced service is left to the check of services,
@@ -258,12 +265,12 @@ fn crashed_or_unhealthy_finding(
         ContainerRunState::Unhealthy if !is_backend => build_finding(
             FindingCode::ContainerUnhealthy,
             "is unhealthy",
-            failed_health_check_hint(name),
+            failed_health_check_hint(program, name),
         ),
         ContainerRunState::Paused if !is_backend => build_finding(
             FindingCode::ContainerPaused,
             "is paused",
-            command!("docker unpause", name).to_string(),
+            command!(program, "unpause", name).to_string(),
         ),
         // What remains is reported elsewhere or needs no finding, such as an unhealthy backend, or
         // a stopped container that still has attachments.
@@ -271,23 +278,24 @@ fn crashed_or_unhealthy_finding(
     }
 }
 
-pub fn failed_health_check_hint(name: &str) -> String {
+pub fn failed_health_check_hint(program: EngineProgram, name: &str) -> String {
     format!(
         "see why its health check fails: {}",
-        command!("docker logs", name, "; docker inspect -f '{{json .State.Health}}'", name)
+        command!(program, "logs", name, ";", program, "inspect -f '{{json .State.Health}}'", name)
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::stopped_containers_finding;
+    use super::{EngineProgram, stopped_containers_finding};
 
     #[test]
     fn the_first_stopped_containers_by_name_are_listed_and_the_rest_counted() {
         let stopped = "j i h g f e d c b a".split(' ').map(String::from).collect();
 
-        let finding = stopped_containers_finding(stopped);
+        let finding = stopped_containers_finding(EngineProgram::Podman, stopped);
 
+        assert_eq!(finding.fix.unwrap(), "if they are needed: podman start a b c d e f g h");
         assert_eq!(finding.subject, "a b c d e f g h");
         assert_eq!(
             finding.detail,

@@ -79,8 +79,12 @@ fn fix_for_backend(service: &ServiceView, backend: &BackendView) -> Option<Strin
     let host = escape_and_truncate(&backend.host);
     let target = &backend.target;
     match backend.state {
-        BackendState::Unhealthy => Some(format!("on {host}, {}", failed_health_check_hint(target))),
-        BackendState::Paused => Some(format!("on {host}: {}", command!("docker unpause", target))),
+        BackendState::Unhealthy => {
+            Some(format!("on {host}, {}", failed_health_check_hint(backend.program, target)))
+        }
+        BackendState::Paused => {
+            Some(format!("on {host}: {}", command!(backend.program, "unpause", target)))
+        }
         BackendState::Unreachable => Some(service.show_command_hint()),
         _ => None,
     }

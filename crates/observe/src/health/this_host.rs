@@ -185,7 +185,7 @@ fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
 /// finding from the container check, but only if the engine responds.
 fn is_merely_unused(outcome: &ObjectReconcileOutcome) -> bool {
     match outcome.diff.remedy {
-        Some(DriftRemedy::Start(_)) => true,
+        Some(DriftRemedy::Start(..)) => true,
         // The fix would be to delete the record, because its target is gone. That is normal for a
         // container, but not for other targets.
         Some(DriftRemedy::Prune) => matches!(attached_target(outcome), Some(Target::Container(_))),

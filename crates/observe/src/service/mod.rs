@@ -18,8 +18,8 @@ use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId, ServiceWithBackends};
 use netpipe_spec::{
-    NetworkName, PortMapping, PortProtocol, ServiceName, TenantName, escape_and_truncate,
-    find_similar_name,
+    EngineProgram, NetworkName, PortMapping, PortProtocol, ServiceName, TenantName,
+    escape_and_truncate, find_similar_name,
 };
 use netpipe_tenants::connections::{
     self, BackendConnectionCounts, HostConnectionCountsReport, ask_hosts_to_count_or_close_flows,
@@ -75,6 +75,8 @@ pub struct BackendView {
     pub ports: Vec<PortMapping>,
     #[serde(skip)]
     pub owner: AttachmentId,
+    #[serde(skip)]
+    pub program: EngineProgram,
 }
 
 impl AllServicesStatus {
@@ -137,6 +139,8 @@ impl AllServicesStatus {
                     connections: None,
                     ports: Vec::new(),
                     owner: backend.owner.clone(),
+                    // Such a backend is healthy or drained, so no hint names its engine.
+                    program: EngineProgram::Docker,
                 });
             }
         }
@@ -375,6 +379,7 @@ impl BackendView {
             state: states.get(&record.owner).copied().unwrap_or(BackendState::Stopped),
             connections: None,
             ports: if lists_ports_here { record.publish.clone() } else { Vec::new() },
+            program: record.engine_program(),
             owner: record.owner,
         }
     }
