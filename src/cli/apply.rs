@@ -6,7 +6,7 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::topology_file::TopologyApplyArgs;
+use super::topology_file::{TopologyApplyArgs, respell_for_file};
 use super::{RunCommand, attach, plan};
 use netpipe_attach::dhcp::renewer_process;
 use netpipe_base::{Error, Result};
@@ -165,7 +165,7 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
         };
         out.print_line(&format!("{label}: {}", describe_changed_object(change)));
         if let ChangeResult::Failed(error) = result {
-            out.print_error(error);
+            out.print_error(&respell_for_file(error));
         }
     }
 
@@ -186,7 +186,7 @@ fn change_to_json((change, result): &(ResourceChange, ChangeResult)) -> Value {
     let mut view = json!(change);
     view["result"] = result.status_text().into();
     match result {
-        ChangeResult::Failed(error) => view["error"] = error.to_string().into(),
+        ChangeResult::Failed(error) => view["error"] = respell_for_file(error).to_string().into(),
         ChangeResult::Attached(outcome) => {
             view["attachment"] = json!(attach::AttachOutcomeView::from(&**outcome));
         }

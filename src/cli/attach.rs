@@ -116,8 +116,10 @@ pub struct AttachCommand {
     #[arg(long, value_name = "WHERE", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "foreground", hide_possible_values = true)]
     hold: Option<dhcp::RenewerProcessMode>,
-    /// Change an existing attachment to match this command, and remove the settings that the command
-    /// omits
+    /// Create or change; omitted options get their defaults
+    ///
+    /// Omitted addresses are removed. Traffic shaping stays. If the command omits an access list or
+    /// port security, it is refused: remove those with --no-in, --no-out or --no-port-security.
     #[arg(long)]
     exact: bool,
     /// Print the equivalent iproute2 commands and change nothing

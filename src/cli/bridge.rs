@@ -69,7 +69,9 @@ pub struct BridgeAddArgs {
     name: LinkSpec,
     #[command(flatten)]
     options: BridgeOptions,
-    /// Also reset the options that this command does not name
+    /// Create or change; omitted options get their defaults
+    ///
+    /// Omitted addresses and --port interfaces are removed. Containers and tunnels stay attached.
     #[arg(long)]
     exact: bool,
     /// Print the equivalent iproute2 or ovs-vsctl commands and change nothing

@@ -166,8 +166,12 @@ impl RunCommand for ComposeProviderCommand {
 
         // Compose hides stderr, so send warnings and errors as provider messages.
         for warning in ctx.take_warnings() {
+            let warning = ProviderOptions::spelling_for(&warning).respell(&warning);
             print_provider_message(out, &ProviderMessage::Info(format!("warning: {warning}")));
         }
+        let outcome = outcome.map_err(|error| {
+            ProviderOptions::spelling_for(&error.to_string()).respell_error(&error)
+        });
         if let Err(error) = &outcome {
             print_provider_message(out, &ProviderMessage::error(&error.to_string(), error.hints()));
         }

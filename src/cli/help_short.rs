@@ -11,7 +11,7 @@ const SHORT_HELP_EXAMPLE_COUNT: usize = 2;
 /// The options that the short help shows for a command and its subcommands. A command that is not
 /// listed shows all of its own options.
 const COMMON_OPTIONS: [(&str, &str); 5] = [
-    ("attach", "ifname vlan trunk mac publish exact dry-run"),
+    ("attach", "ifname vlan trunk mac route publish exact dry-run"),
     ("network add", "tenant internal nat ipv6 bridge vlan subnet gateway exact"),
     ("service", "tenant ttl"),
     ("setup", "undo all dry-run docker-runtime member kv"),

@@ -104,8 +104,11 @@ pub struct NetworkAddArgs {
     /// Connect an internal network to external networks
     #[arg(long, conflicts_with = "internal")]
     no_internal: bool,
-    /// Also reset the options that this command does not name; refused if that would remove an
-    /// access list, port security, --internal or an exit
+    /// Create or change; omitted options get their defaults
+    ///
+    /// That includes --tenant, so repeat it to keep the network in its tenant. With a tenant or NAT,
+    /// an omitted subnet or gateway stays. If the command omits an access list, port security,
+    /// --internal or an exit, it is refused: remove those with their --no-… options.
     #[arg(long)]
     exact: bool,
     /// Print what would change, and change nothing

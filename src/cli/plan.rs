@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::RunCommand;
-use super::topology_file::TopologyApplyArgs;
+use super::topology_file::{TopologyApplyArgs, respell_for_file};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
@@ -71,7 +71,7 @@ fn print_planned_change(
                 out.print_line(&format!("      {line}"));
             }
         }
-        Err(error) => out.print_error(error),
+        Err(error) => out.print_error(&respell_for_file(error)),
     }
 }
 
@@ -125,7 +125,7 @@ fn change_to_json((change, commands): &(ResourceChange, Result<Vec<String>>)) ->
     let mut view = json!(change);
     view["commands"] = json!(commands.as_deref().unwrap_or_default());
     if let Err(error) = commands {
-        view["error"] = error.to_string().into();
+        view["error"] = respell_for_file(error).to_string().into();
     }
     view
 }

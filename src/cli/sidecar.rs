@@ -19,7 +19,7 @@ use netpipe_containers::compose_config::DeclaredHook;
 use netpipe_containers::{EngineClient, engine_socket};
 use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode};
 use netpipe_registry::compose_hooks::{AttachHook, HookCommand, HookTarget};
-use netpipe_spec::{AttachLinkArgs, OvsdbRemote, Target, TargetArg};
+use netpipe_spec::{AttachLinkArgs, OvsdbRemote, Target, TargetArg, to_stored_args};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{host_mount_namespace, process};
 use netpipe_topology::hooks::{HostObjectRequest, OwnComposeSidecarContext, RunEnding, SyncReport};
@@ -450,7 +450,7 @@ fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatch
             None => positionals.extend(values.map(Into::into)),
         }
     }
-    [options, positionals].concat()
+    [to_stored_args(&options), positionals].concat()
 }
 
 #[cfg(test)]
@@ -466,6 +466,7 @@ mod tests {
     fn only_the_link_of_a_plain_attach_is_declared() {
         let web = HookTarget::Service("web".parse().unwrap());
         for (line, expected) in [
+            ("netpipe attach web --route default,via=10.0.0.1 br0", "--gateway=10.0.0.1 -- br0"),
             ("netpipe attach web --alias red net:blue", "--alias=red -- net:blue"),
             ("/bin/netpipe --json attach --wait --vlan $V web br0 ${IP}", "--vlan=$V -- br0 ${IP}"),
             ("netpipe attach db net:red --alias web", ""),

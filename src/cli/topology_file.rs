@@ -5,6 +5,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -14,6 +15,10 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_spec::topology::FileProblems;
+use netpipe_spec::{
+    AttachLinkOptions, BridgeOptions, NetworkAddOptions, OptionSpelling, OptionSyntax,
+    TrafficShape, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+};
 use netpipe_spec::{Topology, TopologyName, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 use netpipe_topology::apply::{self, ApplyOptions, PruneMode, ResolvedTopology};
@@ -89,7 +94,7 @@ impl TopologyApplyArgs {
         let mut errors = problems
             .into_sorted()
             .into_iter()
-            .map(|problem| problem.into_located_error(&file_name));
+            .map(|problem| respell_for_file(&problem.into_located_error(&file_name)));
         if count <= 1 {
             let generic_error = || Error::usage(format!("`{file_name}` is not a topology"));
             return errors.next().unwrap_or_else(generic_error);
@@ -147,6 +152,22 @@ pub fn read_file_or_stdin(file: &Path, max_bytes: u64) -> std::io::Result<Vec<u8
         _ if sidecar_path.exists() => file::read_first_bytes(&sidecar_path, max_bytes + 1),
         _ => file::read_first_bytes(file, max_bytes + 1),
     }
+}
+
+/// Returns `error` with its options written as the keys of a topology file.
+pub(super) fn respell_for_file(error: &Error) -> Error {
+    static SPELLING: LazyLock<OptionSpelling> = LazyLock::new(|| {
+        OptionSpelling::new(OptionSyntax::Yaml)
+            .with_options::<AttachLinkOptions>()
+            .with_options::<NetworkAddOptions>()
+            .with_options::<BridgeOptions>()
+            .with_options::<TunnelEncapOptions>()
+            .with_options::<TunnelBridgeAndIpOptions>()
+            .with_keys(TrafficShape::option_names().map(|name| name.trim_start_matches('-')))
+            // `apply` has this option itself.
+            .without(["replace"])
+    });
+    SPELLING.respell_error(error)
 }
 
 #[cfg(test)]

@@ -165,7 +165,10 @@ pub struct TunnelAddArgs {
     ends: TunnelEncapOptions,
     #[command(flatten)]
     link: TunnelBridgeAndIpOptions,
-    /// Also reset the options that this command does not name
+    /// Create or change; omitted options get their defaults
+    ///
+    /// Omitted peers and VLANs are removed, even those that Compose hooks have added. The bridge
+    /// and its containers stay.
     #[arg(long)]
     exact: bool,
     /// Print the equivalent iproute2 commands and change nothing

@@ -51,6 +51,13 @@ impl Error {
         Self { hints: self.hints.clone(), ..Self::new(self.kind, self.to_string()) }
     }
 
+    /// Returns this error with `reword` applied to its message and to each hint.
+    #[must_use]
+    pub fn reworded(&self, reword: impl Fn(&str) -> String) -> Self {
+        let hints = self.hints.iter().map(|hint| reword(hint)).collect();
+        Self { hints, ..Self::new(self.kind, reword(&self.to_string())) }
+    }
+
     pub fn failed(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Failed, message)
     }

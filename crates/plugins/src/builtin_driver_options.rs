@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use netpipe_base::{Error, Result, command};
 use netpipe_context::{Context, links};
+use netpipe_spec::options::parse_go_bool;
 use netpipe_spec::{
     IfName, LinkKind, NetworkName, NicSubinterfaceMode, VlanId, escape_and_truncate,
     subnets_overlap,
@@ -127,15 +128,6 @@ pub(super) fn take_text_option(options: &mut DriverOptionMap, key: &str) -> Opti
 
 pub(super) fn get_nic_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
     options.get("mode")?.as_str()?.parse().ok()
-}
-
-/// Parses a boolean like Go's `strconv.ParseBool`, which Docker and Podman use.
-fn parse_go_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
 }
 
 pub(super) fn take_bool_option(options: &mut DriverOptionMap, key: &str) -> Result<Option<bool>> {

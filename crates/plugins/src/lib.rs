@@ -12,6 +12,7 @@ mod discovery_client;
 pub mod docker;
 mod netavark;
 pub mod oci_hook;
+mod option_spellings;
 mod options;
 
 use std::ffi::OsString;

@@ -127,10 +127,13 @@ pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachL
         return Err(cli_only_option_error("dry-run"));
     }
 
-    match CLI_ONLY_OPTIONS.into_iter().find(|key| options.has(key)) {
-        Some(key) => Err(cli_only_option_error(key)),
-        None => options.take_options(),
+    if let Some(key) = CLI_ONLY_OPTIONS.into_iter().find(|key| options.has(key)) {
+        return Err(cli_only_option_error(key));
     }
+
+    let mut attach: AttachLinkOptions = options.take_options()?;
+    attach.move_default_routes_to_gateways();
+    Ok(attach)
 }
 
 pub(super) fn cli_only_option_error(key: &str) -> Error {

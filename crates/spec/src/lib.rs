@@ -14,6 +14,7 @@
 //! | traffic shaping | `shape`, `shape_value` |
 //! | searches for attachments | `listed_name` |
 //! | other sources of requests | `labels`, `compose`, `topology`, `pipework`, `options` |
+//! | the wording of messages | `option_spelling`, `short_names`, `engine_program` |
 //! | helpers of the parsers | `grammar` |
 
 pub mod access;
@@ -44,6 +45,7 @@ mod network_settings;
 mod nic;
 mod number;
 mod option_keywords;
+mod option_spelling;
 mod option_values;
 pub mod options;
 mod overhead;
@@ -58,6 +60,7 @@ mod shape;
 mod shape_value;
 mod short_names;
 mod store_id;
+mod stored_args;
 mod sysctl;
 mod target;
 pub mod topology;
@@ -99,6 +102,7 @@ pub use network_options::NetworkAddOptions;
 pub use nic::{LinkMode, NicSubinterfaceMode};
 pub use number::{IPV6_MIN_MTU, Mtu, TunnelKey, TunnelTos, TunnelTtl, UdpPort, Vni};
 pub use option_keywords::list_option_keywords;
+pub use option_spelling::{OptionSpelling, OptionSyntax};
 pub use option_values::{
     OptionWithGivenValues, collect_given_option_values, format_as_shell_options,
 };
@@ -113,6 +117,7 @@ pub use shape::TrafficShape;
 pub use shape_value::{ByteSize, BytesPerSecond, Nanoseconds, Percent};
 pub use short_names::shorten_names;
 pub use store_id::{OWNER_MARK_PREFIX, StoreId, link_creation_group_for_owner_mark};
+pub use stored_args::to_stored_args;
 pub use sysctl::{Sysctl, sysctl_values_equal};
 pub use target::{HOST_KEYWORD, HOST_NETNS_PATH, NETNS_DIR, Target, TargetArg};
 pub use topology::{Topology, TopologyName};

@@ -136,8 +136,10 @@ define_options! {
         /// same metric [default: 1, or 1023 for IPv6]
         #[arg(long, value_name = "N")]
         metric: Option<u32>,
-        /// An additional route, DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N];
-        /// repeatable
+        /// A route, such as '10.20.0.0/16 via 10.0.0.1' or 'default via 10.0.0.1'; repeatable
+        ///
+        /// As for `ip route`, it may have via, metric, table, mtu and advmss. Without spaces, write
+        /// 10.20.0.0/16,via=10.0.0.1,metric=5.
         #[arg(long = "route", value_name = "ROUTE")]
         routes: Vec<RouteSpec>,
         /// A kernel setting in the container, such as net.ipv4.ip_forward=1; repeatable

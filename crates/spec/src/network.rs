@@ -353,9 +353,18 @@ impl FromStr for AddressRange {
 
     fn from_str(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
-            let hint = "write FIRST-LAST such as 10.0.0.10-10.0.0.99, or one address";
+            let hint = "write FIRST-LAST such as 10.0.0.10-10.0.0.99, a subnet, or one address";
             invalid_value_error(text, format_args!("an address range: {reason}"), hint)
         };
+
+        // Docker's `--ip-range` is a subnet.
+        if text.contains('/') {
+            let subnet = crate::parse_subnet(text).map_err(|_| invalid("invalid subnet"))?;
+            if subnet.ip() != subnet.network() {
+                return Err(invalid("host bits are set"));
+            }
+            return Ok(Self { first: subnet.network(), last: subnet.broadcast() });
+        }
 
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let first: IpAddr = first.parse().map_err(|_| invalid("invalid first address"))?;

@@ -3,11 +3,12 @@
 //! The kernel gives one TTL and one TOS the meaning "copy it from the inner packet". Users have to
 //! write that value as `inherit`, so that `--ttl 0` cannot select it by accident.
 
+use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 
-use crate::{bounded_number_type, invalid_value_error};
+use crate::{bounded_number_type, invalid_value_error, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
 bounded_number_type! {
@@ -16,7 +17,16 @@ bounded_number_type! {
 }
 bounded_number_type! {
     /// The key of a GRE tunnel, 32 bits (RFC 2890).
-    TunnelKey(u32), 0..=u32::MAX, "a key", "it is a number from 0 to 4294967295"
+    TunnelKey(u32), 0..=u32::MAX, "a key", "it is a number from 0 to 4294967295", parse_tunnel_key
+}
+
+/// Parses a key as ip-link(8) takes it: decimal, hexadecimal, or dotted, which is how it prints one.
+fn parse_tunnel_key(text: &str) -> Option<u32> {
+    if let Some(digits) = text.strip_prefix("0x") {
+        let is_hex = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+        return u32::from_str_radix(digits, 16).ok().filter(|_| is_hex);
+    }
+    parse_digits_only_number(text).or_else(|| text.parse().ok().map(Ipv4Addr::to_bits))
 }
 bounded_number_type! {
     UdpPort(u16), 1..=u16::MAX, "a UDP port", "it is a number from 1 to 65535"

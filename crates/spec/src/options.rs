@@ -14,7 +14,7 @@ use clap::builder::ValueParserFactory;
 use clap::{Arg, Args, Command};
 use serde_json::Value;
 
-use crate::{escape_and_truncate, find_similar_name};
+use crate::{escape_and_truncate, find_similar_name, to_stored_args};
 use netpipe_base::{Error, Result};
 
 const MAX_VALUE_BYTES: usize = 4096;
@@ -283,7 +283,7 @@ impl DriverOptions {
                 args.push(format!("--{key}"));
             }
         }
-        Ok(args)
+        Ok(to_stored_args(&args))
     }
 
     pub fn has(&self, key: &str) -> bool {
@@ -415,9 +415,18 @@ fn json_to_string(key: &str, value: &Value) -> Result<String> {
 fn json_to_bool(key: &str, value: &Value) -> Result<bool> {
     match value {
         Value::Bool(is_set) => Ok(*is_set),
-        Value::String(text) if ["", "true"].contains(&text.as_str()) => Ok(true),
-        Value::String(text) if text == "false" => Ok(false),
+        Value::String(text) if text.is_empty() => Ok(true),
+        Value::String(text) if let Some(is_set) = parse_go_bool(text) => Ok(is_set),
         _ => Err(Error::usage(format!("the option `{key}` must be true or false"))),
+    }
+}
+
+/// Parses a boolean as Go's `strconv.ParseBool` does, which the engines' own drivers use.
+pub fn parse_go_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
     }
 }
 

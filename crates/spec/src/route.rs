@@ -1,7 +1,7 @@
 //! Parses the `--route` option of `netpipe attach`, which adds a route inside the container.
 //!
-//! The ordinary default route has options of its own, `--gateway` and `--default-route`, so the
-//! destination `default` is accepted only for a separate routing table.
+//! A default route in the main table is another spelling of `--gateway`: see
+//! `AttachLinkOptions::move_default_routes_to_gateways`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -9,16 +9,22 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use crate::{escape_and_truncate, invalid_value_error, parse_digits_only_number, serde_as_text};
+use crate::{
+    AttachLinkOptions, escape_and_truncate, invalid_value_error, parse_digits_only_number,
+    serde_as_text,
+};
 use netpipe_base::{Error, Result};
 
 /// The routing table IDs that the kernel reserves: unspecified, `default`, `main` and `local`
 /// (linux/rtnetlink.h).
 const RESERVED_ROUTE_TABLES: [u32; 4] = [0, 253, 254, 255];
 
-/// A route in the target, written as
-/// `DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]`. With `table=`, the route applies
-/// only to packets from the link's own addresses.
+const SYNTAX_HINT: &str = "write 'DST [via GATEWAY] [metric N] [table N] [mtu N] [advmss N]', such \
+    as '10.20.0.0/16 via 10.0.0.1' or 10.20.0.0/16,via=10.0.0.1";
+
+/// A route in the target, written as `DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]`,
+/// or with spaces as in ip-route(8). With a table, the route applies only to packets from the
+/// link's own addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteSpec {
     /// The destination; a prefix length of 0 is a default route.
@@ -48,11 +54,15 @@ impl RouteSpec {
         self.destination.prefix() == 0
     }
 
-    fn parse_and_set_option(&mut self, option: &str) -> Result<()> {
-        let invalid = |expected: &str| invalid_option_error(option, expected);
-        let Some((key, value)) = option.split_once('=') else {
-            return Err(invalid("a part"));
-        };
+    /// Returns the gateway of a route that `--gateway` and `--metric` can express.
+    pub(super) fn as_default_gateway(&self) -> Option<IpAddr> {
+        let is_plain = Self { metric: None, ..*self }.has_no_extra_options();
+        self.via.filter(|_| self.is_default() && is_plain)
+    }
+
+    fn parse_and_set_option(&mut self, option: &RouteOption<'_>) -> Result<()> {
+        let RouteOption { key, value, ref written } = *option;
+        let invalid = |expected: &str| invalid_option_error(written, expected);
 
         match key {
             "via" if self.via.is_none() => {
@@ -62,13 +72,24 @@ impl RouteSpec {
                 self.metric = Some(value.parse().map_err(|_| invalid("a metric"))?);
             }
             "table" if self.table.is_none() => {
-                self.table = Some(parse_table(value).ok_or_else(|| invalid_table_error(option))?);
+                self.table = Some(parse_table(value).ok_or_else(|| invalid_table_error(written))?);
             }
             "mtu" if self.mtu.is_none() => {
                 self.mtu = Some(parse_size(value).ok_or_else(|| invalid("an MTU"))?);
             }
             "advmss" if self.advmss.is_none() => {
                 self.advmss = Some(parse_size(value).ok_or_else(|| invalid("a segment size"))?);
+            }
+            "dev" => {
+                let hint = "omit it: the route uses the new interface, which --ifname names";
+                return Err(invalid("a part").replace_hints(hint));
+            }
+            "src" | "proto" | "scope" => {
+                return Err(invalid("a part").replace_hints("omit it: it follows from the link"));
+            }
+            "onlink" => {
+                let hint = "omit it, and first add a route to the gateway itself: GATEWAY/32";
+                return Err(invalid("a part").replace_hints(hint));
             }
             // The key is unknown, or its field is already set.
             _ => return Err(invalid("a part")),
@@ -100,17 +121,17 @@ impl FromStr for RouteSpec {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let mut parts = text.split(',');
-        let destination_text = parts.next().unwrap_or_default();
+        let (destination_text, options) =
+            if has_spaces(text) { split_at_spaces(text) } else { split_at_commas(text) };
 
         let destination = if destination_text == "default" {
-            resolve_default_destination(text)?
+            resolve_default_destination(&options)?
         } else {
             parse_destination(destination_text)?
         };
 
         let mut route = Self::new(destination, None);
-        for option in parts {
+        for option in &options {
             route.parse_and_set_option(option)?;
         }
         route.check_next_hop(text)?;
@@ -118,23 +139,77 @@ impl FromStr for RouteSpec {
     }
 }
 
-/// Turns the destination `default` into `0.0.0.0/0` or `::/0`.
-///
-/// The word does not say which address family is meant, so the next hop decides. Fails unless the
-/// route has both `table=` and a valid `via=`.
-fn resolve_default_destination(route_text: &str) -> Result<IpNetwork> {
-    let invalid = |reason: &str| invalid_destination_error("default", reason);
+struct RouteOption<'t> {
+    key: &'t str,
+    value: &'t str,
+    /// The option as the user wrote it, for errors.
+    written: String,
+}
 
-    if !route_text.contains(",table=") {
-        return Err(invalid("pass --gateway or --default-route for a default route"));
+pub(super) fn has_spaces(text: &str) -> bool {
+    text.contains(char::is_whitespace)
+}
+
+fn split_at_commas(text: &str) -> (&str, Vec<RouteOption<'_>>) {
+    let mut parts = text.split(',');
+    let destination = parts.next().unwrap_or_default();
+    let options = parts.map(|part| {
+        let (key, value) = part.split_once('=').unwrap_or((part, ""));
+        RouteOption { key, value, written: part.to_owned() }
+    });
+    (destination, options.collect())
+}
+
+/// Splits the arguments of `ip route add`, with the synonyms of ip-route(8).
+fn split_at_spaces(text: &str) -> (&str, Vec<RouteOption<'_>>) {
+    let mut words = text.split_whitespace().peekable();
+    words.next_if_eq(&"to");
+    let destination = words.next().unwrap_or_default();
+
+    let mut options = Vec::new();
+    while let Some(word) = words.next() {
+        let key = match word {
+            "gw" => "via",
+            "priority" | "preference" => "metric",
+            _ => word,
+        };
+        words.next_if(|family| key == "via" && matches!(*family, "inet" | "inet6"));
+        let value = words.next_if(|_| key != "onlink").unwrap_or_default();
+        if (key, value) != ("table", "main") {
+            let written = format!("{word} {value}").trim_end().to_owned();
+            options.push(RouteOption { key, value, written });
+        }
     }
+    (destination, options)
+}
 
-    let via_text = route_text.split(',').find_map(|option| option.strip_prefix("via="));
-    let Some(via) = via_text.and_then(|text| text.parse().ok()) else {
-        return Err(invalid("a default route in a table of its own needs a next hop")
-            .replace_hints("write default,via=GATEWAY,table=N"));
+/// Turns the destination `default` into `0.0.0.0/0` or `::/0`. The word does not say which address
+/// family is meant, so the next hop decides.
+fn resolve_default_destination(options: &[RouteOption<'_>]) -> Result<IpNetwork> {
+    let Some(option) = options.iter().find(|option| option.key == "via") else {
+        return Err(Error::usage("the route `default` needs a gateway")
+            .with_hint("write 'default via 10.0.0.1'; without a gateway, pass --default-route"));
     };
-    Ok(crate::default_route_prefix(via))
+    let via = option.value.parse().map_err(|_| invalid_option_error(&option.written, "a gateway"));
+    via.map(crate::default_route_prefix)
+}
+
+impl AttachLinkOptions {
+    /// Turns `--route 'default via IP [metric N]'` into `--gateway` and `--metric`. All gateways
+    /// share one metric, so a route that needs another stays, and validation refuses it.
+    pub fn move_default_routes_to_gateways(&mut self) {
+        for route in std::mem::take(&mut self.routes) {
+            let is_metric_free = self.metric.is_none() && self.gateways.is_empty();
+            let fits_metric = is_metric_free || route.metric.is_none_or(|n| self.metric == Some(n));
+            match route.as_default_gateway() {
+                Some(gateway) if fits_metric => {
+                    self.gateways.push(gateway);
+                    self.metric = self.metric.or(route.metric);
+                }
+                _ => self.routes.push(route),
+            }
+        }
+    }
 }
 
 fn parse_destination(text: &str) -> Result<IpNetwork> {
@@ -166,13 +241,13 @@ fn parse_size(text: &str) -> Option<u16> {
 }
 
 fn invalid_destination_error(text: &str, reason: &str) -> Error {
-    let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48";
+    let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48, and any gateway after it: \
+        '10.1.0.0/16 via 10.0.0.1'";
     invalid_value_error(text, format_args!("a route's destination: {reason}"), hint)
 }
 
 fn invalid_option_error(option: &str, expected: &str) -> Error {
-    let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
-    invalid_value_error(option, format_args!("{expected} of a route"), hint)
+    invalid_value_error(option, format_args!("{expected} of a route"), SYNTAX_HINT)
 }
 
 fn invalid_table_error(option: &str) -> Error {

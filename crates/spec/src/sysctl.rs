@@ -92,7 +92,14 @@ impl FromStr for Sysctl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (key, value) = split_and_check_assignment(text)?;
+        // sysctl(8) prints spaces around the `=`, and sysctl.conf(5) allows them.
+        let assignment = match text.split_once('=') {
+            Some((key, value)) if key.ends_with(' ') => {
+                &format!("{}={}", key.trim_end(), value.trim_start())
+            }
+            _ => text,
+        };
+        let (key, value) = split_and_check_assignment(assignment)?;
         let has_control_char = value.chars().any(|c| c.is_control() && c != '\t');
         if value.is_empty() || value.len() > MAX_VALUE_BYTES || has_control_char {
             return Err(invalid_sysctl_error(

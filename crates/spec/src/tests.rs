@@ -165,6 +165,30 @@ fn subnets() {
 }
 
 #[test]
+fn values_are_taken_as_other_tools_write_them() {
+    assert_normalizes::<RouteSpec>(&[
+        ("10.2.0.0/16 via 10.0.0.1", "10.2.0.0/16,via=10.0.0.1"),
+        (" to 10.2.0.0/16  gw 10.0.0.1 priority 5 table main", "10.2.0.0/16,via=10.0.0.1,metric=5"),
+        ("default via inet6 fe80::1 table 7 mtu 1400", "::/0,via=fe80::1,table=7,mtu=1400"),
+    ]);
+    assert_rejects_with_reason::<RouteSpec>(&[
+        ("10.2.0.0/16 via", "`via` is not a gateway"),
+        ("10.2.0.0/16 via 10.0.0.1 via 10.0.0.2", "`via 10.0.0.2` is not a part"),
+        ("10.2.0.0/16 via 10.0.0.1 dev eth1", "`dev eth1` is not a part"),
+        ("10.2.0.0/16 onlink via 10.0.0.1", "`onlink` is not a part"),
+        ("default metric 5", "needs a gateway"),
+    ]);
+    assert_normalizes::<AddressRange>(&[
+        ("10.0.0.128/25", "10.0.0.128-10.0.0.255"),
+        ("fd00::100/120", "fd00::100-fd00::1ff"),
+    ]);
+    assert_rejects::<AddressRange>("10.0.0.5/24 10.0.0.0/33", &[]);
+    assert_normalizes::<TunnelKey>(&[("0.0.1.7", "263"), ("0x10", "16")]);
+    assert_rejects::<TunnelKey>("0x 0x+1 1.2.3", &[]);
+    assert_normalizes::<Sysctl>(&[("net.ipv4.ip_forward = 1", "net/ipv4/ip_forward=1")]);
+}
+
+#[test]
 fn routes_and_settings() {
     assert_round_trips::<RouteSpec>(
         "10.1.0.0/16 10.1.0.0/16,via=10.0.0.1,metric=5 fd01::/48,via=fe80::1",

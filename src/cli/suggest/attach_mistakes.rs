@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use netpipe_base::Error;
+use netpipe_base::{Error, command};
 use netpipe_context::OriginalAttachArgv;
 use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
@@ -29,9 +29,35 @@ pub(super) struct Diagnosis {
 
 pub(super) fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
     diagnose_missing_equals(argv)
+        .or_else(|| diagnose_unquoted_route(argv))
         .or_else(|| diagnose_address_before_link(argv))
         .or_else(|| diagnose_several_containers(argv))
         .or_else(|| diagnose_separate_gateway(argv))
+}
+
+/// Diagnoses `--route 10.20.0.0/16 via 10.0.0.1`, whose words must be one argument.
+fn diagnose_unquoted_route(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
+    const KEYWORDS: [&str; 9] =
+        ["via", "gw", "metric", "priority", "table", "mtu", "advmss", "dev", "src"];
+
+    let mut words = argv.arguments.iter().peekable();
+    let mut mended: Vec<String> = Vec::new();
+    while let Some(word) = words.next() {
+        let mut word = word.clone();
+        let is_route =
+            word.starts_with("--route=") || mended.last().is_some_and(|last| last == "--route");
+        while is_route
+            && let Some(keyword) = words.next_if(|next| KEYWORDS.contains(&next.as_str()))
+        {
+            word = format!("{word} {keyword} {}", words.next()?);
+        }
+        mended.push(word);
+    }
+
+    (mended != argv.arguments).then(|| Diagnosis {
+        problem: "a route is one argument, so it needs quotes".into(),
+        hint: command!("netpipe", ..mended).into(),
+    })
 }
 
 /// Diagnoses `attach web 10.0.0.5/24 br0`.

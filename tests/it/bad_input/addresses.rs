@@ -125,8 +125,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!("--gateway", "fd00::1", "is outside the subnets of this link", "specify"),
     with!("--gateway", "x", "invalid value 'x' for '--gateway <IP>'", ""),
     with!("--subnet", "10.0.0.0/24", "--subnet applies only to `auto`, which was not given", ""),
-    with!("--route", "default", "pass --gateway or --default-route", "write a subnet"),
-    with!("--route", "default,table=100", "needs a next hop", "write default,via=GATEWAY,table=N"),
+    with!("--route", "default", "needs a gateway", "default via 10.0.0.1"),
+    with!("--route", "default,table=100", "needs a gateway", "--default-route"),
     with!(
         "--route",
         "default,via=10.0.0.1,table=254",

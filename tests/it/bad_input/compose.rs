@@ -121,7 +121,7 @@ const ROWS: &[Row] = &[
         "ip list",
     ),
     (&["--remote=192.0.2.2", "net"], 2, "options for a tunnel", "option `tunnel`"),
-    (&["--tunnel=t1", "net"], 2, "needs --remote", "other host's"),
+    (&["--tunnel=t1", "net"], 2, "needs `remote:`", "other host's"),
     (
         &["--tunnel=t1", "--kind=ipip", "--remote=192.0.2.2", "net"],
         2,
@@ -131,7 +131,7 @@ const ROWS: &[Row] = &[
     (
         &["--tunnel=t1", "--kind=vxlan", "--remote=192.0.2.2", "net"],
         2,
-        "needs --vni",
+        "needs `vni:`",
         "1 to 16777215",
     ),
     (

@@ -23,6 +23,7 @@ mod dry_run_parity;
 mod exec;
 mod firewall;
 mod first_errors;
+mod foreign_spellings;
 mod gc;
 pub mod gc_races;
 mod guesses;

@@ -87,11 +87,12 @@ impl CniError {
     /// Builds the JSON error response. `version` is the configuration's `cniVersion`, or `None` if
     /// that version is unreadable or unsupported.
     pub fn to_json(&self, version: Option<&str>) -> Value {
+        let error = crate::option_spellings::for_cni().respell_error(&self.error);
         json!({
             "cniVersion": version.unwrap_or(SUPPORTED_VERSIONS[SUPPORTED_VERSIONS.len() - 1]),
             "code": self.code,
-            "msg": self.error.to_string(),
-            "details": self.error.hints().join("\n"),
+            "msg": error.to_string(),
+            "details": error.hints().join("\n"),
         })
     }
 }

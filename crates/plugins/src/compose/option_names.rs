@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use netpipe_spec::options::{DriverOptions, SettableOptions};
 use netpipe_spec::{
-    BridgeOptions, NetworkAddOptions, TunnelBridgeAndIpOptions, TunnelEncapOptions,
+    BridgeOptions, NetworkAddOptions, OptionSpelling, TunnelBridgeAndIpOptions, TunnelEncapOptions,
     collect_given_option_values,
 };
 
@@ -89,6 +89,15 @@ impl CliToComposeOptionRenames for TunnelBridgeAndIpOptions {
             OptionOverride::renamed("address", "tunnel-address", "An address of this host on a tunnel without a bridge; may be a list"),
             OptionOverride::new_help("route", "A subnet behind the other host of a gre tunnel; may be a list"),
         ];
+}
+
+/// Adds the names that the options `T` have in a Compose service.
+pub(super) fn with_renamed_options<T: CliToComposeOptionRenames>(
+    spelling: OptionSpelling,
+) -> OptionSpelling {
+    let renamed = T::OVERRIDES.iter().filter(|entry| entry.cli_name != entry.compose_name);
+    renamed
+        .fold(spelling, |spelling, entry| spelling.with_renamed(entry.cli_name, entry.compose_name))
 }
 
 /// The command-line options `T`, parsed from the options of a Compose service.

@@ -7,13 +7,13 @@
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
-use super::option_names::CliOptionsParsedFromCompose;
+use super::option_names::{CliOptionsParsedFromCompose, with_renamed_options};
 use netpipe_base::{Error, Result, ShellCommand, command};
 use netpipe_spec::{
     BridgeOptions, DeclaredNetworkResources, IfName, IpReservationSpec, LinkSpec,
-    NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, ProviderBridge,
-    TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKind, TunnelSpec, TunnelTos, TunnelTtl,
-    VlanId, format_as_shell_options,
+    NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, OptionSpelling, OptionSyntax,
+    ProviderBridge, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKind, TunnelSpec,
+    TunnelTos, TunnelTtl, VlanId, format_as_shell_options,
 };
 use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
 
@@ -63,6 +63,22 @@ pub struct ProviderOptions {
 }
 
 impl ProviderOptions {
+    /// Returns how a service writes the options that `message` and its hints name. Bridges,
+    /// networks and tunnels each have an `--mtu`, so the first of them in the message decides.
+    pub fn spelling_for(message: &str) -> OptionSpelling {
+        let spelling = OptionSpelling::new(OptionSyntax::Yaml)
+            .with_options::<Self>()
+            .without(["in", "out"])
+            .with_literal("no-learning", "`learning: false`");
+
+        let mut words = message.split([' ', '\'', ':', ',']);
+        match words.find(|word| matches!(*word, "bridge" | "network" | "tunnel")) {
+            Some("bridge") => with_renamed_options::<BridgeOptions>(spelling),
+            Some("network") => with_renamed_options::<NetworkAddOptions>(spelling),
+            _ => with_renamed_options::<TunnelBridgeAndIpOptions>(spelling),
+        }
+    }
+
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let message = "access lists cannot be enforced: a provider does not set them";

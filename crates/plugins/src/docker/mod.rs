@@ -46,7 +46,7 @@ use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::format_error_line;
+use crate::{format_error_line, option_spellings};
 use netpipe_base::{ErrorKind, Result, ResultExt as _};
 use netpipe_context::records::membership::{FabricFileName, STORE_SWITCH_LOCK};
 use netpipe_context::records::{ELECTION_TIMEOUT, STORE_RESTART_TIMEOUT, STORE_TIMEOUT_AT_BOOT};
@@ -200,6 +200,7 @@ impl DockerDriver {
                         "the agent has just started: if that interrupted this command, repeat it",
                     );
                 }
+                let error = option_spellings::for_docker().respell_error(&error);
                 let message = format!("netpipe: {}", format_error_line(&error));
                 (StatusCode::OK, error_response(&message))
             }

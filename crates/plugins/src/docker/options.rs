@@ -314,6 +314,10 @@ fn parse_netpipe_options(
     // Copy the attach options as text first, because parsing them removes them.
     let attach_args = driver_options.to_args::<AttachLinkOptions>()?;
     let attach = take_attach_options(&mut driver_options)?;
+    if !attach.gateways.is_empty() {
+        return Err(Error::usage("Docker adds the default route of its networks itself")
+            .with_hint("use Docker's own option: docker network create --gateway"));
+    }
 
     // The kind of link is known here only for a tenant's network, whose links are routed.
     let known_link_kind = tenant.is_some().then_some(netpipe_spec::LinkKind::Routed);

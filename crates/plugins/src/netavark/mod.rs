@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::builtin_driver_options::{DriverOptionMap, take_text_option};
 use crate::options::{push_valid_aliases, set_or_fail_if_present};
-use crate::{PluginReply, bridge, format_error_line};
+use crate::{PluginReply, bridge, format_error_line, option_spellings};
 use netpipe_attach::access::{save_compose_identity, save_labels_unreadable_flag};
 use netpipe_attach::change::resolv_conf::record_container_dns_servers;
 use netpipe_attach::services::{health, service_labels};
@@ -65,7 +65,10 @@ pub(super) fn is_netavark_invocation(args: &[OsString]) -> bool {
 pub(super) fn run_plugin(args: &[OsString], warn: WarningPrinter<'_>) -> PluginReply {
     let result = dispatch_command(args, warn);
     let is_error = result.is_err();
-    let body = result.unwrap_or_else(|error| Some(json!({ "error": format_error_line(&error) })));
+    let body = result.unwrap_or_else(|error| {
+        let error = option_spellings::for_podman().respell_error(&error);
+        Some(json!({ "error": format_error_line(&error) }))
+    });
     let text = body.map(|body| body.to_string());
     PluginReply { text, is_error }
 }

@@ -335,7 +335,8 @@ impl AttachRequest {
             } else if route.is_default() {
                 return Err(Error::usage(
                     "specify a default route with --gateway or --default-route",
-                ));
+                )
+                .with_hint("the default routes of a link share one --metric, and have no MTU"));
             }
         }
         Ok(())

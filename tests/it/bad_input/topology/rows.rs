@@ -121,7 +121,7 @@ pub const CASES: &[BadTopologyCase] = &[
     (
         "version: 1\nnetworks: {lab: {subnet: 10.0.0.0/24, carried-by: trunk}}\n",
         "applies only to a VLAN",
-        "--vlan",
+        "`vlan: ",
     ),
     (
         "version: 1\nnetworks: {lab: {subnet: 10.0.0.0/24, gateway: 10.0.0.0/24}}\n",
@@ -148,7 +148,7 @@ pub const CASES: &[BadTopologyCase] = &[
     (
         "version: 1\ntunnels: {t1: {kind: gretap, remote: 192.0.2.2, vni: 7}}\n",
         "tunnels.t1: a gretap tunnel has no VNI",
-        "--key",
+        "`key:`",
     ),
     (
         "version: 1\ntunnels: {t1: {kind: gre, remote: 192.0.2.2, key: -1}}\n",
@@ -270,8 +270,8 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     ),
     (
         "{link: br0, address: none, shape: {burst: 1mb}}",
-        "shape: --burst needs --rate",
-        "pass --rate as well",
+        "shape: `burst:` needs `rate:`",
+        "pass `rate:` as well",
     ),
     ("{link: br0, address: none, replace: 1}", "`1` is neither true nor false", ""),
     (
