@@ -292,7 +292,7 @@ impl PeerConnection {
         hello: &PeerHello,
     ) -> Result<Self, ConnectError> {
         let stream = connector
-            .connect(&url.host, url.port)
+            .connect_to_url(url)
             .await
             .map_err(|error| ConnectError::Failed(error.to_string()))?;
 

@@ -159,6 +159,29 @@ async fn a_rejected_connection_is_closed_before_the_handshake_timeout() {
     assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
 }
 
+#[tokio::test]
+async fn the_scheme_of_a_peer_url_decides_on_tls() {
+    let directory = tempfile::tempdir().unwrap();
+    let tls = ReloadingTls::load(create_peer_certs(directory.path())).unwrap();
+    let member = CaRotatingHandler {
+        tls: Arc::clone(&tls),
+        trusted_ca_path: PathBuf::new(),
+        new_ca_path: PathBuf::new(),
+    };
+    let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = tcp.local_addr().unwrap();
+    tokio::spawn(serve_peers(member, ConnectionListener::new(tcp, None)));
+
+    let connect = async |tls, scheme| {
+        let peers = PeerConnectionPool::new(PeerConnector::new(tls), CLUSTER_ID, CLIENT_MEMBER_ID);
+        peers.set_peer_urls(SERVER_MEMBER_ID, &[format!("{scheme}://{address}")]);
+        Arc::new(peers).get_or_connect(SERVER_MEMBER_ID, PeerConnectionPurpose::Control).await
+    };
+    connect(Some(tls), "http").await.unwrap();
+    let error = connect(None, "https").await.unwrap_err();
+    assert!(format!("{error:?}").contains("there is no certificate"), "{error:?}");
+}
+
 #[test]
 fn a_vote_request_has_the_bytes_of_earlier_releases() {
     let leader = Vote::new_committed(4, 9);

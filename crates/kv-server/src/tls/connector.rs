@@ -20,6 +20,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{ReloadingTls, tcp_keepalive};
+use crate::config::MemberUrl;
 use netpipe_base::{Error, Result};
 
 /// The timeout for opening a gRPC connection, including the TLS handshake.
@@ -58,6 +59,12 @@ impl PeerConnector {
         Ok(endpoint.connect_with_connector_lazy(Self { tls }))
     }
 
+    /// Connects with or without TLS, as the URL's scheme says.
+    pub async fn connect_to_url(&self, url: &MemberUrl) -> Result<Box<dyn AsyncByteStream>> {
+        let tls = if url.tls { Some(self.require_tls(&url.to_string())?) } else { None };
+        Self { tls }.connect(&url.host, url.port).await
+    }
+
     fn require_tls(&self, url: &str) -> Result<Arc<ReloadingTls>> {
         self.tls.clone().ok_or_else(|| {
             let message = format!("cannot reach the member at {url}: there is no certificate");
@@ -67,7 +74,7 @@ impl PeerConnector {
 
     /// Connects to `host`. Uses TLS if this connector has a TLS configuration, and then also checks
     /// the server's allowed names.
-    pub async fn connect(&self, host: &str, port: u16) -> Result<Box<dyn AsyncByteStream>> {
+    pub(super) async fn connect(&self, host: &str, port: u16) -> Result<Box<dyn AsyncByteStream>> {
         let stream = TcpStream::connect((host, port))
             .await
             .map_err(|cause| connect_error(host, port).with_cause(cause))?;
