@@ -107,6 +107,34 @@ fn watches_of_the_same_keys_are_one_and_miss_nothing() {
 }
 
 #[test]
+fn a_watch_from_the_compacted_revision_outlives_an_older_one() {
+    let mut cluster = Cluster::start(NetpipeAsEtcd, 1);
+    let member = &mut cluster.members[0];
+    let address = free_loopback_addresses(1)[0];
+    let proxy = Proxy::with(netpipe().arg("proxy"), member.endpoint(), address);
+    let kv = |line: &str| {
+        let mut command = kv_with_long_timeout(&proxy.url);
+        command.args(words(line));
+        command
+    };
+    let _older = Running::start(&mut kv("watch a"));
+    while proxy.figure("watches") < 1 {}
+    for line in ["put b 1", "put b 2", "compact 3"] {
+        stdout(&mut kv(line));
+    }
+    let mut watch = Running::start(&mut kv("watch a --rev 3"));
+    while proxy.figure("watches") < 2 {}
+    assert_eq!(proxy.figure("feeds"), 1);
+
+    // The shared watch resumes at revision 2, which is gone.
+    member.kill();
+    member.spawn();
+    member.await_serving();
+    stdout(kv_with_long_timeout(member.endpoint()).args(["put", "a", "1"]));
+    assert_eq!(watch.lines(3), ["PUT", "a", "1"]);
+}
+
+#[test]
 fn locks_leases_and_json_pass_and_another_member_answers() {
     for_each_cluster_kind(|mut cluster| {
         let proxy = Proxy::start(&cluster);

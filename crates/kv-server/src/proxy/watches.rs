@@ -508,7 +508,7 @@ impl ClientWatcher {
         // `compact_revision` is the oldest revision that the store still has, or 0 if the
         // cancellation has another reason.
         let is_compaction = response.compact_revision > 0;
-        is_compaction && response.compact_revision < self.next_revision
+        is_compaction && response.compact_revision <= self.next_revision
     }
 
     /// Sends the client whatever `update` means for it. `Break` means that the watch has ended.
