@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
-use super::{fast_parse, help_overview};
+use super::help_overview;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::hints::completion;
@@ -264,7 +264,7 @@ fn list_candidates(list_names: ListNamesFn) -> Vec<CompletionCandidate> {
 fn read_names_from_store(list_names: ListNamesFn) -> Vec<String> {
     // Parse a dummy command line, so that the global options get their defaults from the
     // environment.
-    let Some(cli) = fast_parse::try_parse_args(&["netpipe", "list"].map(OsString::from)) else {
+    let Ok(cli) = super::parse_args(&["netpipe", "list"].map(OsString::from)) else {
         return Vec::new();
     };
 

@@ -35,7 +35,6 @@ mod exec;
 mod export;
 #[cfg(feature = "cluster")]
 mod fabric;
-mod fast_parse;
 mod gc;
 mod graph;
 mod help;
@@ -77,7 +76,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use netpipe_base::{ErrorKind, Result};
 use netpipe_console::output::ConsolePrinter;
@@ -268,14 +267,7 @@ fn parse_args_and_run(
         };
     }
 
-    // Try the fast parser first, which avoids building clap's definition of every subcommand.
-    let parsed = match fast_parse::try_parse_args(&args) {
-        Some(cli) => Ok(cli),
-        None => build_clap_command()
-            .try_get_matches_from(&args)
-            .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)),
-    };
-    let cli = match parsed {
+    let cli = match parse_args(&args) {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(&args, error, called_by_compose),
     };
@@ -308,6 +300,21 @@ fn parse_args_and_run(
             hook::log_if_ignorable_and_get_exit_code(&args, &error, status)
         }
     }
+}
+
+/// Defines only the subcommand that the first word names, because defining all takes longer than
+/// most commands. clap's `defer` saves less: it still copies the global options into each of them.
+fn parse_args(args: &[OsString]) -> Result<Cli, clap::Error> {
+    let first_word = args.get(1).and_then(|word| word.to_str());
+    let definition = match first_word.and_then(Command::find_definition) {
+        Some(add_subcommand) => {
+            add_subcommand(GlobalOptions::augment_args(clap::Command::new("netpipe")))
+        }
+        None => Cli::command(),
+    };
+
+    let mut matches = add_aliases_of_del(definition).try_get_matches_from(args)?;
+    Cli::from_arg_matches_mut(&mut matches)
 }
 
 fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: bool) -> ExitCode {
@@ -350,21 +357,19 @@ trait RunCommand: Sized {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()>;
 }
 
-/// Defines the `Command` enum from two lists of variants that a `;` separates.
+/// Defines the `Command` enum from two lists of variants that a `;` separates. `as` gives aliases.
 ///
 /// The subcommands before the `;` implement [`RunCommand`], and the generated `impl` forwards each
 /// method to them. `Command::dispatch` runs the subcommands after the `;` directly, so they never
 /// reach the `_` arms of that `impl`.
 macro_rules! define_subcommands {
-        (
-            $($(#[$attribute:meta])* $name:ident($($arguments:tt)*),)*
-            ;
-            $($others:tt)*
-        ) => {
-        #[derive(Debug, Subcommand)]
-        pub(crate) enum Command {
-            $($(#[$attribute])* $name($($arguments)*),)*
-            $($others)*
+    (
+        $($(#[$attribute:meta])* $name:ident($arguments:ty) $(as $aliases:expr)?,)*
+        ;
+        $($others:tt)*
+    ) => {
+        define_subcommands! {
+            @enum $($(#[$attribute])* $name($arguments) $(as $aliases)?,)* $($others)*
         }
 
         impl RunCommand for Command {
@@ -393,6 +398,28 @@ macro_rules! define_subcommands {
             }
         }
     };
+    (@enum $($(#[$attribute:meta])* $name:ident($arguments:ty) $(as $aliases:expr)?,)*) => {
+        #[derive(Debug, Subcommand)]
+        pub(crate) enum Command {
+            $($(#[$attribute])* $(#[command(visible_aliases = $aliases)])? $name($arguments),)*
+        }
+
+        impl Command {
+            /// Returns a function that adds just the subcommand with this name or alias.
+            fn find_definition(word: &str) -> Option<fn(clap::Command) -> clap::Command> {
+                $({
+                    #[derive(Subcommand)]
+                    enum Single {
+                        $(#[$attribute])* $(#[command(visible_aliases = $aliases)])? $name($arguments),
+                    }
+                    if Single::has_subcommand(word) $(|| $aliases.contains(&word))? {
+                        return Some(Single::augment_subcommands);
+                    }
+                })*
+                None
+            }
+        }
+    };
 }
 
 define_subcommands! {
@@ -401,14 +428,11 @@ define_subcommands! {
     Apply(apply::ApplyTopologyCommand),
     Plan(plan::PlanTopologyCommand),
     Export(export::ExportTopologyCommand),
-    #[command(visible_alias = "rm")]
-    Detach(detach::DetachCommand),
+    Detach(detach::DetachCommand) as ["rm"],
     #[command(subcommand)]
     Dhcp(dhcp::DhcpCommand),
-    #[command(visible_aliases = ["ls", "ps"])]
-    List(list::ListAttachmentsCommand),
-    #[command(visible_alias = "inspect")]
-    Show(show::ShowAttachmentsCommand),
+    List(list::ListAttachmentsCommand) as ["ls", "ps"],
+    Show(show::ShowAttachmentsCommand) as ["inspect"],
     Stats(stats::ContainerStatsCommand),
     Top(top::TopCommand),
     Metrics(metrics::MetricsCommand),
@@ -598,4 +622,43 @@ fn args_with_pipework_verb_from_argv0() -> impl Iterator<Item = OsString> {
         Path::new(&program).file_name() == Some(pipework::PROGRAM_NAME.as_ref());
     let subcommand = invoked_as_pipework.then(|| pipework::PROGRAM_NAME.into());
     std::iter::once(program).chain(subcommand).chain(args)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory as _, Parser as _};
+
+    use super::{Cli, Command, parse_args};
+
+    #[test]
+    fn each_name_and_alias_defines_just_its_subcommand() {
+        for subcommand in Cli::command().get_subcommands() {
+            for word in subcommand.get_name_and_visible_aliases() {
+                let root = Command::find_definition(word).unwrap()(clap::Command::new("netpipe"));
+                let names: Vec<_> = root.get_subcommands().map(clap::Command::get_name).collect();
+                assert_eq!(names, [subcommand.get_name()]);
+            }
+        }
+    }
+
+    #[test]
+    fn one_subcommand_parses_like_the_full_definition() {
+        for line in [
+            "netpipe attach web br0 10.0.0.5/24@10.0.0.1 fd00::5/64 -i eth1 --json -vv",
+            "netpipe --json attach web br0 none",
+            "netpipe ls --state-dir /x",
+            "netpipe bridge -v add br0 --state-dir /x",
+            "netpipe pipework --json br1 -i eth2 web 10.0.0.5/24 @10",
+            "netpipe attach web",
+            "netpipe attach web br0 none --mtu x",
+            "netpipe bridge ad",
+            "netpipe detach --version",
+            "netpipe lists",
+        ] {
+            let args: Vec<_> = line.split(' ').map(Into::into).collect();
+            let [single, full] = [parse_args(&args), Cli::try_parse_from(&args)]
+                .map(|parsed| format!("{:?}", parsed.map_err(|error| error.to_string())));
+            assert_eq!(single, full, "{line}");
+        }
+    }
 }
