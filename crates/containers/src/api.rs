@@ -38,6 +38,8 @@ const MAX_API_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_v
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The maximum size of a response. A response about one container is around 10 KiB.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
@@ -48,7 +50,7 @@ const MAX_EVENT_BYTES: usize = 1 << 20;
 pub(super) enum EngineApiError {
     /// The engine responded with an HTTP error status.
     Refused { status: u16, message: String },
-    /// The engine did not respond in time, its socket's queue was full, or its event stream ended.
+    /// The engine did not respond in time, or its event stream ended.
     NoResponse,
     /// The connection failed, or the response could not be parsed.
     Broken(anyhow::Error),
@@ -167,19 +169,26 @@ impl EngineApiClient {
         &mut self,
         name: &str,
     ) -> EngineApiResult<ContainerInspectResponse> {
-        let inspect = async |client: Docker| client.inspect_container(name, None).await;
-        // Lenient parsing turns any JSON object into a response, so check that the fields which
-        // each container has are there.
-        match self.request_object(inspect).await? {
-            container @ ContainerInspectResponse {
-                id: Some(_),
-                name: Some(_),
-                state: Some(_),
-                ..
-            } => Ok(container),
-            _ => Err(EngineApiError::from_cause(anyhow::anyhow!(
-                "the engine's response has no container"
-            ))),
+        request_container(self.bollard_client().await?, name).await
+    }
+
+    /// Inspects a container in the engine's own API version, which saves a short command the round
+    /// trip of a negotiation. Runs `while_waiting` between the request and the response.
+    pub(super) async fn find_container(
+        &self,
+        name: &str,
+        while_waiting: impl Future<Output = ()>,
+    ) -> EngineApiResult<ContainerInspectResponse> {
+        let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
+        let side_task = async {
+            transport.sent.notified().await;
+            while_waiting.await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            response = request_container(transport.bollard_client()?, name) => response,
+            never = side_task => never,
         }
     }
 
@@ -331,6 +340,21 @@ impl EngineApiClient {
     }
 }
 
+async fn request_container(
+    client: Docker,
+    name: &str,
+) -> EngineApiResult<ContainerInspectResponse> {
+    let request = request_with_lenient_parsing(client.inspect_container(name, None));
+    let container = with_timeout(REQUEST_TIMEOUT, request).await?;
+
+    // Lenient parsing turns any JSON object into a response.
+    if container.id.is_none() || container.name.is_none() || container.state.is_none() {
+        let cause = anyhow::anyhow!("the engine's response has no container");
+        return Err(EngineApiError::from_cause(cause));
+    }
+    Ok(container)
+}
+
 fn newest_common_api_version(engine_version: &str) -> Option<ClientVersion> {
     let (major, minor) = engine_version.split_once('.')?;
     let version =
@@ -426,6 +450,8 @@ struct HttpTransport {
     /// How many more bytes of the response may be read.
     remaining_bytes: AtomicUsize,
     headers: OnceLock<HeaderMap>,
+    /// Notified when the request has been written.
+    sent: Notify,
     /// Notified when the headers of a successful response arrive.
     accepted: Notify,
 }
@@ -437,6 +463,7 @@ impl HttpTransport {
             version,
             remaining_bytes: limit.into(),
             headers: OnceLock::new(),
+            sent: Notify::new(),
             accepted: Notify::new(),
         })
     }
@@ -461,6 +488,19 @@ impl HttpTransport {
         )
     }
 
+    /// Retries while the listener's queue is full, until the request's timeout. The kernel has no
+    /// event for room in that queue (`unix_stream_connect`).
+    async fn connect(&self) -> io::Result<UnixStream> {
+        loop {
+            match UnixStream::connect(&self.socket).await {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
     /// Connects to the engine's socket and sends `request`. Returns when the headers have arrived;
     /// bollard reads the body.
     async fn send_request(
@@ -480,14 +520,7 @@ impl HttpTransport {
         let host = HeaderValue::from_static("docker");
         request.headers_mut().insert(HOST, host);
 
-        let (reader, writer) = match UnixStream::connect(&self.socket).await {
-            // The listener's queue is full, so report a timeout.
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                return Err(Error::RequestTimeoutError);
-            }
-            stream => stream?.into_split(),
-        };
-
+        let (reader, writer) = self.connect().await?.into_split();
         let reader = SizeLimitedReader { socket: reader, transport: Arc::clone(&self) };
 
         // Speak HTTP on the socket. The spawned task does the connection's reading and writing.
@@ -495,7 +528,12 @@ impl HttpTransport {
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
 
-        let response = sender.send_request(request).await?;
+        let response = sender.send_request(request);
+        // Let the connection's task write the request.
+        tokio::task::yield_now().await;
+        self.sent.notify_one();
+
+        let response = response.await?;
         // Record what bollard does not pass on: the headers for the ping, and the success for the
         // event stream.
         self.headers.get_or_init(|| response.headers().clone());

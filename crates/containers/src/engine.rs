@@ -12,15 +12,15 @@ use tokio::runtime::Runtime;
 use crate::api::{EngineApiClient, EngineApiError, EngineApiResult, REQUEST_TIMEOUT, with_timeout};
 use crate::container::Container;
 use crate::engine_info::EngineInfo;
+use crate::engine_socket;
 use crate::events::wait_until_running;
 use crate::list::ListedContainer;
 use crate::starting::StartingContainer;
-use crate::{engine_socket, inspect};
 use netpipe_base::{Error, Result, command};
 use netpipe_spec::{EngineProgram, escape_and_truncate, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
-use netpipe_sys::{boot, watch};
+use netpipe_sys::{boot, wait_notice, watch};
 
 /// The timeout for a request whose result is optional for the caller.
 pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -109,21 +109,16 @@ impl EngineClient {
             return starting.find_container(name);
         }
 
-        // Try a minimal HTTP request first, which needs no async runtime.
-        let fast_result = inspect::try_inspect_via_raw_http(
-            &self.socket,
-            name,
-            REQUEST_TIMEOUT,
-            interrupt,
-            side_task,
-        )?;
-        if let Some(container) = fast_result {
-            return Ok(container);
-        }
+        let engine = escape_and_truncate(&self.socket.to_string_lossy());
+        let while_waiting = async {
+            side_task();
+            tokio::time::sleep(wait_notice::NOTICE_DELAY).await;
+            wait_notice::print(&format!("waiting for the container engine at {engine}"));
+        };
 
         let client = self.get_or_init_client()?;
-        let response =
-            client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
+        let response = client
+            .block_on_request(interrupt, async |api| api.find_container(name, while_waiting).await);
         let result = match response {
             Ok(inspected) => Ok(inspected),
             Err(error) => Err(self.explain_lookup_failure(name, error, interrupt)?),
@@ -462,7 +457,7 @@ async fn wait_for_interrupt(interrupt: &Interrupt) {
     std::future::pending::<()>().await;
 }
 
-pub(super) fn engine_timeout_error(socket: &Path) -> Error {
+fn engine_timeout_error(socket: &Path) -> Error {
     Error::unreachable(format!("the engine at {} did not respond", socket.display()))
         .with_hint(engine_down_hint(socket))
 }

@@ -16,7 +16,6 @@ pub mod engine_status;
 pub mod event_history;
 pub mod events;
 pub mod health;
-mod inspect;
 mod labels;
 pub mod list;
 pub mod network_settings;
