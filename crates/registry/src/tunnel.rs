@@ -374,11 +374,9 @@ impl KeyedRecord for TunnelRecord {
 
 /// Returns the name of the link to `peer`, for a tunnel that has one link per remote host.
 pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
-    let [a, b, c, ..]: [u8; 16] = Md5::digest(format!("{tunnel} {peer}")).into();
-    format!(
-        "{}-{a:02x}{b:02x}{c:02x}",
-        &tunnel[..tunnel.floor_char_boundary(PEER_LINK_PREFIX_BYTES)]
-    )
+    let digest = Md5::digest(format!("{tunnel} {peer}"));
+    let prefix = &tunnel[..tunnel.floor_char_boundary(PEER_LINK_PREFIX_BYTES)];
+    format!("{prefix}-{}", hex::encode(&digest[..3]))
 }
 
 /// Extracts the tunnel's name from the part of an owner mark that follows the host.

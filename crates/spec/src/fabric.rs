@@ -79,10 +79,7 @@ impl HexBytes32 {
 
 impl fmt::Display for HexBytes32 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for byte in self.0 {
-            write!(f, "{byte:02x}")?;
-        }
-        Ok(())
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -90,15 +87,9 @@ impl FromStr for HexBytes32 {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
-        let digits = digits
-            .filter(|digits| digits.len() == 64)
-            .ok_or_else(|| invalid_value_error(text, "a key", "it has 64 hexadecimal digits"))?;
-
         let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
-            *byte = (pair[0] * 16 + pair[1]) as u8;
-        }
+        hex::decode_to_slice(text, &mut bytes)
+            .map_err(|_| invalid_value_error(text, "a key", "it has 64 hexadecimal digits"))?;
         Ok(Self(bytes))
     }
 }

@@ -46,8 +46,7 @@ impl IfName {
     /// hexadecimal.
     pub fn with_hash_suffix(prefix: &str, hash_bytes: usize, seed: &str) -> Result<Self> {
         let digest = Md5::digest(seed.as_bytes());
-        let hex: String =
-            digest.iter().take(hash_bytes).map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&digest[..hash_bytes.min(digest.len())]);
         format!("{prefix}{hex}").parse()
     }
 

@@ -10,7 +10,6 @@ use std::process::Command;
 use sha2::{Digest as _, Sha256};
 
 use crate::procfile;
-use crate::raw_ip_config::to_hex;
 use netpipe_base::{Result, ResultExt};
 
 /// Returns the kernel's random id for this boot (random(4)). If a record has a different boot id,
@@ -66,7 +65,7 @@ pub fn hashed_machine_id() -> Option<String> {
         if !id.trim_ascii().is_empty() {
             // The prefix makes the hash differ from other programs' hashes of the same id.
             let hash = Sha256::digest([b"netpipe ", id.trim_ascii()].concat());
-            return Some(to_hex(&hash[..MACHINE_ID_BYTES]));
+            return Some(hex::encode(&hash[..MACHINE_ID_BYTES]));
         }
     }
     None

@@ -266,7 +266,7 @@ impl Drop for PidFileLock {
 /// Returns the file of the `PidFileLock` for one object. The whole hash of `name` is in the file's
 /// name, so no two objects share a file.
 pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
-    let hex = crate::raw_ip_config::to_hex(&Md5::digest(name.as_bytes()));
+    let hex = hex::encode(Md5::digest(name.as_bytes()));
     state_dir.join("locks").join(format!("{class}-{hex}"))
 }
 

@@ -135,7 +135,7 @@ pub(super) fn plan_unit_file_removal(paths: &SetupPaths) -> Result<Vec<SetupFile
 
 fn with_checksum_line(text: &str) -> String {
     let digest = Sha256::digest(text);
-    let checksum: String = digest[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    let checksum = hex::encode(&digest[..4]);
     format!("{text}{CHECKSUM_LINE_PREFIX}{checksum}\n")
 }
 

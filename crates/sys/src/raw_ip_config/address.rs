@@ -21,7 +21,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{PreservedAttribute, RawRoute, preserved_attributes_to_nlas, to_hex};
+use super::{PreservedAttribute, RawRoute, preserved_attributes_to_nlas};
 use crate::netlink::attribute::{
     AttributeReader, ip_to_bytes, parse_ip, parse_string_lossy, parse_u32,
 };
@@ -124,7 +124,7 @@ impl RawAddress {
 
     fn prefix_route_metric(&self) -> Option<u32> {
         let (_, hex) = self.kept.iter().find(|(kind, _)| *kind == IFA_RT_PRIORITY)?;
-        parse_u32(&super::from_hex(hex)?)
+        parse_u32(&hex::decode(hex).ok()?)
     }
 
     /// Returns a copy of this address for another interface, with the interface name in its label
@@ -157,7 +157,7 @@ impl fmt::Display for RawAddress {
             None => write!(f, "{}", self.ip)?,
         }
         for (kind, value) in &self.kept {
-            let value = super::from_hex(value).unwrap_or_default();
+            let value = hex::decode(value).unwrap_or_default();
             if *kind == IFA_BROADCAST
                 && let Some(broadcast) = parse_ip(&value)
             {
@@ -225,7 +225,9 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
                 lifetime = (valid != INFINITY_LIFE_TIME || preferred != INFINITY_LIFE_TIME)
                     .then_some((preferred, valid));
             }
-            kind if PRESERVED_ATTRIBUTES.contains(&kind) => preserved.push((kind, to_hex(value))),
+            kind if PRESERVED_ATTRIBUTES.contains(&kind) => {
+                preserved.push((kind, hex::encode(value)));
+            }
             _ => {}
         }
     }

@@ -18,24 +18,6 @@ use netlink_packet_core::DefaultNla;
 /// value is in hexadecimal, so that it can be saved as text.
 pub type PreservedAttribute = (u16, String);
 
-pub(super) fn to_hex(value: &[u8]) -> String {
-    value.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Decodes a hexadecimal string. Returns `None` if it is invalid, because saved data is not
-/// trusted.
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let parse_pair = |pair: &[u8]| {
-        let &[high, low] = pair else {
-            return None;
-        };
-        let high = char::from(high).to_digit(16)?;
-        let low = char::from(low).to_digit(16)?;
-        u8::try_from(high * 16 + low).ok()
-    };
-    text.as_bytes().chunks(2).map(parse_pair).collect()
-}
-
 /// Converts preserved attributes back to netlink attributes, omitting any whose type is not in
 /// `allowed_kinds`.
 pub(super) fn preserved_attributes_to_nlas<'a>(
@@ -45,7 +27,7 @@ pub(super) fn preserved_attributes_to_nlas<'a>(
     preserved
         .iter()
         .filter(|(kind, _)| allowed_kinds.contains(kind))
-        .filter_map(|(kind, value)| Some(DefaultNla::new(*kind, from_hex(value)?)))
+        .filter_map(|(kind, value)| Some(DefaultNla::new(*kind, hex::decode(value).ok()?)))
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{PreservedAttribute, from_hex, preserved_attributes_to_nlas, to_hex};
+use super::{PreservedAttribute, preserved_attributes_to_nlas};
 use crate::netlink::attribute::{AttributeReader, ip_to_bytes, parse_ip, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
 
@@ -258,7 +258,7 @@ impl fmt::Display for RawRoute {
         }
 
         let metrics = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS);
-        if let Some(value) = metrics.and_then(|(_, value)| from_hex(value)) {
+        if let Some(value) = metrics.and_then(|(_, value)| hex::decode(value).ok()) {
             fmt_rtax_metrics(f, &value)?;
         }
         if self.onlink {
@@ -329,7 +329,9 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAnd
             RTA_CACHEINFO => {
                 route.expires = parse_secs_to_expiry(value).filter(|_| destination.is_ipv6());
             }
-            kind if PRESERVED_ATTRIBUTES.contains(&kind) => route.kept.push((kind, to_hex(value))),
+            kind if PRESERVED_ATTRIBUTES.contains(&kind) => {
+                route.kept.push((kind, hex::encode(value)));
+            }
             _ => {}
         }
     }

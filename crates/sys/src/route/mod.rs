@@ -30,9 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::firewall::IpFamily;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::raw_ip_config::{
-    PreservedAttribute, default_metric, from_hex, preserved_attributes_to_nlas, to_hex,
-};
+use crate::raw_ip_config::{PreservedAttribute, default_metric, preserved_attributes_to_nlas};
 use netpipe_spec::{IfName, RouteSpec};
 
 pub(super) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
@@ -182,7 +180,7 @@ impl Route {
     /// Decodes one `RTAX_*` value from the preserved `RTA_METRICS` attribute.
     fn rtax_metric_value(&self, rtax_kind: u16) -> Option<u32> {
         let (_, hex) = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS)?;
-        let metrics = from_hex(hex)?;
+        let metrics = hex::decode(hex).ok()?;
         parse_u32(AttributeReader(&metrics).find(rtax_kind)?)
     }
 
@@ -216,7 +214,7 @@ impl From<RouteSpec> for Route {
             }
         }
         if !metrics.0.is_empty() {
-            route.kept.push((RTA_METRICS, to_hex(&metrics.0)));
+            route.kept.push((RTA_METRICS, hex::encode(&metrics.0)));
         }
         route
     }
@@ -395,7 +393,7 @@ pub(super) fn parse_route_message(reply: RouteNetlinkMessage) -> Option<(u32, Ro
                 let mut bytes = Vec::new();
                 if other.emit(&mut bytes).is_ok() {
                     let encoded = AttributeReader(&bytes);
-                    route.kept.extend(encoded.map(|(kind, value)| (kind, to_hex(value))));
+                    route.kept.extend(encoded.map(|(kind, value)| (kind, hex::encode(value))));
                 }
             }
             _ => {}
