@@ -11,7 +11,7 @@ use super::attach::{self, AttachCommand, AttachOutcomeView};
 use super::{Cli, Command, RunCommand, topology_file};
 use netpipe_attach::attach::batch;
 use netpipe_attach::dhcp::renewer_process;
-use netpipe_base::{Error, Result, ResultExt as _, non_comment_lines};
+use netpipe_base::{Error, Result, ResultExt as _, decode_text, non_comment_lines};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 
@@ -84,7 +84,7 @@ impl BatchAttachCommand {
             return Err(Error::usage(message));
         }
 
-        String::from_utf8(bytes).or_file_error("read", &self.file)
+        decode_text(bytes, &self.file.display().to_string())
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn a_comment_ends_at_each_kind_of_line_end() {
         for end in ["\n", "\r\n", "\r"] {
-            let text = ["\u{feff}# one", "", "attach web br0 10.0.0.5/24", ""].join(end);
+            let text = ["# one", "", "attach web br0 10.0.0.5/24", ""].join(end);
             assert!(matches!(parse_batch_file(&text).unwrap()[..], [(3, _)]), "{text:?}");
         }
     }

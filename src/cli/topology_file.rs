@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use netpipe_base::{Error, Result, file};
+use netpipe_base::{Error, Result, decode_text, file};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::seconds_parser;
 use netpipe_context::Context;
@@ -131,13 +131,7 @@ impl TopologyApplyArgs {
             .with_hint("split it into several topologies"));
         }
 
-        String::from_utf8(bytes).map_err(|error| {
-            let valid_len = error.utf8_error().valid_up_to();
-            let valid_bytes = &error.as_bytes()[..valid_len];
-            let line = 1 + valid_bytes.iter().filter(|byte| **byte == b'\n').count();
-            Error::usage(format!("{name}:{line}: this is not UTF-8 text"))
-                .with_hint("save the file as UTF-8")
-        })
+        decode_text(bytes, &name)
     }
 }
 

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::{Result, ResultExt as _};
+use crate::text::{apply_byte_order_mark, decode_text};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
@@ -197,14 +198,21 @@ pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8
     read_stream_truncated(File::open(path)?, limit)
 }
 
+/// Reads at most `limit` bytes of a text file that a user has saved.
+pub fn read_text(path: &Path, limit: u64) -> Result<String> {
+    let bytes = read_first_bytes(path, limit).or_file_error("read", path)?;
+    decode_text(bytes, &path.display().to_string())
+}
+
 /// Reads a file of keys or certificates. Users name such files, so one may be endless, like a device.
+/// The result need not be UTF-8: the file may be DER, and PEM allows any bytes between its blocks.
 pub fn read_key_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     const MAX_BYTES: u64 = 16 << 20;
     let bytes = read_first_bytes(path, MAX_BYTES + 1)?;
     if bytes.len() as u64 > MAX_BYTES {
         return Err(io::Error::other("it is larger than 16 MiB"));
     }
-    Ok(bytes)
+    Ok(apply_byte_order_mark(bytes))
 }
 
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -17,4 +17,4 @@ pub use error::{Error, ErrorKind, Result, ResultExt};
 pub use file::{create_private_dir, private_open_options};
 pub use mutex::lock_ignoring_poison;
 pub use shell::{NsenterPrefix, ShellCommand, ShellWords, path_word, quote_word, split_words};
-pub use text::{cut_middle, escape_and_truncate, non_comment_lines, strip_bom};
+pub use text::{cut_middle, decode_text, escape_and_truncate, non_comment_lines};

@@ -468,10 +468,7 @@ pub fn read_mac_from_compose_files(labels: &BTreeMap<String, String>) -> Option<
     // an absolute path to a regular file.
     let paths = labels.get(CONFIG_FILES_LABEL)?.split(',').take(MAX_COMPOSE_FILES).map(Path::new);
     let files = paths.filter(|path| path.is_absolute() && path.is_file());
-    let read_file = |path| {
-        String::from_utf8(netpipe_base::file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?)
-            .ok()
-    };
+    let read_file = |path| netpipe_base::file::read_text(path, MAX_COMPOSE_FILE_BYTES).ok();
 
     find_mac_address(&Vec::from_iter(files.filter_map(read_file)), &service)
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::records::shared_config::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
-use netpipe_base::{Error, Result, ResultExt as _, file, strip_bom};
+use netpipe_base::{Error, Result, file};
 use netpipe_containers::engine_socket;
 use netpipe_spec::define_options;
 use netpipe_spec::options::parse_option_value;
@@ -385,9 +385,7 @@ impl SharedStoreOptions {
 
 /// Returns the first line of a password file, without a byte order mark or line ending.
 fn read_password_file(path: &Path) -> Result<String> {
-    let bytes =
-        file::read_first_bytes(path, MAX_PASSWORD_FILE_BYTES).or_file_error("read", path)?;
-    let text = String::from_utf8(strip_bom(bytes)).or_file_error("read", path)?;
+    let text = file::read_text(path, MAX_PASSWORD_FILE_BYTES)?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 

@@ -17,7 +17,7 @@ use serde_json::Value;
 use toml_edit::{Document, Item, Key, TableLike};
 
 use crate::options::HostGlobalOptions;
-use netpipe_base::{Error, Result, ResultExt as _, command, file, path_word};
+use netpipe_base::{Error, Result, ResultExt as _, command, decode_text, file, path_word};
 use netpipe_containers::engine_socket;
 use netpipe_spec::options::{JsonOptionValue, SettableOptions as _};
 use netpipe_spec::{escape_and_truncate, find_similar_name};
@@ -375,36 +375,7 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
         return Err(Error::usage(message));
     }
 
-    decode_text_with_bom(&bytes).map(Some).map_err(|line| {
-        Error::usage(format!("`{shown_path}`, line {line}: this is not UTF-8"))
-            .with_hint("save it as UTF-8")
-    })
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte-order mark, and strips the mark. On invalid UTF-8, returns
-/// the number of the offending line.
-fn decode_text_with_bom(bytes: &[u8]) -> Result<String, usize> {
-    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let (byte_pairs, _odd_byte) = bytes.as_chunks();
-        let units: Vec<u16> = byte_pairs.iter().copied().map(to_code_unit).collect();
-        Ok(String::from_utf16_lossy(&units))
-    };
-
-    // The byte-order marks are those of little-endian UTF-16, big-endian UTF-16 and UTF-8.
-    let utf8 = match bytes {
-        [0xff, 0xfe, rest @ ..] => return decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return decode_utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => rest,
-        _ => bytes,
-    };
-    match str::from_utf8(utf8) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => {
-            let valid_part = &utf8[..error.valid_up_to()];
-            let line_number = valid_part.split(|byte| *byte == b'\n').count();
-            Err(line_number)
-        }
-    }
+    decode_text(bytes, &shown_path.to_string()).map(Some)
 }
 
 #[cfg(test)]
@@ -412,7 +383,7 @@ mod properties;
 
 #[cfg(test)]
 mod tests {
-    use super::{SettingsFile, decode_text_with_bom};
+    use super::SettingsFile;
 
     fn parse(text: &str) -> Result<SettingsFile, String> {
         SettingsFile::parse("/etc/n/n.toml".into(), text.into()).map_err(|error| {
@@ -475,13 +446,5 @@ mod tests {
             let error = parse(text).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
-    }
-
-    #[test]
-    fn byte_order_marks_are_left_out() {
-        for bytes in [&b"\xef\xbb\xbfa"[..], b"\xff\xfea\0", b"\xfe\xff\0a", b"a"] {
-            assert_eq!(decode_text_with_bom(bytes).as_deref(), Ok("a"));
-        }
-        assert_eq!(decode_text_with_bom(b"a\n# \xe4\n"), Err(2));
     }
 }

@@ -141,8 +141,7 @@ impl FromStr for JoinToken {
 
     /// Parses a join token. Errors never quote the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self> {
-        // A token read from a file may start with a byte order mark.
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = text.trim();
         let hint = "`netpipe fabric token` on a manager prints one, in a single line";
         let Some(rest) = text.strip_prefix(PREFIX).filter(|_| text.len() <= MAX_LENGTH) else {
             let message =
@@ -175,7 +174,7 @@ mod tests {
 
     #[test]
     fn it_takes_back_what_it_prints_also_from_a_file() {
-        for text in [sample_token().to_string(), format!("\u{feff}{}\r\n", sample_token())] {
+        for text in [sample_token().to_string(), format!("{}\r\n", sample_token())] {
             assert_eq!(text.parse::<JoinToken>().unwrap(), sample_token());
         }
     }

@@ -5,6 +5,9 @@
 //! netpipe has. Hidden flags work, but are rarely needed. Ignored flags concern features that
 //! netpipe lacks.
 
+/// The limit on the file that `--config-file` names.
+pub const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {
     /// The flag takes a value. The string is the value's placeholder in the help.

@@ -1,7 +1,6 @@
 //! The `netpipe fabric init` and `netpipe fabric join` commands. Around the enrolment itself, they
 //! install the manual pages, test the tunnels to the other hosts, and tell the user what to do next.
 
-use std::io::Read as _;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use serde_json::json;
 
 use super::UnderlayAddressAndMtuArgs;
 use crate::cli::setup;
-use netpipe_base::{Result, ResultExt as _, command};
+use netpipe_base::{Result, ResultExt as _, command, decode_text, file};
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::records::membership::FabricMembership;
@@ -166,16 +165,13 @@ impl PendingManPages {
 /// Parses the join token. With `-`, the token comes from standard input, which keeps the secret off
 /// the command line.
 fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
-    if arg != "-" {
-        return arg.parse();
-    }
-
-    let mut text = String::new();
-    std::io::stdin()
-        .take(MAX_TOKEN_BYTES)
-        .read_to_string(&mut text)
-        .or_fail_with(|| "cannot read the token".into())?;
-    text.parse()
+    let bytes = match arg {
+        "-" => file::read_stream_truncated(std::io::stdin(), MAX_TOKEN_BYTES)
+            .or_fail_with(|| "cannot read the token".into())?,
+        // `$(cat FILE)` keeps the file's byte order mark.
+        _ => arg.into(),
+    };
+    decode_text(bytes, "standard input")?.parse()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -65,6 +65,29 @@ fn files_take_the_same_forms() {
 }
 
 #[test]
+fn files_may_be_utf16() {
+    let host = Host::new();
+    host.add_container("blue");
+    let save = |name: &str, text: &str| {
+        let path = host.directory().join(name);
+        let marked = format!("\u{feff}{text}");
+        let bytes: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(&path, bytes).unwrap();
+        path.display().to_string()
+    };
+
+    let topology = save("lab.yaml", "version: 1\r\nbridges:\r\n  br0: {mtu: 1400}\r\n");
+    host.netpipe(["apply", "-f", &topology]).status(0);
+    let batch = save("batch", "attach netns:blue br0 10.0.0.5/24\r\n");
+    host.netpipe(["batch", &batch]).status(0);
+    assert_eq!(fields(&host, &["addresses"])[0], json!(["10.0.0.5/24"]));
+    assert!(host.sh("ip link show br0").contains("mtu 1400"));
+
+    std::fs::write(&batch, b"\n# \xe4\n").unwrap();
+    host.netpipe(["batch", &batch]).status(2).stderr_has("batch:2: this is not UTF-8 text");
+}
+
+#[test]
 fn the_longest_names() {
     let host = Host::new();
     // They differ at the end only, which is not in the mark.

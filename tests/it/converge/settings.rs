@@ -30,6 +30,20 @@ fn store_of_agent(host: &Host, wanted: &str) {
 }
 
 #[test]
+fn setup_changes_a_file_in_utf16() {
+    let host = Host::new();
+    setup(&host, "").status(0);
+    let text = "\u{feff}# ours\r\nengine = 'unix:///old'\r\n";
+    let bytes: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(file(&host), bytes).unwrap();
+
+    setup(&host, "--ovs-db unix:/new").status(0);
+    let saved = fs::read_to_string(file(&host)).unwrap();
+    assert!(saved.starts_with("# ours\r\n"), "{saved}");
+    assert!(saved.contains("unix:///old") && saved.contains("unix:/new"), "{saved}");
+}
+
+#[test]
 fn a_shell_without_variables_uses_the_shared_store() {
     let host = Host::new();
     let etcd = TestEtcd::start(host.namespaces());

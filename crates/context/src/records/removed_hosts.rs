@@ -63,15 +63,10 @@ pub fn is_this_host_removed(state_dir: &Path) -> bool {
         .is_some_and(|digest| text.contains(&format!("\"{digest}\":")))
 }
 
-/// Returns the digest of this host's public key, which is the last 65 bytes of the private key's
-/// PKCS #8 encoding (RFC 5915, section 3).
 #[cfg(feature = "etcd")]
 pub fn read_own_public_key_digest(state_dir: &Path) -> Option<HexBytes32> {
-    use base64::Engine as _;
-    let pem = FabricFileName::Key.read(state_dir).ok()?;
-    let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
-    let der = base64::engine::general_purpose::STANDARD.decode(body).ok()?;
-    der.last_chunk::<65>().map(|point| HexBytes32::sha256(point))
+    let key = rcgen::KeyPair::from_pem(&FabricFileName::Key.read(state_dir).ok()?).ok()?;
+    Some(HexBytes32::sha256(key.public_key_raw()))
 }
 
 /// Returns `None`, because a build without the etcd client cannot be in a fabric.

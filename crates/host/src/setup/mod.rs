@@ -30,12 +30,13 @@ pub use paths::{SetupPaths, read_program_path_from_hook_or_unit};
 pub use plan::SetupPlan;
 pub use snapshot::SetupRollbackSnapshot;
 
+use std::fs;
 use std::path::PathBuf;
 
 use serde::Serialize;
 
-use files::{is_writable_only_by_owner, read_if_exists, remove_if_exists, write_atomically};
-use netpipe_base::Result;
+use files::{is_writable_only_by_owner, remove_if_exists, write_atomically};
+use netpipe_base::{Result, ResultExt as _, file};
 use netpipe_containers::engine_info::{CdiSupport, EngineInfo};
 
 const OCI_HOOK_FILE: &str = "netpipe.json";
@@ -69,7 +70,9 @@ impl SetupFileStep {
     /// Plans writing `text` to a file. A file that already has the text is still rewritten if its
     /// group or others can write it.
     fn plan_write(path: PathBuf, text: String) -> Result<Self> {
-        let is_up_to_date = read_if_exists(&path)?.is_some_and(|current_text| current_text == text)
+        // Compare bytes, because the settings file may be UTF-16.
+        let current = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;
+        let is_up_to_date = current.is_some_and(|bytes| bytes == text.as_bytes())
             && is_writable_only_by_owner(&path);
         let change = if is_up_to_date {
             SetupFileChangeKind::Unchanged

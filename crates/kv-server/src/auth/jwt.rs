@@ -177,9 +177,7 @@ fn flag_error(reason: &str) -> Error {
 }
 
 fn read_key_file(path: &str) -> Result<Vec<u8>> {
-    let bytes =
-        netpipe_base::file::read_key_file(path).or_fail_with(|| format!("cannot read `{path}`"))?;
-    Ok(netpipe_base::strip_bom(bytes))
+    netpipe_base::file::read_key_file(path).or_fail_with(|| format!("cannot read `{path}`"))
 }
 
 fn encode_base64url_json(value: &impl Serialize) -> EtcdResult<String> {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Result, ResultExt as _, create_private_dir, strip_bom};
+use netpipe_base::{Result, ResultExt as _, create_private_dir};
 
 const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
@@ -28,8 +28,7 @@ impl CertDirectory {
     }
 
     pub(super) fn read_pem_file(path: &Path) -> Result<String> {
-        let bytes = file::read_first_bytes(path, MAX_PEM_FILE_BYTES).or_file_error("read", path)?;
-        String::from_utf8(strip_bom(bytes)).or_file_error("read", path)
+        file::read_text(path, MAX_PEM_FILE_BYTES)
     }
 
     pub(super) fn write_cert(&self, name: &str, pem: &str) -> Result<()> {

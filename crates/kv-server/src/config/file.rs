@@ -9,8 +9,6 @@ use super::RawFlags;
 use netpipe_base::{Error, Result, escape_and_truncate};
 use netpipe_store::server_flags::{self, FlagValueKind};
 
-pub const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
-
 /// The keys whose values are durations. In etcd's file, a bare number means nanoseconds.
 const DURATION_KEYS: [&str; 7] = [
     "grpc-keepalive-min-time",
@@ -23,9 +21,6 @@ const DURATION_KEYS: [&str; 7] = [
 ];
 
 pub fn parse_etcd_yaml_to_flags(text: &str) -> Result<RawFlags> {
-    // Skip a byte-order mark, which is not part of the YAML document.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-
     let mut parser = ConfigFileParser::default();
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|cause| {

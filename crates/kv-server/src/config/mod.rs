@@ -12,7 +12,7 @@ mod url;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) use url::parse_tcp_and_unix_urls;
 use super::auth::JwtTokenProvider;
 use super::tls::TlsVersionsAndCiphers;
 use flag_parser::RawFlagValueParser;
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlagDefaultsProfile {
@@ -333,9 +333,10 @@ impl MemberConfig {
 
 fn read_config_file(path: &str) -> Result<RawFlags> {
     let read_error = || format!("cannot read `{path}`");
-    let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
-        .or_fail_with(read_error)?;
-    let text = String::from_utf8(bytes).or_fail_with(read_error)?;
+    let text = netpipe_base::file::read_text(
+        Path::new(path),
+        netpipe_store::server_flags::MAX_CONFIG_FILE_BYTES,
+    )?;
 
     let mut flags =
         file::parse_etcd_yaml_to_flags(&text).map_err(|error| error.with_prefix(&read_error()))?;

@@ -1,52 +1,41 @@
 //! Reads a certificate's common name, and checks certificates against the allowed names.
-//!
-//! The certificate library returns a subject as raw DER, so the common name is extracted here.
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
+use yasna::models::{ObjectIdentifier, TaggedDerValue};
+use yasna::tags::TAG_TELETEXSTRING;
+use yasna::{ASN1Result, BERReader};
 
 use super::TlsPathsAndPolicy;
 use netpipe_base::{Error, Result};
-use netpipe_store::certificate::{DER_TAG_SEQUENCE, split_der_element};
+use netpipe_store::certificate::CertNamesAndExpiry;
 
-/// The object identifier of a common name: 2.5.4.3 (X.520, RFC 5280 appendix A).
-const COMMON_NAME_OID: [u8; 3] = [0x55, 0x04, 0x03];
-
-/// The DER tags of the string types in a name (X.680): UTF8String, PrintableString, TeletexString
-/// (if valid UTF-8) and IA5String.
-const DER_TAGS_OF_STRINGS: [u8; 4] = [0x0c, 0x13, 0x14, 0x16];
-
-const DER_TAG_SET: u8 = 0x31;
-const DER_TAG_OID: u8 = 0x06;
+/// X.520, and RFC 5280 appendix A.
+const COMMON_NAME_OID: [u64; 4] = [2, 5, 4, 3];
 
 /// Returns the common name of a certificate's subject. If there are several, returns the last, as
 /// Go does.
 pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let mut common_name = None;
+    let subject = CertNamesAndExpiry::from_der(certificate)?.subject;
+    // BER also allows a set whose attributes are not sorted, as Go does.
+    let sets = yasna::parse_ber(&subject, |name| {
+        name.collect_sequence_of(|set| set.collect_set_of(read_name_attribute))
+    });
 
-    // The subject is a list of sets, and each set has attributes of the form (OID, value).
-    for set in split_der_elements(certificate.subject(), DER_TAG_SET)? {
-        for attribute in split_der_elements(set, DER_TAG_SEQUENCE)? {
-            let (oid, value) = split_der_element(attribute, &[DER_TAG_OID])?;
-            if oid == COMMON_NAME_OID {
-                let (text, _) = split_der_element(value, &DER_TAGS_OF_STRINGS)?;
-                common_name = Some(String::from_utf8(text.to_vec()).ok()?);
-            }
-        }
-    }
-    common_name
+    let mut attributes = sets.ok()?.into_iter().flatten();
+    let (_, value) = attributes.rfind(|(oid, _)| *oid.components() == COMMON_NAME_OID)?;
+    let text = match value.tag() {
+        TAG_TELETEXSTRING => str::from_utf8(value.value()).ok(),
+        _ => value.as_str(),
+    };
+    text.map(str::to_owned)
 }
 
-/// Returns the contents of all elements in `der`, or `None` unless each has `tag`.
-fn split_der_elements(mut der: &[u8], tag: u8) -> Option<Vec<&[u8]>> {
-    let mut elements = Vec::new();
-    while !der.is_empty() {
-        let (contents, rest) = split_der_element(der, &[tag])?;
-        elements.push(contents);
-        der = rest;
-    }
-    Some(elements)
+fn read_name_attribute(
+    attribute: BERReader<'_, '_>,
+) -> ASN1Result<(ObjectIdentifier, TaggedDerValue)> {
+    attribute
+        .read_sequence(|fields| Ok((fields.next().read_oid()?, fields.next().read_tagged_der()?)))
 }
 
 fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
@@ -85,4 +74,40 @@ pub(super) fn require_allowed_cn_and_hostname(
         return reject("has no allowed host name");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
+
+    use super::{COMMON_NAME_OID, parse_common_name};
+
+    #[test]
+    fn the_last_common_name_is_read_in_each_string_type() {
+        let key = KeyPair::generate().unwrap();
+        let parse = |attributes: Vec<(DnType, DnValue)>| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name = DistinguishedName::new();
+            for (kind, value) in attributes {
+                params.distinguished_name.push(kind, value);
+            }
+            parse_common_name(params.self_signed(&key).unwrap().der())
+        };
+        let organization = || (DnType::OrganizationName, "shop".into());
+        // rcgen replaces an attribute of the same type, so the first name has a type of its own.
+        let first = || (DnType::CustomDnType(COMMON_NAME_OID.into()), "root".into());
+
+        for value in [
+            DnValue::Utf8String("bob".into()),
+            DnValue::PrintableString("bob".try_into().unwrap()),
+            DnValue::TeletexString("bob".try_into().unwrap()),
+            DnValue::Ia5String("bob".try_into().unwrap()),
+        ] {
+            let name = parse(vec![first(), (DnType::CommonName, value), organization()]);
+            assert_eq!(name.as_deref(), Some("bob"));
+        }
+        let unreadable = DnValue::BmpString("bob".try_into().unwrap());
+        assert_eq!(parse(vec![first(), (DnType::CommonName, unreadable)]), None);
+        assert_eq!(parse(vec![organization()]), None);
+    }
 }

@@ -30,8 +30,6 @@ use netpipe_base::{Error, Result, ResultExt as _, file};
 use netpipe_store::etcd::SelfSignedAwareVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
-const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
-
 const ALPN_HTTP2: &[u8] = b"h2";
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
@@ -258,8 +256,7 @@ fn build_outgoing_config(
 }
 
 fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
-    let bytes = file::read_first_bytes(path, MAX_PEM_FILE_BYTES).or_file_error("read", path)?;
-    Ok(netpipe_base::strip_bom(bytes))
+    file::read_key_file(path).or_file_error("read", path)
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {

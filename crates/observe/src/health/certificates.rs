@@ -4,15 +4,15 @@
 //! its own remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::unix_now_secs;
+use netpipe_base::{file, unix_now_secs};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_pem_names_and_expiry};
 use netpipe_store::client_config::MemberCertsAndQuota;
+use netpipe_store::server_flags::MAX_CONFIG_FILE_BYTES;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 const EXPIRY_WARNING_SECS: u64 = 30 * SECONDS_PER_DAY;
@@ -49,9 +49,7 @@ impl CertificateFile {
         Self {
             path: path.into(),
             role,
-            contents: parse_pem_names_and_expiry(
-                netpipe_base::file::read_key_file(path).unwrap_or_default(),
-            ),
+            contents: parse_pem_names_and_expiry(&file::read_key_file(path).unwrap_or_default()),
             remedy: remedy.into(),
         }
     }
@@ -211,7 +209,9 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
 
     // The member's options can be in netpipe's settings, or in an etcd configuration file that
     // those settings name.
-    let yaml = member_options.get("config-file").and_then(|path| fs::read_to_string(path).ok());
+    let yaml = member_options
+        .get("config-file")
+        .and_then(|path| file::read_text(Path::new(path), MAX_CONFIG_FILE_BYTES).ok());
     let yaml_options = yaml.iter().flat_map(|text| text.lines()).filter_map(parse_yaml_option_line);
     let settings_options = member_options.iter().map(|(key, value)| (*key, value.as_str()));
 

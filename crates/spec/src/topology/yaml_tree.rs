@@ -91,9 +91,6 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
         problems,
     };
 
-    // A byte order mark is not part of the document (YAML 1.2.2 section 5.2).
-    let text = text.trim_prefix('\u{feff}');
-
     let mut has_document = false;
     for event in Parser::new_from_str(text) {
         let result = match event {

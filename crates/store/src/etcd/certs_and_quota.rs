@@ -7,15 +7,22 @@
 //! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases
 //! allow it only for root.
 
-use std::io::{Read, Write};
-use std::net::{TcpStream, ToSocketAddrs as _};
-use std::os::unix::net::UnixStream;
-use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
+use http_body_util::{BodyExt as _, Limited};
+use hyper::Request;
+use hyper::client::conn::http1;
+use hyper::header::HOST;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, ClientConnection, Stream};
 
 use super::crypto_provider;
 use super::dial::read_pem_file;
@@ -25,7 +32,7 @@ use crate::client_config::{KvClientConfig, MemberCertsAndQuota, QuotaUsage};
 const METRICS_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The limit on a metrics response. etcd's metrics take about 200 kB.
-const MAX_RESPONSE_BYTES: u64 = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 impl KvClientConfig {
     /// Fetches the certificates and quota usage of all members concurrently. Members that do not
@@ -34,56 +41,56 @@ impl KvClientConfig {
         let Ok(config) = self.resolve_srv_endpoints() else {
             return Vec::new();
         };
-        let (sender, receiver) = mpsc::channel();
+        let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+            return Vec::new();
+        };
+
+        let mut requests = JoinSet::new();
         for endpoint in &config.endpoints {
             let url = endpoint.format_url(config.tls.is_configured());
             let config = config.clone();
-            let sender = sender.clone();
-            let _ = std::thread::Builder::new()
-                .spawn(move || sender.send(config.fetch_member_certs_and_quota(url)));
+            let request = async move {
+                timeout(METRICS_FETCH_TIMEOUT, config.fetch_member_certs_and_quota(url))
+                    .await
+                    .ok()?
+            };
+            requests.spawn_on(request, runtime.handle());
         }
-        drop(sender);
+        let responses = runtime.block_on(requests.join_all());
+        // Dropping the runtime would wait for a name lookup that hangs.
+        runtime.shutdown_background();
 
-        let deadline = Instant::now() + METRICS_FETCH_TIMEOUT;
-        let mut members = Vec::new();
-        while let Ok(result) =
-            receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-        {
-            members.extend(result);
-        }
+        let mut members: Vec<_> = responses.into_iter().flatten().collect();
         members.sort_by(|a, b| a.url.cmp(&b.url));
         members
     }
 
     /// Requests `/metrics` from the member at `url`. Returns `None` if no connection can be set up.
-    fn fetch_member_certs_and_quota(&self, url: String) -> Option<MemberCertsAndQuota> {
-        let usage = match url.split_once("://")? {
-            ("unix", path) => fetch_quota_usage(connect_unix(path)?, "localhost"),
-            ("http", address) => fetch_quota_usage(connect_tcp(address)?, address),
-            (_https, address) => return self.fetch_over_tls(&url, address),
+    async fn fetch_member_certs_and_quota(&self, url: String) -> Option<MemberCertsAndQuota> {
+        let mut chain = Vec::new();
+        let (stream, host): (Box<dyn MemberStream>, _) = match url.split_once("://")? {
+            ("unix", path) => (Box::new(UnixStream::connect(path).await.ok()?), "localhost"),
+            ("http", address) => (Box::new(connect_tcp(address).await?), address),
+            (_https, address) => {
+                let connector = TlsConnector::from(Arc::new(self.build_rustls_config()?));
+                let name = self.parse_server_name(address)?;
+                let stream = connector.connect(name, connect_tcp(address).await?).await.ok()?;
+                let (_, session) = stream.get_ref();
+                let presented = session.peer_certificates().unwrap_or_default();
+                chain.extend(presented.iter().filter_map(|der| CertNamesAndExpiry::from_der(der)));
+                (Box::new(stream), address)
+            }
         };
-        Some(MemberCertsAndQuota { url, chain: Vec::new(), usage })
+
+        let usage = fetch_quota_usage(stream, host).await;
+        Some(MemberCertsAndQuota { url, chain, usage })
     }
 
-    /// Requests `/metrics` from `address`, and also returns the certificates that it presents.
-    fn fetch_over_tls(&self, url: &str, address: &str) -> Option<MemberCertsAndQuota> {
-        let mut tls = self.build_tls_client(address)?;
-        let mut socket = connect_tcp(address)?;
-        let usage = fetch_quota_usage(Stream::new(&mut tls, &mut socket), address);
-        drop(socket);
-
-        let presented = tls.peer_certificates().unwrap_or_default();
-        let chain = presented.iter().filter_map(|der| CertNamesAndExpiry::from_der(der));
-        Some(MemberCertsAndQuota { url: url.to_owned(), chain: chain.collect(), usage })
-    }
-
-    fn build_tls_client(&self, address: &str) -> Option<ClientConnection> {
-        let config = self.build_rustls_config()?;
+    fn parse_server_name(&self, address: &str) -> Option<ServerName<'static>> {
         let (host, _port) = address.rsplit_once(':')?;
         let unbracketed_host = host.trim_matches(['[', ']']);
         let name = self.tls.server_name.as_deref().unwrap_or(unbracketed_host);
-        let server_name = ServerName::try_from(name.to_owned()).ok()?;
-        ClientConnection::new(Arc::new(config), server_name).ok()
+        ServerName::try_from(name.to_owned()).ok()
     }
 
     /// Builds the TLS settings for the request. Returns `None` if a TLS file is unusable.
@@ -105,40 +112,37 @@ impl KvClientConfig {
     }
 }
 
-fn connect_unix(path: &str) -> Option<UnixStream> {
-    let socket = UnixStream::connect(path).ok()?;
-    socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
-    Some(socket)
+trait MemberStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> MemberStream for T {}
+
+async fn connect_tcp(address: &str) -> Option<TcpStream> {
+    // One silent address of a name must not use up the time of the others.
+    for socket_address in tokio::net::lookup_host(address).await.ok()? {
+        let attempt = timeout(METRICS_FETCH_TIMEOUT / 2, TcpStream::connect(socket_address));
+        if let Ok(Ok(socket)) = attempt.await {
+            socket.set_nodelay(true).ok()?;
+            return Some(socket);
+        }
+    }
+    None
 }
 
-fn connect_tcp(address: &str) -> Option<TcpStream> {
-    let mut addresses = address.to_socket_addrs().ok()?;
-    let socket = addresses.find_map(|socket_address| {
-        TcpStream::connect_timeout(&socket_address, METRICS_FETCH_TIMEOUT / 2).ok()
-    })?;
-    socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
-    socket.set_nodelay(true).ok()?;
-    Some(socket)
-}
+async fn fetch_quota_usage(stream: Box<dyn MemberStream>, host: &str) -> Option<QuotaUsage> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
+    tokio::spawn(connection);
 
-fn fetch_quota_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaUsage> {
-    // Use HTTP/1.0, so that the response is not chunked.
-    let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
-    stream.write_all(request.as_bytes()).ok()?;
-
-    // Ignore read errors and use the complete lines, because a server may close the connection
-    // without a TLS `close_notify`.
-    let mut response = Vec::new();
-    let _ = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
-    parse_quota_usage(&String::from_utf8_lossy(&response))
+    let request = Request::get("/metrics").header(HOST, host).body(String::new()).ok()?;
+    let response = sender.send_request(request).await.ok()?;
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
+    parse_quota_usage(&String::from_utf8_lossy(&body.to_bytes()))
 }
 
 /// Extracts the used bytes and the quota from a metrics page. Returns `None` if either is missing,
 /// or the quota is not positive.
 fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
     let read_gauge = |name: &str| {
-        let (_, rest) = metrics.split_once(&format!("\n{name} "))?;
-        let (value, _) = rest.split_once('\n')?;
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
         value.parse::<f64>().ok()
     };
     Some(QuotaUsage {
@@ -163,8 +167,7 @@ mod tests {
             usage.map(|usage| (usage.used, usage.quota))
         };
         assert_eq!(parse("2.147483648e+09\n"), Some((16384.0, 2_147_483_648.0)));
-        // Without its newline, the value may have been cut off.
-        assert_eq!(parse("2.14"), None);
+        assert_eq!(parse("2.14e\n"), None);
         assert_eq!(parse("-1\n"), None);
     }
 }

@@ -18,7 +18,7 @@ use super::transport::FailoverTransport;
 use super::{EtcdConnection, cert_verifier, srv};
 use crate::MemberEndpointUrl;
 use crate::client_config::KvClientConfig;
-use netpipe_base::{Error, Result, ResultExt as _, strip_bom};
+use netpipe_base::{Error, Result, ResultExt as _};
 
 /// The interval of HTTP/2 pings on a connection in use. etcd rejects more than one ping in 5 s
 /// (`--grpc-keepalive-min-time`).
@@ -250,9 +250,8 @@ async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdC
     Ok(connection)
 }
 
-/// Reads a PEM file, without any byte order mark (BOM) at its start.
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
-    netpipe_base::file::read_key_file(path).map(strip_bom).or_file_error("read", path)
+    netpipe_base::file::read_key_file(path).or_file_error("read", path)
 }
 
 /// Reads a CA file. Fails if it has no certificate, because every server would then be rejected

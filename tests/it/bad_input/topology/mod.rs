@@ -79,7 +79,7 @@ fn files_that_are_no_text_or_too_much_of_it() {
     let deep_block: String = (0..200).map(|n| format!("{}a:\n", " ".repeat(n))).collect();
     let rows: &[(&[u8], &str, &str)] = &[
         (b"version: 1\nname: \xff\xfe\n", "t.yaml:2: this is not UTF-8 text", "UTF-8"),
-        (b"\xff\xfev\0e\0r\0", "t.yaml:1: this is not UTF-8 text", ""),
+        (b"\xff\xfev\0\n\0r", "t.yaml:2: this is not UTF-8 text", ""),
         (b"version: 1\nname: \0\n", "", ""),
         (long.as_bytes(), "is longer than 8 MiB", "several"),
         (wide.as_bytes(), "the file has more than 524288 values", "split"),
