@@ -45,7 +45,7 @@ pub enum FabricCommand {
 Examples:
   netpipe fabric add root@192.0.2.2 root@192.0.2.3
   netpipe fabric add --transport vxlan root@10.0.0.2
-  netpipe fabric add pi@raspberrypi --from netpipe-0.6.0-linux-arm64.tar.gz")]
+  netpipe fabric add pi@raspberrypi --from netpipe-0.7.0-linux-arm64.tar.gz")]
     Add(deploy::FabricAddArgs),
     /// Upgrade all hosts to this program's version through SSH, one at a time
     ///
@@ -56,7 +56,7 @@ Examples:
 Examples:
   netpipe fabric upgrade
   netpipe fabric upgrade --user admin --ssh h3=root@203.0.113.3
-  netpipe fabric upgrade --from netpipe-0.6.0-linux-arm64.tar.gz")]
+  netpipe fabric upgrade --from netpipe-0.7.0-linux-arm64.tar.gz")]
     Upgrade(deploy::FabricUpgradeArgs),
     /// Create a fabric with this host as its first manager, and print the join command
     ///
