@@ -14,7 +14,7 @@ use crate::container::Container;
 use crate::engine_info::EngineInfo;
 use crate::engine_socket;
 use crate::events::wait_until_running;
-use crate::list::ListedContainer;
+use crate::list::{ListedContainer, select_names_of_service};
 use crate::starting::StartingContainer;
 use netpipe_base::{Error, Result, command};
 use netpipe_spec::{EngineProgram, escape_and_truncate, find_similar_name};
@@ -146,9 +146,15 @@ impl EngineClient {
             return Ok(self.explain_api_error(name, error));
         }
 
-        let names = self.list_container_names(interrupt);
+        let containers = self.get_or_init_client()?.list_all_containers(interrupt);
         let not_found = self.explain_api_error(name, error);
-        Ok(match find_similar_name(name, names.iter().map(String::as_str)) {
+        let of_service = select_names_of_service(&containers, name);
+        if !of_service.is_empty() {
+            return Ok(not_found.replace_hints(format_compose_service_hint(&of_service)));
+        }
+
+        let names = containers.iter().map(|container| container.name.as_str());
+        Ok(match find_similar_name(name, names) {
             Some(similar_name) => not_found
                 .replace_hints(format!("did you mean `{}`?", escape_and_truncate(similar_name))),
             None => not_found,
@@ -455,6 +461,17 @@ async fn wait_for_interrupt(interrupt: &Interrupt) {
         return;
     }
     std::future::pending::<()>().await;
+}
+
+fn format_compose_service_hint(container_names: &[&str]) -> String {
+    const MAX_NAMED_CONTAINERS: usize = 5;
+
+    let names = container_names.iter().take(MAX_NAMED_CONTAINERS);
+    let mut choices = Vec::from_iter(names.map(|name| format!("`{}`", escape_and_truncate(name))));
+    if container_names.len() > MAX_NAMED_CONTAINERS {
+        choices.push("another of its containers".into());
+    }
+    format!("that is a Compose service; did you mean {}?", choices.join(" or "))
 }
 
 fn engine_timeout_error(socket: &Path) -> Error {

@@ -15,7 +15,7 @@ use crate::labels::EngineLabels;
 use crate::network_settings::{ContainerEndpoint, parse_endpoints_and_addresses};
 use crate::volumes::has_data_volume;
 use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
-use netpipe_spec::labels::is_distrusted_from_image;
+use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, is_distrusted_from_image};
 use netpipe_sys::signal::Interrupt;
 
 /// The labels of up to [`MAX_CACHED_IMAGES`] images, by image id. Entries never go stale, because
@@ -58,6 +58,22 @@ pub struct ListedImage {
     /// over.
     pub names: Vec<String>,
     pub size: u64,
+}
+
+/// Returns the sorted names of the containers of each project's Compose service `service`.
+pub fn select_names_of_service<'c>(
+    containers: &'c [ListedContainer],
+    service: &str,
+) -> Vec<&'c str> {
+    let mut names: Vec<_> = containers
+        .iter()
+        .filter(|container| {
+            container.labels.get(COMPOSE_SERVICE_LABEL).is_some_and(|label| label == service)
+        })
+        .map(|container| container.name.as_str())
+        .collect();
+    names.sort_unstable();
+    names
 }
 
 fn format_port_mapping(port: PortSummary) -> String {

@@ -154,6 +154,23 @@ fn a_name_that_is_nearly_a_containers_is_answered_with_it() {
 }
 
 #[test]
+fn a_compose_services_name_is_answered_with_its_own_container() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    let similar = engine.create("--network none");
+    let service = format!("{}x", similar.name);
+    let options = format!("--network none --label com.docker.compose.service={service}");
+    let own = engine.create_named(&format!("shop-{service}-1"), &options);
+
+    for line in [format!("attach {service} br0 10.0.0.5/24"), format!("detach {service}")] {
+        host.command(line)
+            .env("NETPIPE_ENGINE", &engine.url)
+            .run()
+            .status(4)
+            .stderr_has(&format!("did you mean `{}`?", own.name));
+    }
+}
+
+#[test]
 fn a_container_nobody_knows_is_not_found() {
     let (engine, host) = (Engine::docker(), Host::new());
     let before = host.snapshot();

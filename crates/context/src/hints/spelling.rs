@@ -6,6 +6,7 @@
 use super::completion;
 use crate::Context;
 use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_containers::list::select_names_of_service;
 use netpipe_spec::{Target, escape_and_truncate, find_similar_name};
 
 fn strip_digits(name: &str) -> String {
@@ -13,7 +14,8 @@ fn strip_digits(name: &str) -> String {
 }
 
 /// Returns an existing target whose name is similar to that of the missing `target`. For a missing
-/// container, a namespace of the same name comes first.
+/// container, a namespace of the same name comes first, and a container of the Compose service
+/// of that name replaces a merely similar one.
 pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
     let (prefix, typed) = match target {
         Target::Container(name) => ("", name.as_str()),
@@ -42,7 +44,18 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
     let candidates = same_kind.filter(|name| {
         name.len().abs_diff(typed.len()) <= 2 && strip_digits(name) != strip_digits(typed)
     });
-    find_similar_name(typed, candidates).map(|similar| format!("{prefix}{similar}"))
+    let similar = find_similar_name(typed, candidates)?;
+    if prefix.is_empty()
+        && let Some(container) = find_container_of_compose_service(ctx, typed)
+    {
+        return Some(container);
+    }
+    Some(format!("{prefix}{similar}"))
+}
+
+fn find_container_of_compose_service(ctx: &Context, service: &str) -> Option<String> {
+    let containers = ctx.connect_engine().ok()?.try_list_containers(&ctx.interrupt)?;
+    select_names_of_service(&containers, service).first().map(|name| (*name).to_owned())
 }
 
 /// Fails if a target is missing and its name is similar to an existing target's, because the user
