@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
+use super::attach_lists::ListChangeWatch;
 use super::output_view::{AttachmentView, define_json_view};
 use super::{RunCommand, attach_argv, dhcp, exact_output};
 use netpipe_attach::attach::{self, AttachChangeKind, AttachOutcome, ChangeMode, DryRunHost};
@@ -171,7 +172,11 @@ impl RunCommand for AttachCommand {
 
         // The attach itself reports a target that cannot be read.
         let drift = exact.then(|| describe_drift_of_target(ctx, &request.target));
+        let list_watch = ListChangeWatch::begin(ctx, &request);
         let mut outcome = attach::change_attachment(ctx, &request, mode, wait)?;
+        if let Some(list_watch) = list_watch {
+            outcome.warnings.extend(list_watch.describe_side_effects(ctx, &outcome.record, exact));
+        }
         if outcome.change == AttachChangeKind::Repaired
             && let Some(Ok(mut drift)) = drift
         {

@@ -52,11 +52,12 @@ pub fn print_bridge_or_tunnel_outcome(
     print_corrected_differences(&result.differences, out);
 }
 
+/// A difference describes the old state in the present tense, so each line is marked as past.
 pub fn print_corrected_differences(differences: &[String], out: &ConsolePrinter) {
     if !differences.is_empty() {
-        out.print_line("  these differences are now corrected:");
+        out.print_line("  this command has changed what was true BEFORE it:");
     }
     for difference in differences {
-        out.print_line(&format!("    {difference}"));
+        out.print_line(&format!("    before: {difference}"));
     }
 }

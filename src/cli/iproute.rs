@@ -11,7 +11,7 @@ use clap::Args;
 
 use super::RunCommand;
 use netpipe_attach::iproute;
-use netpipe_base::Result;
+use netpipe_base::{Result, command};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::run_and_print_warnings;
 use netpipe_context::targets::netns_exec;
@@ -48,6 +48,45 @@ pub(super) fn run_iproute_command(
     }
 }
 
+/// Returns a warning if a successful `command` has made a change that no record keeps.
+fn describe_temporary_change(command: &[OsString]) -> Option<String> {
+    const LOST: &str = "is lost when the container restarts";
+    const ADDING_VERBS: [&str; 4] = ["add", "append", "prepend", "replace"];
+    const TC_VERBS: [&str; 4] = ["add", "change", "delete", "replace"];
+    // iproute2 accepts any prefix of a verb.
+    let is_one_of = |verbs: [&str; 4], word: &str| verbs.iter().any(|verb| verb.starts_with(word));
+
+    let words = command.iter().filter_map(|word| word.to_str());
+    match Vec::from_iter(words.filter(|word| !word.starts_with('-')))[..] {
+        ["ip", "route", verb, ref route @ ..] if is_one_of(ADDING_VERBS, verb) => Some(format!(
+            "an added route {LOST}; for one that lasts, repeat its `netpipe attach` command and add \
+             `{}`",
+            format_route_option(route)
+        )),
+        ["ip", "rule", verb, ..] if "add".starts_with(verb) => Some(format!(
+            "an added rule {LOST}; for a rule by source address that lasts, repeat its `netpipe \
+             attach` command and add `--route SUBNET,via=GATEWAY,table=N`"
+        )),
+        ["tc", _, verb, ..] if is_one_of(TC_VERBS, verb) => Some(format!(
+            "this change {LOST}; `netpipe shape` records a rate, a delay or packet loss"
+        )),
+        _ => None,
+    }
+}
+
+/// Returns the option of `attach` for a route, with placeholders unless it can say the same.
+fn format_route_option(route: &[&str]) -> String {
+    match route {
+        ["default", "via", gateway] | ["default", "via", gateway, "dev", _] => {
+            command!("--gateway", gateway).into()
+        }
+        [subnet, "via", gateway] | [subnet, "via", gateway, "dev", _] if subnet.contains('/') => {
+            command!("--route", format!("{subnet},via={gateway}")).into()
+        }
+        _ => "--route SUBNET,via=GATEWAY".into(),
+    }
+}
+
 macro_rules! define_passthrough_command {
     ($name:ident, $command_prefix:literal, $about:literal, $examples:literal) => {
         #[doc = $about]
@@ -76,7 +115,11 @@ macro_rules! define_passthrough_command {
                 command.extend(self.arguments);
                 let target = ctx.resolve_compose_service(&self.target)?;
                 let target = netns_exec::resolve_target_of_program(ctx, &target)?;
-                run_iproute_command(ctx, out, &target, &command)
+                run_iproute_command(ctx, out, &target, &command)?;
+                if let Some(warning) = describe_temporary_change(&command) {
+                    out.print_warning(&warning);
+                }
+                Ok(())
             }
         }
     };

@@ -18,6 +18,7 @@ mod agent;
 mod apply;
 mod attach;
 mod attach_argv;
+mod attach_lists;
 mod batch;
 mod bridge;
 mod check;

@@ -7,15 +7,18 @@ use clap::Args;
 use super::RunCommand;
 use super::output_view::define_json_view;
 use netpipe_attach::shape;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_registry::compose_hooks::{HookCommand, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, Target, TargetArg, TrafficShape, comma_list_or_dash};
+use netpipe_spec::{IfName, Target, TargetArg, TenantName, TrafficShape, comma_list_or_dash};
 use netpipe_topology::hooks::AttachOrShapeOutcome;
 
-/// Limit bandwidth, or add delay or packet loss, on a container's interface
+/// Limit bandwidth, or add delay or packet loss, for what a container sends
+///
+/// Downloads are not affected. To limit them, shape the sender, or limit a tenant's external traffic
+/// in both directions with `netpipe tenant set TENANT --rate RATE`.
 ///
 /// Each call replaces all previous shaping settings of the interface. netpipe records the settings,
 /// so `check` detects a change and `check --repair` restores them, even after the container
@@ -182,9 +185,24 @@ fn print_outcome(outcome: &shape::ShapingOutcome, out: &ConsolePrinter) {
         settings_text.unwrap_or_default()
     ));
 
+    if let Some(shape) = view.shape.filter(|_| outcome.changed) {
+        out.print_line("  this affects only what the container sends");
+        if shape.rate.is_some() {
+            out.print_line(&format!("  {}", describe_download_limit(&outcome.record)));
+        }
+    }
+
     let mut json = serde_json::json!(view);
     json["changed"] = outcome.changed.into();
     out.print_json(&json);
+}
+
+fn describe_download_limit(record: &AttachmentRecord) -> String {
+    let tenant = record.tenant.as_ref().map_or("TENANT", TenantName::as_str);
+    format!(
+        "to limit downloads, shape the sender, or a whole tenant: {}",
+        command!("netpipe tenant set", tenant, "--rate RATE")
+    )
 }
 
 pub fn print_compose_hook_outcomes(hook_outcomes: &[AttachOrShapeOutcome], out: &ConsolePrinter) {

@@ -33,7 +33,7 @@ fn routes_rules_and_queues_are_those_of_the_target() {
             "tc netns:blue qdisc del dev eth1 root",
         ),
     ] {
-        host.netpipe(add).status(0).stdout("").stderr("");
+        host.netpipe(add).status(0).stdout("").stderr_has("is lost when the container restarts");
         assert!(blue.sh(show).contains(piece), "{add}");
         host.netpipe(del).status(0);
         assert!(!blue.sh(show).contains(piece), "{del}");

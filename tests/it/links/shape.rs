@@ -36,7 +36,10 @@ fn a_rate_is_kept() {
              rate 8mbit burst 10000b limit 60000b\n",
     );
     before.assert_same(&host.snapshot());
-    host.netpipe(SHAPE).status(0).stderr("").stdout("shaped: netns:blue eth1: rate 8mbit\n");
+    host.netpipe(SHAPE).status(0).stderr("").stdout(
+        "shaped: netns:blue eth1: rate 8mbit\n  this affects only what the container sends\n  to limit \
+         downloads, shape the sender, or a whole tenant: netpipe tenant set TENANT --rate RATE\n",
+    );
     let found = list_qdiscs(&blue, "eth1");
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!((&found[0]["kind"], &found[0]["handle"]), (&json!("tbf"), &json!("6e71:")));
@@ -145,7 +148,7 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
     blue.sh("tc qdisc del dev eth1 root");
     host.netpipe("shape netns:blue eth1 --rate 8mbit")
         .status(0)
-        .stdout("shaped: netns:blue eth1: rate 8mbit\n");
+        .stdout_has("shaped: netns:blue eth1: rate 8mbit\n");
     assert_eq!(list_qdiscs(&blue, "eth1"), shaped);
     // Repeating the attach also repairs the shaping.
     blue.sh("tc qdisc del dev eth1 root");
@@ -234,7 +237,7 @@ fn each_end_of_a_wire_has_its_own() {
     before.assert_same(&host.snapshot());
     host.netpipe("shape netns:red eth1 --rate 8mbit")
         .status(0)
-        .stdout("shaped: netns:red eth1: rate 8mbit\n");
+        .stdout_has("shaped: netns:red eth1: rate 8mbit\n");
     assert!(list_qdiscs(&blue, "eth1").is_empty());
     assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
     host.netpipe("shape netns:blue eth1 --rate 16mbit").status(0);

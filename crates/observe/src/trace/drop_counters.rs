@@ -229,7 +229,8 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
         RulePurpose::AccessListInContainer => Blockage::new(
             at,
             "its access lists deny them on an interface outside its tenant",
-            "only addresses and `any` match there in both lists: add the other side's subnet",
+            "a container's name in a list has no effect on that interface: add the other side's \
+             address or subnet to --in or --out, or connect through the tenant's network",
         ),
         RulePurpose::NoContainerGateway => Blockage::new(
             at,
