@@ -34,7 +34,7 @@ pub enum BridgePortCommand {
         dry_run: bool,
     },
     /// List the ports of a bridge
-    #[command(visible_alias = "ls")]
+    #[command(visible_alias = "ls", alias = "show")]
     List {
         /// The name of the bridge
         bridge: IfName,

@@ -32,7 +32,7 @@ pub enum VlanCommand {
     #[command(visible_alias = "rm")]
     Del(VlanDelArgs),
     /// List the VLANs of bridge ports
-    #[command(visible_alias = "ls")]
+    #[command(visible_alias = "ls", alias = "show")]
     List {
         /// List only the ports of this bridge [default: all bridges with VLAN filtering]
         bridge: Option<IfName>,

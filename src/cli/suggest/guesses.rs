@@ -4,6 +4,7 @@
 //! because each alias would have to work in all later releases.
 
 use super::placeholders::PlaceholderValues;
+use super::tool_guesses::TOOL_GUESSES;
 use super::typed_line::{TypedLine, are_safe_to_repeat};
 
 /// Stands in `Guess::words` for a command line that lacks a required argument.
@@ -16,7 +17,8 @@ pub(super) struct Guess {
     /// The existing commands after which the word is typed, such as `network add`. The empty text
     /// is the top level.
     pub commands: &'static [&'static str],
-    /// The subcommands or options that do not exist, separated by spaces.
+    /// The subcommands or options that do not exist, separated by spaces. `link,set` stands for two
+    /// words in a row.
     pub words: &'static str,
     /// The placeholders of `tips`, in the order in which people type their values.
     pub placeholders: &'static [&'static str],
@@ -27,7 +29,7 @@ impl Guess {
     /// Returns the tips for `word`, which does not exist. They have the user's arguments only if all
     /// of them fit: a pasted command that lacks `--vlan` or `--dry-run` could do harm.
     pub fn format_tips(&self, line: &TypedLine<'_>, word: &str) -> Vec<String> {
-        let operands = line.operands.trim_prefix(&[word]);
+        let operands = line.operands.trim_prefix(Vec::from_iter(word.split(',')).as_slice());
         let has_other_unknown_option = !line.unknown_options.iter().all(|name| self.has_word(name));
         let values = if are_safe_to_repeat(&line.words)
             && !has_other_unknown_option
@@ -62,21 +64,21 @@ pub(super) fn find_guess(command: &str, word: &str) -> Option<&'static Guess> {
 }
 
 pub(super) fn all_guesses() -> impl Iterator<Item = &'static Guess> {
-    SUBCOMMAND_GUESSES.iter().chain(OPTION_GUESSES)
+    SUBCOMMAND_GUESSES.iter().chain(OPTION_GUESSES).chain(TOOL_GUESSES)
 }
 
-const TOP_LEVEL: &[&str] = &[""];
+pub(super) const TOP_LEVEL: &[&str] = &[""];
 
 const ATTACH_TIP: &str = "write `netpipe attach {CONTAINER} {LINK} {ADDRESS}`";
 const DETACH_TIP: &str = "to disconnect a container: `netpipe detach {CONTAINER}`";
 const CHANGE_ATTACHMENT_TIP: &str = "repeat the whole attach command with the new value: \
     `netpipe attach {CONTAINER} {LINK} {ADDRESS} --exact`";
-const SHOW_SETTINGS_TIP: &str = "--exact removes the settings that the command omits; \
+pub(super) const SHOW_SETTINGS_TIP: &str = "--exact removes the settings that the command omits; \
     `netpipe export` shows them";
 const NAT_TIP: &str = "NAT is a setting of the bridge's network: \
     `netpipe network add {BRIDGE} --bridge {BRIDGE} --subnet {SUBNET} --nat`";
 const FABRIC_TIP: &str = "to have all tenant networks on another host: `netpipe fabric add HOST`";
-const RATE_TIP: &str = "write `netpipe shape {CONTAINER} --rate {RATE}`";
+pub(super) const RATE_TIP: &str = "write `netpipe shape {CONTAINER} --rate {RATE}`";
 const NIC_TIP: &str = "for a macvlan: `netpipe attach {CONTAINER} macvlan:{NIC} {ADDRESS} {OPTIONS}`; \
     `ipvlan:` works the same way";
 
@@ -248,9 +250,10 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         words: "allow deny block acl firewall policy isolate",
         placeholders: &[],
         tips: &[
-            "in a network from `netpipe network add NETWORK`, labels limit a container's \
-             connections: `docker run -l 'netpipe.in=5432 from api' -l netpipe.out=none …`",
-            "for a container that `netpipe attach` connects, pass --in or --out to that command",
+            "access lists need a tenant's network, not a plain bridge: `netpipe network add NETWORK`",
+            "a list names what is allowed, and denies the rest; both containers join the network: \
+             `netpipe attach CONTAINER net:NETWORK --in '5432 from api'`",
+            "labels do the same: `docker run -l 'netpipe.in=5432 from api' -l netpipe.out=none …`",
         ],
     },
     Guess {
@@ -273,7 +276,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: TOP_LEVEL,
-        words: "capture tcpdump sniff dump",
+        words: "capture tcpdump sniff",
         placeholders: &["CONTAINER"],
         tips: &["write `netpipe exec {CONTAINER} -- tcpdump -ni any`"],
     },
@@ -309,7 +312,7 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: &["ip"],
-        words: "show get addr address inspect <other>",
+        words: "show get a addr address inspect <other>",
         placeholders: &["CONTAINER"],
         tips: &[
             "for one container's addresses: `netpipe list {CONTAINER}`",
@@ -321,21 +324,13 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         commands: &["ip"],
         words: "add assign",
         placeholders: &["CONTAINER", "LINK", "ADDRESS"],
-        tips: &[
-            "to add an address to an interface: \
-             `netpipe attach {CONTAINER} {LINK} {ADDRESS} --ifname IFNAME`",
-            "`netpipe list {CONTAINER}` shows the link and the interface's name",
-        ],
+        tips: ADD_ADDRESS_TIPS,
     },
     Guess {
         commands: &["ip"],
         words: "del delete remove rm",
         placeholders: &["CONTAINER"],
-        tips: &[
-            "to remove one address, repeat `netpipe attach` with the others and --exact",
-            DETACH_TIP,
-            "to free a reserved address: `netpipe ip release NETWORK IP`",
-        ],
+        tips: DEL_ADDRESS_TIPS,
     },
     Guess {
         commands: &["dns"],
@@ -396,6 +391,18 @@ const SUBCOMMAND_GUESSES: &[Guess] = &[
         placeholders: &["CONTAINER", "BRIDGE", "ADDRESS", "N"],
         tips: VLAN_TIPS,
     },
+];
+
+pub(super) const ADD_ADDRESS_TIPS: &[&str] = &[
+    "to add an address to an interface: \
+     `netpipe attach {CONTAINER} {LINK} {ADDRESS} --ifname IFNAME`",
+    "`netpipe list {CONTAINER}` shows the link and the interface's name",
+];
+
+pub(super) const DEL_ADDRESS_TIPS: &[&str] = &[
+    "to remove one address, repeat `netpipe attach` with the others and --exact",
+    DETACH_TIP,
+    "to free a reserved address: `netpipe ip release NETWORK IP`",
 ];
 
 const VLAN_TIPS: &[&str] = &[
@@ -511,7 +518,7 @@ const OPTION_GUESSES: &[Guess] = &[
     },
     Guess {
         commands: &["list"],
-        words: "-q --quiet --format --filter",
+        words: "-q --quiet --format",
         placeholders: &[],
         tips: &[
             "scripts read the JSON, such as the names with `netpipe list --json | jq -r '.[].target'`",

@@ -4,19 +4,25 @@
 //! `tunnel` for `uninstall`. This module replaces those tips. It takes the first of these that
 //! applies:
 //!
-//! 1. a known guess from `guesses`, such as `capture web` or `attach … --nat`
-//! 2. the right words in the wrong place, such as `add network shop` or `join TOKEN`
-//! 3. a name that differs only by a typing error
-//! 4. pipework's syntax
-//! 5. the list of subcommands or options, or the command's first example
+//! 1. the user's own line in netpipe's syntax, for `apply net.yaml` or `attach … mtu 1400`
+//! 2. a known guess from `guesses`, such as `capture web` or `attach … --nat`
+//! 3. the right words in the wrong place, such as `add network shop` or `join TOKEN`
+//! 4. a name that differs only by a typing error
+//! 5. pipework's syntax
+//! 6. the list of subcommands or options, or the command's first example
 
 mod attach_mistakes;
 mod guesses;
+mod missing_prefix;
 mod pipework_syntax;
 mod placeholders;
+mod respell;
+#[cfg(test)]
+mod respell_tests;
 mod similar_names;
 #[cfg(test)]
 mod tests;
+mod tool_guesses;
 mod typed_line;
 mod word_order;
 
@@ -28,9 +34,10 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::attach_argv;
 use attach_mistakes::{Diagnosis, diagnose_attach_args};
+use missing_prefix::diagnose_missing_prefix;
+use netpipe_base::command;
 use similar_names::format_intended_names;
 use typed_line::{TypedLine, are_safe_to_repeat};
-pub use word_order::find_hint_for_misplaced_word;
 use word_order::{swap_verb_and_group, tip_for_early_option, tips_for_omitted_group};
 
 /// A longer list of options would be harder to read than the help.
@@ -42,8 +49,8 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
         return error;
     }
     if error.kind() == ErrorKind::ValueValidation
-        && let Some(Diagnosis { problem, hint }) =
-            attach_argv::scan_positional_args(args).and_then(|argv| diagnose_attach_args(&argv))
+        && let Some(Diagnosis { problem, hint }) = attach_argv::scan_positional_args(args)
+            .and_then(|argv| diagnose_attach_args(&argv).or_else(|| diagnose_missing_prefix(&argv)))
     {
         let text = format!("{problem}\nhint: {hint}\n");
         return clap::Error::raw(ErrorKind::ValueValidation, text);
@@ -54,7 +61,15 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
         return error;
     };
     let context_text = |kind| Some(error.get(kind)?.to_string());
+    let respelled = respell::respell_line(&root, &line).map(|line| format!("write `{line}`"));
     let tips = match error.kind() {
+        // The value's own hint would tell how to write what the user did not mean.
+        ErrorKind::ValueValidation if let Some(hint) = &respelled => {
+            let text = error.to_string();
+            let problem = text.lines().next().unwrap_or_default().trim_prefix("error: ");
+            return clap::Error::raw(error.kind(), format!("{problem}\nhint: {hint}\n"));
+        }
+        _ if respelled.is_some() => Some(Vec::from_iter(respelled)),
         ErrorKind::InvalidSubcommand => context_text(ContextKind::InvalidSubcommand)
             .map(|word| tips_for_unknown_subcommand(&root, &line, &word)),
         // clap tells how to pass a negative number.
@@ -84,6 +99,14 @@ pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> 
     error
 }
 
+/// Returns a hint for a line that parses, although a word may have been taken for a name.
+pub fn find_hint_for_misplaced_word(args: &[OsString]) -> Option<String> {
+    match respell::correct_shaping_value(args) {
+        Some(corrected) => Some(format!("did you mean `{corrected}`?")),
+        None => word_order::find_hint_for_misplaced_word(args),
+    }
+}
+
 /// Returns the definition of all commands, in which each subcommand also has the global options.
 fn build_full_command() -> Command {
     let mut root = super::build_clap_command();
@@ -99,8 +122,11 @@ fn tips_for_unknown_subcommand(root: &Command, line: &TypedLine<'_>, word: &str)
     if is_top_level && let Some(corrected) = swap_verb_and_group(root, &line.words) {
         return vec![format!("write `{corrected}`")];
     }
-    if let Some(guess) = guesses::find_guess(&line.path, word) {
-        return guess.format_tips(line, word);
+    let phrase = line.operands.get(1).map(|next| format!("{word},{next}"));
+    for words in phrase.as_deref().into_iter().chain([word]) {
+        if let Some(guess) = guesses::find_guess(&line.path, words) {
+            return guess.format_tips(line, words);
+        }
     }
 
     let tips = tips_for_omitted_group(root, &line.words);
@@ -134,6 +160,11 @@ fn tips_for_unknown_argument(root: &Command, line: &TypedLine<'_>, word: &str) -
         return vec![tip];
     }
 
+    let is_pipework_option = ["--wait", "--direct-phys"].contains(&word);
+    if is_pipework_option && line.path.is_empty() && are_safe_to_repeat(&line.words) {
+        return vec![format!("write `{}`", command!("netpipe pipework", ..&line.words))];
+    }
+
     // A command without subcommands takes `add` in `dns add www web` for its argument, and
     // complains about the next word.
     for suspect in [word].iter().chain(line.operands.first()) {
@@ -163,6 +194,12 @@ fn tips_for_unknown_argument(root: &Command, line: &TypedLine<'_>, word: &str) -
 }
 
 fn tips_for_missing_argument(line: &TypedLine<'_>) -> Vec<String> {
+    // iproute2's `show` without a name lists everything.
+    if let Some(group) = line.path.strip_suffix("show") {
+        let list = command!("netpipe", ..group.split_whitespace(), "list");
+        return vec![format!("to see all: `{list}`")];
+    }
+
     match guesses::find_guess(&line.path, guesses::MISSING_ARGUMENT) {
         Some(guess) => guess.format_tips(line, guesses::MISSING_ARGUMENT),
         None => Vec::from_iter(tip_with_first_example(line.command)),

@@ -5,12 +5,12 @@ use super::typed_line::TypedLine;
 use super::{add_corrected_command_hint, find_hint_for_misplaced_word};
 use crate::cli::build_clap_command;
 
-fn split_args(line: &str) -> Vec<OsString> {
+pub(super) fn split_args(line: &str) -> Vec<OsString> {
     let words = shlex::split(line).unwrap();
     words.into_iter().map(Into::into).collect()
 }
 
-fn render_usage_error(line: &str) -> String {
+pub(super) fn render_usage_error(line: &str) -> String {
     let args = split_args(&format!("netpipe {line}"));
     let error = build_clap_command().try_get_matches_from(&args).unwrap_err();
     add_corrected_command_hint(&args, error).to_string()
@@ -183,7 +183,7 @@ fn every_command_in_a_tip_is_valid() {
     let quotes = tips.flat_map(|tip| tip.split('`').skip(1).step_by(2));
     for quote in quotes.filter(|quote| quote.starts_with("netpipe ") && *quote != "netpipe attach")
     {
-        let line = quote.split('|').next().unwrap().replace(['{', '}'], "");
+        let line = quote.split(['|', '>']).next().unwrap().replace(['{', '}'], "");
         let line = Vec::from_iter(line.split(' ').map(fill_word)).join(" ");
         let parsed = build_clap_command().try_get_matches_from(split_args(&line));
         assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());

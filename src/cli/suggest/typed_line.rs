@@ -82,7 +82,7 @@ impl<'a> TypedLine<'a> {
 }
 
 /// Finds an option by its name as typed, such as `--mtu` or `-i`.
-fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+pub(super) fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
     command.get_arguments().find(|arg| {
         let is_long = arg.get_long().is_some_and(|long| name == format!("--{long}"));
         is_long || arg.get_short().is_some_and(|short| name == format!("-{short}"))

@@ -53,6 +53,7 @@ mod schema;
 mod segments;
 mod setup;
 mod shared_objects;
+mod side_effects;
 mod source_routes;
 mod store_histories;
 mod store_move;

@@ -154,7 +154,7 @@ fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
         return Err(Error::failed("it is not a backup of a fabric").with_hint(
             "specify a file of `netpipe fabric backup`, or a daily backup from `backups` in a \
-             manager's state directory",
+             manager's state directory; for a file of `netpipe export`, run `netpipe apply -f FILE`",
         ));
     };
     if bytes.len() as u64 > MAX_BACKUP_BYTES {
