@@ -95,7 +95,7 @@ follow 'netpipe list'; prints 8080:80; retry shows welcome ip netns exec router 
 
 try netpipe allow
 follow 'netpipe network add' NETWORK=shop
-follow 'netpipe attach' -- netns:web net:shop --in none; shows 'in: none' netpipe export
+follow 'netpipe attach' CONTAINER=netns:web NETWORK=shop; shows 'in: .*5432 from api' netpipe export
 
 attach_web
 try netpipe limit netns:web 10mbit

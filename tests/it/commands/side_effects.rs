@@ -51,16 +51,16 @@ fn an_access_list_names_the_other_interfaces_once() {
     host.netpipe("network add shop").status(0);
     host.netpipe(format!("{ATTACH} -i lan0")).status(0);
 
-    let alone = host.netpipe("attach netns:db net:shop --in 80").status(0).err;
+    let alone = host.netpipe("attach netns:db net:shop --in 10.8.0.0/24").status(0).err;
     assert!(!alone.contains("other interfaces"), "{alone}");
-    host.netpipe("attach netns:web net:shop --in 80 -p 8080:80")
+    host.netpipe("attach netns:web net:shop --in 10.8.0.0/24 -p 8080:80")
         .status(0)
         .stderr_has("also restricts the container's other interfaces (lan0)");
 
     let again = host
-        .netpipe("attach netns:web net:shop --in 81 -p 8081:81")
+        .netpipe("attach netns:web net:shop --in 10.9.0.0/24 -p 8081:81")
         .status(0)
-        .stderr_has("--in replaces the whole list, which has lost `80")
+        .stderr_has("--in replaces the whole list, which has lost `10.8.0.0/24`")
         .stderr_has("--publish replaces the whole list, which has lost `8080:80/tcp`")
         .err;
     assert!(!again.contains("other interfaces"), "{again}");

@@ -34,6 +34,7 @@ table_tests! {
     docker needs "nftables" "vxlan",
     fabric needs "nftables" "vxlan",
     networks needs "nftables" "macvlan" "ovs",
+    other_tools needs "nftables" "vxlan" "tbf",
     tips needs "nftables" "macvlan" "vxlan" "tbf" "ovs",
     trace needs "nftables" "macvlan",
     tunnels needs "nftables" "vxlan",

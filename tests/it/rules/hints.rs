@@ -22,8 +22,16 @@ const UNFOLLOWED_TIPS: [(&str, &str); 5] = [
 const COMMAND_STARTS: [&str; 6] = ["netpipe ", "docker ", "systemctl ", "journalctl ", "sh ", "{"];
 
 /// The quoted texts that have such a start, and are no commands.
-const OTHER_QUOTES: [&str; 7] =
-    ["netpipe ", "{gateway}", "{link}", "{option}", "{option}={value}", "{target}", "{third}"];
+const OTHER_QUOTES: [&str; 8] = [
+    "netpipe ",
+    "{gateway}",
+    "{ip}",
+    "{link}",
+    "{option}",
+    "{option}={value}",
+    "{target}",
+    "{third}",
+];
 
 /// A command that a scene types, and the starts of the printed commands that it then runs.
 struct Attempt {
