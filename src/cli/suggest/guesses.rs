@@ -3,6 +3,7 @@
 //! The words come from Docker, iproute2 and everyday speech. They get a tip rather than an alias,
 //! because each alias would have to work in all later releases.
 
+use super::option_guesses::OPTION_GUESSES;
 use super::placeholders::PlaceholderValues;
 use super::tool_guesses::TOOL_GUESSES;
 use super::typed_line::{TypedLine, are_safe_to_repeat};
@@ -75,11 +76,11 @@ const CHANGE_ATTACHMENT_TIP: &str = "repeat the whole attach command with the ne
     `netpipe attach {CONTAINER} {LINK} {ADDRESS} --exact`";
 pub(super) const SHOW_SETTINGS_TIP: &str = "--exact removes the settings that the command omits; \
     `netpipe export` shows them";
-const NAT_TIP: &str = "NAT is a setting of the bridge's network: \
+pub(super) const NAT_TIP: &str = "NAT is a setting of the bridge's network: \
     `netpipe network add {BRIDGE} --bridge {BRIDGE} --subnet {SUBNET} --nat`";
 const FABRIC_TIP: &str = "to have all tenant networks on another host: `netpipe fabric add HOST`";
 pub(super) const RATE_TIP: &str = "write `netpipe shape {CONTAINER} --rate {RATE}`";
-const NIC_TIP: &str = "for a macvlan: `netpipe attach {CONTAINER} macvlan:{NIC} {ADDRESS} {OPTIONS}`; \
+pub(super) const NIC_TIP: &str = "for a macvlan: `netpipe attach {CONTAINER} macvlan:{NIC} {ADDRESS} {OPTIONS}`; \
     `ipvlan:` works the same way";
 
 const SUBCOMMAND_GUESSES: &[Guess] = &[
@@ -405,135 +406,7 @@ pub(super) const DEL_ADDRESS_TIPS: &[&str] = &[
     "to free a reserved address: `netpipe ip release NETWORK IP`",
 ];
 
-const VLAN_TIPS: &[&str] = &[
+pub(super) const VLAN_TIPS: &[&str] = &[
     "for a container: `netpipe attach {CONTAINER} {BRIDGE} {ADDRESS} --vlan {N}`",
     "for another port of a bridge: `netpipe vlan add {BRIDGE} PORT {N}`",
-];
-
-const OPTION_GUESSES: &[Guess] = &[
-    Guess {
-        commands: &["vlan add"],
-        words: MISSING_ARGUMENT,
-        placeholders: &["CONTAINER", "BRIDGE", "ADDRESS", "N"],
-        tips: VLAN_TIPS,
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--nat --masquerade",
-        placeholders: &["CONTAINER", "BRIDGE", "ADDRESS"],
-        tips: &[
-            NAT_TIP,
-            "then `netpipe attach {CONTAINER} {BRIDGE} {ADDRESS} --default-route {OPTIONS}`",
-        ],
-    },
-    Guess {
-        commands: &["bridge add"],
-        words: "--nat --masquerade",
-        placeholders: &["BRIDGE", "ADDRESS"],
-        tips: &[NAT_TIP],
-    },
-    Guess {
-        commands: &["bridge add"],
-        words: "--subnet",
-        placeholders: &["BRIDGE", "ADDRESS"],
-        tips: &[
-            "to assign addresses from it: `netpipe network add {BRIDGE} --bridge {BRIDGE} --subnet {SUBNET}`",
-            "for the host's address on the bridge, pass --address",
-        ],
-    },
-    Guess {
-        commands: &["bridge add"],
-        words: "--interface --iface --nic --dev --uplink --parent",
-        placeholders: &[],
-        tips: &[
-            "pass --port NIC",
-            "if the host's own address is on that interface: \
-             `netpipe bridge port add BRIDGE NIC --take-address --confirm 10`",
-        ],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--ip --ip6 --ipv4 --ipv6 --address --addr --bridge --link",
-        placeholders: &["CONTAINER", "LINK", "ADDRESS"],
-        tips: &["the link and the address are arguments: \
-            `netpipe attach {CONTAINER} {LINK} {ADDRESS} {OPTIONS}`"],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--dhcp",
-        placeholders: &["CONTAINER", "LINK"],
-        tips: &["write `netpipe attach {CONTAINER} {LINK} dhcp {OPTIONS}`"],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--macvlan --ipvlan --parent",
-        placeholders: &["CONTAINER", "NIC", "ADDRESS"],
-        tips: &[NIC_TIP],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--name --interface --iface --dev",
-        placeholders: &[],
-        tips: &["--ifname names the interface in the container, and --host-ifname the host's end"],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--gw --via",
-        placeholders: &[],
-        tips: &["pass --gateway IP, or for one subnet --route SUBNET,via=IP"],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--rate --limit --bandwidth",
-        placeholders: &["CONTAINER", "LINK", "ADDRESS", "RATE"],
-        tips: &["write `netpipe attach {CONTAINER} {LINK} {ADDRESS} {OPTIONS}`, and then \
-            `netpipe shape {CONTAINER} --rate {RATE}`"],
-    },
-    Guess {
-        commands: &["attach"],
-        words: "--dns",
-        placeholders: &[],
-        tips: &[
-            "a container's DNS servers are set by its engine: `docker run --dns IP`",
-            "for all containers of a network: `netpipe network add NAME --dns IP`",
-        ],
-    },
-    Guess {
-        commands: &["network add"],
-        words: "-d --driver -o --opt --macvlan --ipvlan",
-        placeholders: &[],
-        tips: &[
-            "for a network on a bridge, pass --bridge BRIDGE",
-            "for a macvlan, pass --parent NIC",
-            "Docker's own options work with `docker network create -d netpipe`",
-        ],
-    },
-    Guess {
-        commands: &["network add"],
-        words: "--ip-range --aux-address",
-        placeholders: &[],
-        tips: &[
-            "pass --range FIRST-LAST for the addresses to assign, or --exclude for those to skip",
-        ],
-    },
-    Guess {
-        commands: &["list"],
-        words: "-q --quiet --format",
-        placeholders: &[],
-        tips: &[
-            "scripts read the JSON, such as the names with `netpipe list --json | jq -r '.[].target'`",
-        ],
-    },
-    Guess {
-        commands: &["list"],
-        words: "-a --all",
-        placeholders: &[],
-        tips: &["`netpipe list` includes stopped containers, and --all-hosts adds the other hosts"],
-    },
-    Guess {
-        commands: &["list"],
-        words: "--network --bridge",
-        placeholders: &["LINK"],
-        tips: &["write `netpipe show {LINK}`"],
-    },
 ];

@@ -14,6 +14,7 @@
 mod attach_mistakes;
 mod guesses;
 mod missing_prefix;
+mod option_guesses;
 mod pipework_syntax;
 mod placeholders;
 mod respell;
