@@ -54,10 +54,7 @@ pub fn print_bridge_or_tunnel_outcome(
 
 /// A difference describes the old state in the present tense, so each line is marked as past.
 pub fn print_corrected_differences(differences: &[String], out: &ConsolePrinter) {
-    if !differences.is_empty() {
-        out.print_line("  this command has changed what was true BEFORE it:");
-    }
     for difference in differences {
-        out.print_line(&format!("    before: {difference}"));
+        out.print_line(&format!("  before: {difference}"));
     }
 }

@@ -36,7 +36,7 @@ fn a_replaced_list_names_what_it_has_lost() {
 
     host.netpipe(format!("{ATTACH} --route 10.8.0.0/16"))
         .status(0)
-        .stdout_has("BEFORE it:\n    before: it has the route 10.7.0.0/16\n")
+        .stdout_has("\n  before: it has the route 10.7.0.0/16\n")
         .stderr_has("--route replaces the whole list, which has lost `10.7.0.0/16`;");
     host.netpipe(format!("{ATTACH} --route 10.9.0.0/16 --exact")).status(0).stderr("");
 }
