@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::{IpNetwork, ip_mask_to_prefix};
 
 use super::attach_mistakes::Diagnosis;
-use crate::cli::fast_parse;
+use crate::cli::parse_args;
 use netpipe_base::Result;
 use netpipe_context::{Context, OriginalAttachArgv, StoreAccessMode, links};
 use netpipe_spec::IfName;
@@ -49,7 +49,7 @@ fn find_prefix_length_on_link(argv: &OriginalAttachArgv, ip: IpAddr) -> Option<u
             args.push(word.into());
         }
     }
-    let global = fast_parse::try_parse_args(&args)?.global;
+    let global = parse_args(&args).ok()?.global;
     let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default()).ok()?;
 
     let link = argv.positional_arg(1)?;
